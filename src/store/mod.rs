@@ -25,6 +25,7 @@ pub(crate) mod direct;
 pub(crate) mod error;
 pub(crate) mod folder;
 mod identity;
+pub(crate) mod record;
 mod thread;
 
 #[cfg(test)]

@@ -5,17 +5,7 @@
 //! changes in one transaction. That transaction also stores the number of the next round, so the old round
 //! is over as soon as the database has it. Opening the journal returns the changes of the current round.
 //!
-//! A record begins at a block boundary. Its numbers are little endian:
-//!
-//! | bytes | content |
-//! |---|---|
-//! | 0..4 | magic, `HWRJ` |
-//! | 4..8 | CRC-32C of the bytes from 8 to the end of the changes |
-//! | 8..24 | the disk id of the log |
-//! | 24..32 | number of the round |
-//! | 32..40 | number of the record within the round, from 0 |
-//! | 40..44 | length of the changes in bytes |
-//! | 44.. | changes, then zeros up to a block |
+//! Records are framed as [`crate::store::record`] says. Their owner is the log's disk id, and their body the changes.
 //!
 //! A record that a power failure cut off ends the round. But if a record with a later number follows an
 //! unreadable one, the unreadable one was complete before. The journal is damaged then, and opening it fails.
@@ -27,18 +17,18 @@
 
 use std::io;
 
-use crc_fast::{CrcAlgorithm, checksum};
 use redb::StorageBackend;
 
 use super::super::types::DiskId;
 use crate::store::direct::{BLOCK, Block};
 use crate::store::error::Failure;
 use crate::store::folder::Backend;
+use crate::store::record::Framing;
 
-const MAGIC: &[u8; 4] = b"HWRJ";
-const HEAD: usize = 44;
-const MARK_MAGIC: &[u8; 4] = b"HWRM";
-const MARK_BYTES: usize = 40;
+type Records = Framing<16, 4>;
+type Mark = Framing<16, 0>;
+const HEAD: usize = Records::HEAD;
+const MARK_BYTES: usize = Mark::HEAD;
 
 pub(super) struct Journal {
     file: Backend,
@@ -57,26 +47,12 @@ pub(super) struct Journal {
     recorded: usize,
 }
 
-struct Record<'a> {
-    round: u64,
-    number: u64,
-    changes: &'a [u8],
+fn records_of(disk: DiskId) -> Records {
+    Framing { magic: *b"HWRJ", owner: disk.0.to_le_bytes() }
 }
 
-fn crc(bytes: &[u8]) -> u32 {
-    u32::try_from(checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("it has 32 bits")
-}
-
-/// Returns the record at the start of `bytes`, if there is a valid one that belongs to this log.
-fn record_at(bytes: &[u8], disk: DiskId) -> Option<Record<'_>> {
-    let head = bytes.get(..HEAD)?;
-    let u64_at = |at: usize| u64::from_le_bytes(*head[at..].first_chunk().expect("within the head"));
-    let u32_at = |at: usize| u32::from_le_bytes(*head[at..].first_chunk().expect("within the head"));
-    let is_ours = head.starts_with(MAGIC) && head[8..24] == disk.0.to_le_bytes();
-    let end = HEAD.checked_add(usize::try_from(u32_at(40)).ok()?)?;
-    let covered = bytes.get(8..end).filter(|_| is_ours)?;
-    let changes = &bytes[HEAD..end];
-    (crc(covered) == u32_at(4)).then(|| Record { round: u64_at(24), number: u64_at(32), changes })
+fn mark_of(disk: DiskId) -> Mark {
+    Framing { magic: *b"HWRM", owner: disk.0.to_le_bytes() }
 }
 
 /// Reads the mark. It contains the round and number of the record after the last one that is known to be durable.
@@ -86,16 +62,7 @@ fn read_mark(mark: &Backend, disk: DiskId) -> io::Result<Option<(u64, u64)>> {
         return Ok(None);
     }
     mark.read(0, &mut bytes)?;
-    let u64_at = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("within the mark"));
-    let is_ours = bytes.starts_with(MARK_MAGIC)
-        && bytes[4..8] == crc(&bytes[8..]).to_le_bytes()
-        && bytes[8..24] == disk.0.to_le_bytes();
-    Ok(is_ours.then(|| (u64_at(24), u64_at(32))))
-}
-
-/// Returns how many bytes a record with `changes` bytes of changes takes in the file.
-fn taken(changes: usize) -> usize {
-    (HEAD + changes).next_multiple_of(BLOCK)
+    Ok(mark_of(disk).read(&bytes, 0).map(|mark| (mark.round, mark.number)))
 }
 
 /// Creates the file of a new journal, and writes all of its `bytes`. Flushing blocks that
@@ -121,14 +88,14 @@ impl Journal {
         let mut bytes = vec![0; len];
         file.read(0, &mut bytes).map_err(io)?;
         let (mut at, mut number, mut changes) = (0, 0, Vec::new());
-        while let Some(record) = bytes.get(at..).and_then(|bytes| record_at(bytes, disk))
+        while let Some(record) = records_of(disk).read(&bytes, at)
             && (record.round, record.number) == (round, number)
         {
-            changes.extend_from_slice(record.changes);
-            at += taken(record.changes.len());
+            changes.extend_from_slice(record.body);
+            at += Records::taken(record.body.len());
             number += 1;
         }
-        let behind = (at..len).step_by(BLOCK).filter_map(|at| record_at(&bytes[at..], disk));
+        let behind = records_of(disk).scan(&bytes, at);
         let mut later = behind.filter(|record| (record.round, record.number) > (round, number));
         if let Some(later) = later.next() {
             return Err(Failure::Damaged(format!(
@@ -164,26 +131,19 @@ impl Journal {
 
     /// Whether the added changes still fit into the file in this round.
     pub fn has_room(&self) -> bool {
-        taken(self.changes.len() - self.recorded) <= self.len - self.at
+        Records::taken(self.changes.len() - self.recorded) <= self.len - self.at
     }
 
     /// Makes the added changes durable. After an error it is unknown
     /// whether they are durable; they can be added and written again.
     pub fn write(&mut self) -> io::Result<()> {
         let changes = &self.changes[self.recorded..];
-        let len = taken(changes.len());
+        let len = Records::taken(changes.len());
         let record = self.record.first(len);
-        record[..4].copy_from_slice(MAGIC);
-        record[8..24].copy_from_slice(&self.disk.0.to_le_bytes());
-        record[24..32].copy_from_slice(&self.round.to_le_bytes());
-        record[32..40].copy_from_slice(&self.number.to_le_bytes());
-        let bytes = u32::try_from(changes.len()).expect("a record is smaller than its file");
-        record[40..44].copy_from_slice(&bytes.to_le_bytes());
         let (covered, rest) = record.split_at_mut(HEAD + changes.len());
         covered[HEAD..].copy_from_slice(changes);
         rest.fill(0);
-        let crc = crc(&covered[8..]);
-        covered[4..8].copy_from_slice(&crc.to_le_bytes());
+        records_of(self.disk).seal(covered, self.round, self.number);
         self.file.write(self.at as u64, record)?;
         self.file.sync_data()?;
         self.recorded = self.changes.len();
@@ -196,12 +156,7 @@ impl Journal {
     /// Writes the mark, which says that all records so far are durable.
     fn put_mark(&self) {
         let mut bytes = [0; MARK_BYTES];
-        bytes[..4].copy_from_slice(MARK_MAGIC);
-        bytes[8..24].copy_from_slice(&self.disk.0.to_le_bytes());
-        bytes[24..32].copy_from_slice(&self.round.to_le_bytes());
-        bytes[32..].copy_from_slice(&self.number.to_le_bytes());
-        let crc = crc(&bytes[8..]);
-        bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+        mark_of(self.disk).seal(&mut bytes, self.round, self.number);
         // If this fails, damage of the last record is later taken
         // for a power failure. Nothing else depends on the mark.
         let _ = self.mark.write(0, &bytes);

@@ -12,9 +12,8 @@
 //! record is followed by another one of the same round, it was complete before: the file is
 //! damaged, and opening it fails. Otherwise a power failure has cut the record off.
 //!
-//! A record begins at a block boundary with the header `[magic u32][crc u32][round u64][number u64][bytes u64]`. The
-//! parts of the record follow. A part is either `[offset u64][length u64]` and `length` bytes, or the new length of
-//! the file and [`SET_LEN`]. Numbers are little endian. The checksum is the CRC-32C of everything that follows it.
+//! Records are framed as [`super::record`] says, and their bodies consist of parts. A part is either
+//! `[offset u64][length u64]` and `length` bytes, or the new length of the file and [`SET_LEN`].
 
 #![expect(clippy::disallowed_types, reason = "driver: the log thread writes while the control core reads")]
 
@@ -22,14 +21,15 @@ use std::io;
 use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crc_fast::{CrcAlgorithm, checksum};
 use redb::{BackendError, Database, DatabaseError, StorageBackend};
 
+use super::direct::BLOCK;
 use super::folder::Folder;
+use super::record::{Framing, Record};
 
-const MAGIC: u32 = 0x4857_4131;
-const BLOCK: usize = 4096;
-const HEAD: usize = 32;
+type Records = Framing<0, 8>;
+const RECORDS: Records = Framing { magic: *b"1AWH", owner: [] };
+const HEAD: usize = Records::HEAD;
 /// Value in the place of a part's length. It means that the part sets the length of the file.
 const SET_LEN: u64 = u64::MAX;
 
@@ -90,14 +90,8 @@ struct State {
 impl State {
     /// Completes the record that is being put together: pads it to whole blocks and fills in the header.
     fn seal(&mut self) {
-        let bytes = self.record.len() - HEAD;
+        RECORDS.seal(&mut self.record, self.round, self.number);
         self.record.resize(self.record.len().next_multiple_of(BLOCK), 0);
-        self.record[..4].copy_from_slice(&MAGIC.to_le_bytes());
-        for (at, value) in [(8, self.round), (16, self.number), (24, bytes as u64)] {
-            self.record[at..at + 8].copy_from_slice(&value.to_le_bytes());
-        }
-        let crc = crc(&self.record[8..HEAD + bytes]);
-        self.record[4..8].copy_from_slice(&crc.to_le_bytes());
     }
 
     fn put(&mut self, first: u64, second: u64, bytes: &[u8]) {
@@ -112,21 +106,8 @@ impl State {
     }
 }
 
-fn crc(bytes: &[u8]) -> u32 {
-    u32::try_from(checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("it has 32 bits")
-}
-
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
-}
-
-/// Returns the round, number and parts of the record at the start of `bytes`, if there is one.
-fn record_at(bytes: &[u8]) -> Option<(u64, u64, &[u8])> {
-    let is_one = bytes.first_chunk() == Some(&MAGIC.to_le_bytes());
-    let (round, number) = (u64_at(bytes, 8)?, u64_at(bytes, 16)?);
-    let end = usize::try_from(u64_at(bytes, 24)?).ok()?.checked_add(HEAD)?;
-    let covered = bytes.get(8..end).filter(|_| is_one)?;
-    (crc(covered).to_le_bytes() == bytes[4..8]).then_some((round, number, &bytes[HEAD..end]))
 }
 
 impl<B: StorageBackend> Ahead<B> {
@@ -139,10 +120,8 @@ impl<B: StorageBackend> Ahead<B> {
         // lost even its length. The records contain all of it then.
         replay(&bytes, &main)?;
         main.sync_data()?;
-        let rounds =
-            bytes.chunks(BLOCK).enumerate().filter(|(_, block)| block.starts_with(&MAGIC.to_le_bytes()));
         // The records of earlier rounds in the file must not look like those of the next round.
-        let last = rounds.filter_map(|(_, block)| u64_at(block, 8)).max().unwrap_or(0);
+        let last = bytes.chunks(BLOCK).filter_map(|block| RECORDS.claimed_round(block)).max().unwrap_or(0);
         if records.len()? < round_bytes {
             // The blocks are written now, because the first flush of a block costs more: the file system has
             // to allocate it.
@@ -205,11 +184,11 @@ impl<B: StorageBackend> Ahead<B> {
 /// it is so small that a power failure leaves either it or the first record of the previous round.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
-    while let Some((round, number, mut parts)) = bytes.get(at..).and_then(record_at) {
+    while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {
         if (round, number) != next.unwrap_or((round, 0)) {
             break;
         }
-        at += (HEAD + parts.len()).next_multiple_of(BLOCK);
+        at += Records::taken(parts.len());
         next = Some((round, number + 1));
         while let (Some(first), Some(second)) = (u64_at(parts, 0), u64_at(parts, 8)) {
             parts = &parts[16..];
@@ -226,9 +205,9 @@ fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
             parts = rest;
         }
     }
-    let behind = (at..bytes.len()).step_by(BLOCK).filter_map(|at| record_at(&bytes[at..]));
     let is_later = |(round, number)| next.is_none_or(|(last, next)| round == last && number > next);
-    match behind.map(|(round, number, _)| (round, number)).find(|record| is_later(*record)) {
+    match RECORDS.scan(bytes, at).map(|record| (record.round, record.number)).find(|record| is_later(*record))
+    {
         Some((_, later)) => {
             let number = next.map_or(0, |(_, number)| number);
             let why = format!(

@@ -95,7 +95,7 @@ fn a_record_that_was_flushed_and_is_damaged_is_refused() {
         put(&database, number, 500);
     }
     let whole = records.bytes();
-    let holds_pages = |at: &usize| record_at(&whole[*at..]).is_some_and(|(_, _, parts)| !parts.is_empty());
+    let holds_pages = |at: &usize| RECORDS.read(&whole, *at).is_some_and(|record| !record.body.is_empty());
     let flushed: Vec<usize> = (0..whole.len()).step_by(BLOCK).filter(holds_pages).collect();
     assert!(flushed.len() >= 5, "{flushed:?}");
     for at in flushed {

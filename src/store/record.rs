@@ -1,0 +1,79 @@
+//! The framing of records in the small files in front of databases: the write-ahead file and the Raft journal. Pure.
+//!
+//! A record begins at a block boundary with `[magic u32][crc u32][owner][round u64][number u64][length]`. Its body and
+//! zeros up to the next block follow. Numbers are little endian. The checksum is the CRC-32C from `owner` to the end of
+//! the body. The sizes of `owner` and `length` depend on the file.
+
+use crc_fast::{CrcAlgorithm, checksum};
+
+use super::direct::BLOCK;
+
+/// The framing of one file, whose `owner` and `length` have so many bytes.
+#[derive(Clone, Copy)]
+pub struct Framing<const OWNER: usize, const LENGTH: usize> {
+    pub magic: [u8; 4],
+    /// Identifies the log that the file belongs to. Records of another owner are not valid.
+    pub owner: [u8; OWNER],
+}
+
+pub struct Record<'a> {
+    /// The records that fill the file once are a round.
+    pub round: u64,
+    /// The record's number within its round, from 0.
+    pub number: u64,
+    pub body: &'a [u8],
+}
+
+impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
+    const ROUND_AT: usize = 8 + OWNER;
+    /// Size of the header in bytes.
+    pub const HEAD: usize = Self::ROUND_AT + 16 + LENGTH;
+
+    /// Returns how many bytes of the file a record takes whose body has `body` bytes.
+    pub fn taken(body: usize) -> usize {
+        (Self::HEAD + body).next_multiple_of(BLOCK)
+    }
+
+    /// Fills in the header of `record`, which ends with the last byte of its body.
+    pub fn seal(&self, record: &mut [u8], round: u64, number: u64) {
+        let length = ((record.len() - Self::HEAD) as u64).to_le_bytes();
+        let mut at = 8;
+        for field in [&self.owner[..], &round.to_le_bytes(), &number.to_le_bytes(), &length[..LENGTH]] {
+            record[at..at + field.len()].copy_from_slice(field);
+            at += field.len();
+        }
+        let crc = crc(&record[8..]);
+        record[..4].copy_from_slice(&self.magic);
+        record[4..8].copy_from_slice(&crc);
+    }
+
+    /// Returns the record at the offset `at` of the file, if there is a valid one.
+    pub fn read<'a>(&self, file: &'a [u8], at: usize) -> Option<Record<'a>> {
+        let bytes = file.get(at..)?;
+        let round = self.claimed_round(bytes)?;
+        let (number, length) = bytes[Self::ROUND_AT + 8..Self::HEAD].split_at(8);
+        let record = bytes.get(..Self::HEAD.checked_add(usize::try_from(integer(length)).ok()?)?)?;
+        let is_whole = crc(&record[8..]) == record[4..8];
+        is_whole.then(|| Record { round, number: integer(number), body: &record[Self::HEAD..] })
+    }
+
+    /// Returns the round that the header at the start of `bytes` names, even if its record is damaged.
+    pub fn claimed_round(&self, bytes: &[u8]) -> Option<u64> {
+        let head = bytes.get(..Self::HEAD)?;
+        let is_ours = head.starts_with(&self.magic) && head[8..Self::ROUND_AT] == self.owner;
+        is_ours.then(|| integer(&head[Self::ROUND_AT..][..8]))
+    }
+
+    /// Returns the valid records in all blocks from the offset `from` on.
+    pub fn scan(self, file: &[u8], from: usize) -> impl Iterator<Item = Record<'_>> {
+        (from..file.len()).step_by(BLOCK).filter_map(move |at| self.read(file, at))
+    }
+}
+
+fn integer(little_endian: &[u8]) -> u64 {
+    little_endian.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
+}
+
+fn crc(bytes: &[u8]) -> [u8; 4] {
+    u32::try_from(checksum(CrcAlgorithm::Crc32Iscsi, bytes)).expect("it has 32 bits").to_le_bytes()
+}
