@@ -119,7 +119,7 @@ pub struct FollowerStats {
 }
 
 /// A histogram of durations whose buckets are powers of two.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Latencies {
     pub count: u64,
     /// Number of durations per bucket. Bucket `i` counts those of at least 2^(i-1) and less than

@@ -24,8 +24,8 @@ pub struct Known {
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
     pub is_going: bool,
-    /// The request that removes the group, and the group's index in it.
-    pub removed_by: Option<(AskId, usize)>,
+    /// The requests that remove the group, each with the group's index in it.
+    pub removed_by: Vec<(AskId, usize)>,
 }
 
 impl Known {

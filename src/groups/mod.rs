@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-pub use self::coordinator::{Coordinator, GroupStats};
+pub use self::coordinator::{Coordinator, GroupOffset, GroupStats};
 use highwater_metadata::groups::request::GroupReply;
 use highwater_metadata::image::Image;
 

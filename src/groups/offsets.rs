@@ -101,6 +101,14 @@ pub(super) fn get_text(bytes: &mut &[u8]) -> Option<String> {
 }
 
 impl Change {
+    /// Returns an upper bound for the size of the change's record, in bytes.
+    pub fn bytes_max(&self) -> usize {
+        self.group.len()
+            + self.topic.len()
+            + self.new.as_ref().map_or(0, |kept| kept.committed.metadata.len())
+            + 64
+    }
+
     pub fn key(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(10 + self.group.len() + self.topic.len());
         out.put_u16(KEY_VERSION);

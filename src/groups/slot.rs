@@ -17,8 +17,8 @@ use super::offsets::{Change, replay};
 const RETRY: Duration = Duration::from_millis(50);
 /// How long an append may wait for the other replicas.
 const APPEND_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of changes in one append.
-const CHANGES_MAX: usize = 5000;
+/// Commits share an append up to this size in bytes, which is half of what Kafka allows a batch by default.
+const APPEND_BYTES_MAX: usize = 512 * 1024;
 const READ_BYTES: u32 = 1024 * 1024;
 
 /// Changes that are appended together, and who waits for them.
@@ -134,10 +134,10 @@ impl<W> Slot<W> {
             },
             Phase::Ready if self.waiting.is_empty() => return None,
             Phase::Ready => {
-                let mut count = 0;
+                let mut bytes = 0;
                 let mut fits = |commit: &Commit<W>| {
-                    count += commit.changes.len();
-                    count <= CHANGES_MAX
+                    bytes += commit.changes.iter().map(Change::bytes_max).sum::<usize>();
+                    bytes <= APPEND_BYTES_MAX
                 };
                 let taken = self.waiting.iter().take_while(|commit| fits(commit)).count().max(1);
                 self.appending = self.waiting.drain(..taken).collect();

@@ -9,7 +9,7 @@ use rand_xoshiro::rand_core::RngCore as _;
 
 use super::{Asker, Control, Phase};
 use crate::io::Output;
-use highwater_groups::{AskId, Draw};
+use highwater_groups::{AskId, Draw, GroupOffset};
 use highwater_metadata::command::Command;
 use highwater_metadata::groups::request::{GroupError, GroupRequest};
 use highwater_metadata::image::Image;
@@ -29,6 +29,11 @@ impl Control {
     /// first input, and at least every second while it runs, because the wall clock may be set at any time.
     pub fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         self.wall = (now, wall_ms);
+    }
+
+    /// Returns the committed offsets of the groups that this node coordinates.
+    pub fn group_offsets(&self) -> impl Iterator<Item = GroupOffset> {
+        self.groups.offsets()
     }
 
     /// Gives the coordinator the present time.

@@ -161,3 +161,55 @@ fn g29_groups_are_listed_by_state_and_type_in_any_case() {
     assert_eq!([listed(&[], &[]), listed(&["stable"], &["CLASSIC"])], [1, 1]);
     assert_eq!([listed(&["Empty"], &[]), listed(&[], &["consumer"])], [0, 0]);
 }
+
+#[test]
+fn every_request_to_delete_a_group_is_answered() {
+    let delete = || GroupRequest::Delete { groups: vec!["g".into()] };
+    let mut world = World::new();
+    assert_eq!(world.commit(-1, "", 5), Ok(()));
+    world.answers = false;
+    let asks = [world.ask(delete()), world.ask(delete())];
+    world.answers = true;
+    world.work();
+    for ask in asks {
+        assert_eq!(world.reply(ask), Some(GroupReply::Delete(vec![Ok(())])));
+    }
+}
+
+#[test]
+fn a_deletion_that_waits_for_the_metadata_log_ends_with_its_coordinator() {
+    let mut world = World::new();
+    let leave = vec![Leaving { member: world.stable(1).remove(0).member, instance: None }];
+    world.ask(GroupRequest::Leave { group: "g".into(), members: leave });
+    world.answers = false;
+    let ask = world.ask(GroupRequest::Delete { groups: vec!["g".into()] });
+    world.elect(OTHER, 2);
+    assert_eq!(world.reply(ask), Some(GroupReply::Delete(vec![Err(GroupError::NotCoordinator)])));
+}
+
+#[test]
+fn commits_that_wait_together_fit_into_a_batch() {
+    let mut world = World::new();
+    world.answers = false;
+    for _ in 0..100 {
+        let caller = Caller { group: "g".repeat(30_000), generation: -1, ..Caller::default() };
+        let topics = vec![("orders".to_owned(), vec![(0, Committed::default())])];
+        world.ask(GroupRequest::CommitOffsets(CommitOffsets { caller, topics, ..CommitOffsets::default() }));
+    }
+    world.answers = true;
+    world.work();
+    assert_eq!(world.end, 100);
+    assert!(world.log.iter().all(|batch| batch.len() < 1 << 20));
+}
+
+#[test]
+fn metrics_have_the_committed_offsets_and_the_time_of_commits() {
+    let mut world = World::new();
+    world.answers = false;
+    world.ask_commit(-1, "", 5);
+    (world.answers, world.now) = (true, world.now + SECOND);
+    world.work();
+    let offset = GroupOffset { group: "g".into(), topic: "orders".into(), partition: 0, offset: 5 };
+    assert_eq!(world.groups.offsets().collect::<Vec<_>>(), [offset]);
+    assert_eq!((world.groups.stats().offsets, world.groups.stats().commit_times.sum), (1, SECOND));
+}

@@ -4,11 +4,14 @@
 //! the replies, operations and changes of groups that result. A group begins to exist with its first member or its
 //! first committed offset. When another node becomes the leader of a slot, everything here about its groups is dropped.
 
+mod removal;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op};
+use highwater_shards::stats::Latencies;
 use highwater_shards::time::{Instant, TimerTable};
 
 use super::classic::{has_valid_session, new_id};
@@ -23,13 +26,11 @@ use highwater_metadata::groups::request::{
     Join, JoinRefused, ListFilter, Listed,
 };
 use highwater_metadata::groups::slots::slot_of;
-use highwater_metadata::groups::{CONSUMER, GroupChange, StoredGroup};
+use highwater_metadata::groups::{GroupChange, StoredGroup};
 use highwater_metadata::image::Image;
 
 /// Interval at which expired offsets and groups are looked for.
 const EXPIRE_EVERY: Duration = Duration::from_secs(10 * 60);
-/// How long the offsets of a group are kept after it has become empty, in ms.
-const RETENTION_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
@@ -42,6 +43,8 @@ enum Timer {
 pub struct GroupStats {
     pub groups: u64,
     pub members: u64,
+    /// Number of committed offsets of all groups.
+    pub offsets: u64,
     /// Generations that began since the start.
     pub rebalances: u64,
     /// Members whose session ran out.
@@ -50,12 +53,24 @@ pub struct GroupStats {
     pub commits: u64,
     /// Commits that could not be stored.
     pub commits_failed: u64,
+    /// The times from the arrival of commits at the coordinator to their answers.
+    pub commit_times: Latencies,
+}
+
+/// The committed offset of a group in one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GroupOffset {
+    pub group: String,
+    pub topic: String,
+    pub partition: i32,
+    pub offset: i64,
 }
 
 /// Who waits for a commit, and what follows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Waiter {
-    Commit(AskId),
+    /// A client has committed offsets at this time.
+    Commit(AskId, Instant),
     /// Offsets are removed at a client's request, whose results are in `Coordinator::partial`.
     Delete(AskId),
     /// The group itself goes once its offsets are gone.
@@ -139,7 +154,25 @@ impl Coordinator {
 
     pub fn stats(&self) -> GroupStats {
         let members = self.groups.values().map(|known| known.group.members() as u64).sum();
-        GroupStats { groups: self.groups.len() as u64, members, ..self.stats }
+        let topics = self.groups.values().flat_map(|known| known.offsets.topics());
+        let offsets = topics.map(|(_, partitions)| partitions.len() as u64).sum();
+        GroupStats { groups: self.groups.len() as u64, members, offsets, ..self.stats }
+    }
+
+    /// Returns the committed offsets of all groups, ordered by group, topic and partition.
+    pub fn offsets(&self) -> impl Iterator<Item = GroupOffset> {
+        let topics = self
+            .groups
+            .iter()
+            .flat_map(|(group, known)| known.offsets.topics().map(move |topic| (group, topic)));
+        topics.flat_map(|(group, (topic, partitions))| {
+            partitions.iter().map(|(&partition, kept)| GroupOffset {
+                group: group.clone(),
+                topic: topic.clone(),
+                partition,
+                offset: kept.committed.offset,
+            })
+        })
     }
 
     /// Takes up the slots that this node leads now, and drops those that it leads no more.
@@ -187,6 +220,7 @@ impl Coordinator {
             let known = self.groups.get_mut(&name).expect("its name was just taken");
             known.refuse_waiting(GroupError::NotCoordinator, &mut self.replies);
             self.with_group(draw, &name, |group, cx| group.give_up(cx, GroupError::NotCoordinator));
+            self.end_removal(&name, Err(GroupError::NotCoordinator));
             self.forget(&name);
         }
     }
@@ -197,27 +231,6 @@ impl Coordinator {
             self.timers.cancel(Timer::Group(known.no));
             self.to_store.remove(name);
         }
-    }
-
-    /// Removes the offsets of topics that were deleted.
-    pub fn on_topics_deleted(&mut self) {
-        let names: Vec<String> = self.groups.keys().cloned().collect();
-        for name in names {
-            let offsets = &self.groups[&name].offsets;
-            let gone = offsets.topics().filter(|(topic, _)| self.image.topic(topic).is_none());
-            let gone: Vec<(String, i32)> =
-                gone.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p))).collect();
-            self.remove_offsets(&name, gone, Waiter::Nobody);
-        }
-    }
-
-    /// Appends records that remove offsets of a group.
-    fn remove_offsets(&mut self, group: &str, partitions: Vec<(String, i32)>, waiter: Waiter) {
-        let changes: Vec<Change> = partitions
-            .into_iter()
-            .map(|(topic, partition)| Change { group: group.to_owned(), topic, partition, new: None })
-            .collect();
-        self.commit(group, changes, waiter);
     }
 
     fn commit(&mut self, group: &str, changes: Vec<Change>, waiter: Waiter) {
@@ -457,7 +470,7 @@ impl Coordinator {
                 changes.push(Change { group: group.clone(), topic: topic.clone(), partition, new });
             }
         }
-        self.commit(&group, changes, Waiter::Commit(ask));
+        self.commit(&group, changes, Waiter::Commit(ask, self.now));
     }
 
     /// Answers the requests for offsets whose commits have ended, or all of them if this node no longer leads the slot.
@@ -479,39 +492,6 @@ impl Coordinator {
         }
     }
 
-    fn delete_offsets(
-        &mut self,
-        ask: AskId,
-        group: &str,
-        topics: Vec<(String, Vec<i32>)>,
-    ) -> Result<(), GroupError> {
-        let known = self.groups.get(group).ok_or(GroupError::UnknownGroup)?;
-        let is_empty = known.group.is_empty();
-        if !is_empty && known.group.protocol_type() != CONSUMER {
-            return Err(GroupError::NotEmpty);
-        }
-        // A subscription that cannot be read may be to any topic.
-        let subscribed = known.group.subscribed(&self.image);
-        let is_subscribed =
-            |topic: &String| !is_empty && subscribed.as_ref().is_none_or(|all| all.contains(topic));
-        let (mut results, mut gone) = (Vec::new(), Vec::new());
-        for (topic, partitions) in topics {
-            for partition in partitions {
-                if is_subscribed(&topic) {
-                    results.push(Some(Err(GroupError::Subscribed)));
-                } else {
-                    results.push(Some(Ok(())));
-                    if known.offsets.get(&topic, partition).is_some() {
-                        gone.push((topic.clone(), partition));
-                    }
-                }
-            }
-        }
-        self.partial.insert(ask, results);
-        self.remove_offsets(group, gone, Waiter::Delete(ask));
-        Ok(())
-    }
-
     fn list(&self, filter: &ListFilter) -> Result<Vec<Listed>, GroupError> {
         if self.slots.values().any(|slot| !slot.is_ready()) {
             return Err(GroupError::Loading);
@@ -529,50 +509,13 @@ impl Coordinator {
         Ok(all.collect())
     }
 
-    fn delete(&mut self, ask: AskId, groups: &[String], leads: bool) {
-        self.partial.insert(ask, vec![None; groups.len()]);
-        for (at, name) in groups.iter().enumerate() {
-            let checked = if leads { self.check(name) } else { Err(GroupError::NotCoordinator) };
-            let result = checked.and_then(|()| match self.groups.get(name) {
-                None => Err(GroupError::UnknownGroup),
-                Some(known) if !known.group.is_empty() => Err(GroupError::NotEmpty),
-                Some(_) => Ok(()),
-            });
-            match result {
-                Ok(()) => self.remove_group(name, Some((ask, at))),
-                Err(error) => self.fill(ask, at, Err(error)),
-            }
-        }
-        self.finish_partial(ask);
-    }
-
-    /// Removes a group with all of its offsets.
-    fn remove_group(&mut self, name: &str, waiter: Option<(AskId, usize)>) {
-        let known = self.groups.get_mut(name).expect("the caller found it");
-        (known.is_going, known.removed_by) = (true, waiter);
-        let topics = known.offsets.topics();
-        let all = topics.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p))).collect();
-        self.remove_offsets(name, all, Waiter::Remove);
-    }
-
-    fn fill(&mut self, ask: AskId, at: usize, result: Result<(), GroupError>) {
-        if let Some(results) = self.partial.get_mut(&ask) {
-            results[at].get_or_insert(result);
-        }
-    }
-
-    fn finish_partial(&mut self, ask: AskId) {
-        let Some(results) = self.partial.get(&ask) else { return };
-        if results.iter().all(Option::is_some) {
-            let results = self.partial.remove(&ask).unwrap_or_default().into_iter().flatten().collect();
-            self.replies.push((ask, GroupReply::Delete(results)));
-        }
-    }
-
     /// Tells whoever waits for a commit how it ended.
     fn end(&mut self, group: &str, waiter: Waiter, result: Result<(), GroupError>) {
         match waiter {
-            Waiter::Commit(ask) => self.replies.push((ask, GroupReply::CommitOffsets(result))),
+            Waiter::Commit(ask, since) => {
+                self.stats.commit_times.record(self.now.since(since));
+                self.replies.push((ask, GroupReply::CommitOffsets(result)));
+            }
             Waiter::Delete(ask) => {
                 let results = self.partial.remove(&ask).unwrap_or_default().into_iter().flatten().collect();
                 self.replies.push((ask, GroupReply::DeleteOffsets(result.map(|()| results))));
@@ -582,20 +525,6 @@ impl Coordinator {
             }
             Waiter::Remove => self.end_removal(group, result),
             Waiter::Nobody => {}
-        }
-    }
-
-    /// Tells whoever removes a group how it ended. After an error the group stays.
-    fn end_removal(&mut self, group: &str, result: Result<(), GroupError>) {
-        let Some(known) = self.groups.get_mut(group) else { return };
-        known.is_going = false;
-        let waiter = known.removed_by.take();
-        if result.is_ok() {
-            self.forget(group);
-        }
-        if let Some((ask, at)) = waiter {
-            self.fill(ask, at, result);
-            self.finish_partial(ask);
         }
     }
 
@@ -762,26 +691,6 @@ impl Coordinator {
                     self.expire();
                     self.timers.set(Timer::Expire, self.now + EXPIRE_EVERY);
                 }
-            }
-        }
-    }
-
-    /// Removes offsets that nobody has needed for long, and empty groups without offsets.
-    fn expire(&mut self) {
-        let oldest_ms = self.wall_ms - RETENTION_MS;
-        let names: Vec<String> = self.groups.keys().cloned().collect();
-        for name in names {
-            let known = &self.groups[&name];
-            let is_empty = known.group.is_empty();
-            // A rebalance may change what the group is subscribed to.
-            if !is_empty && known.group.state() != "Stable" {
-                continue;
-            }
-            let old = known.old_offsets(&self.image, oldest_ms);
-            if is_empty && known.offsets.is_empty() && !known.is_going {
-                self.remove_group(&name, None);
-            } else if !old.is_empty() {
-                self.remove_offsets(&name, old, Waiter::Nobody);
             }
         }
     }

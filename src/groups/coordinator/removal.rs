@@ -1,0 +1,144 @@
+//! Removes offsets and groups: on request, with their topic, or when they have expired. Pure.
+
+use highwater_metadata::groups::CONSUMER;
+use highwater_metadata::groups::request::{GroupError, GroupReply};
+
+use super::{Coordinator, Waiter};
+use crate::AskId;
+use crate::offsets::Change;
+
+/// How long the offsets of a group are kept after it has become empty, in ms.
+const RETENTION_MS: i64 = 7 * 24 * 60 * 60 * 1000;
+
+impl Coordinator {
+    /// Removes the offsets of topics that were deleted.
+    pub fn on_topics_deleted(&mut self) {
+        let names: Vec<String> = self.groups.keys().cloned().collect();
+        for name in names {
+            let offsets = &self.groups[&name].offsets;
+            let gone = offsets.topics().filter(|(topic, _)| self.image.topic(topic).is_none());
+            let gone: Vec<(String, i32)> =
+                gone.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p))).collect();
+            self.remove_offsets(&name, gone, Waiter::Nobody);
+        }
+    }
+
+    /// Appends records that remove offsets of a group.
+    fn remove_offsets(&mut self, group: &str, partitions: Vec<(String, i32)>, waiter: Waiter) {
+        let changes: Vec<Change> = partitions
+            .into_iter()
+            .map(|(topic, partition)| Change { group: group.to_owned(), topic, partition, new: None })
+            .collect();
+        self.commit(group, changes, waiter);
+    }
+
+    pub(super) fn delete_offsets(
+        &mut self,
+        ask: AskId,
+        group: &str,
+        topics: Vec<(String, Vec<i32>)>,
+    ) -> Result<(), GroupError> {
+        let known = self.groups.get(group).ok_or(GroupError::UnknownGroup)?;
+        let is_empty = known.group.is_empty();
+        if !is_empty && known.group.protocol_type() != CONSUMER {
+            return Err(GroupError::NotEmpty);
+        }
+        // A subscription that cannot be read may be to any topic.
+        let subscribed = known.group.subscribed(&self.image);
+        let is_subscribed =
+            |topic: &String| !is_empty && subscribed.as_ref().is_none_or(|all| all.contains(topic));
+        let (mut results, mut gone) = (Vec::new(), Vec::new());
+        for (topic, partitions) in topics {
+            for partition in partitions {
+                if is_subscribed(&topic) {
+                    results.push(Some(Err(GroupError::Subscribed)));
+                } else {
+                    results.push(Some(Ok(())));
+                    if known.offsets.get(&topic, partition).is_some() {
+                        gone.push((topic.clone(), partition));
+                    }
+                }
+            }
+        }
+        self.partial.insert(ask, results);
+        self.remove_offsets(group, gone, Waiter::Delete(ask));
+        Ok(())
+    }
+
+    pub(super) fn delete(&mut self, ask: AskId, groups: &[String], leads: bool) {
+        self.partial.insert(ask, vec![None; groups.len()]);
+        for (at, name) in groups.iter().enumerate() {
+            let checked = if leads { self.check(name) } else { Err(GroupError::NotCoordinator) };
+            let result = checked.and_then(|()| match self.groups.get(name) {
+                None => Err(GroupError::UnknownGroup),
+                Some(known) if !known.group.is_empty() => Err(GroupError::NotEmpty),
+                Some(_) => Ok(()),
+            });
+            match result {
+                Ok(()) => self.remove_group(name, Some((ask, at))),
+                Err(error) => self.fill(ask, at, Err(error)),
+            }
+        }
+        self.finish_partial(ask);
+    }
+
+    /// Removes a group with all of its offsets.
+    fn remove_group(&mut self, name: &str, waiter: Option<(AskId, usize)>) {
+        let known = self.groups.get_mut(name).expect("the caller found it");
+        known.removed_by.extend(waiter);
+        if std::mem::replace(&mut known.is_going, true) {
+            return;
+        }
+        let topics = known.offsets.topics();
+        let all = topics.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p))).collect();
+        self.remove_offsets(name, all, Waiter::Remove);
+    }
+
+    fn fill(&mut self, ask: AskId, at: usize, result: Result<(), GroupError>) {
+        if let Some(results) = self.partial.get_mut(&ask) {
+            results[at].get_or_insert(result);
+        }
+    }
+
+    fn finish_partial(&mut self, ask: AskId) {
+        let Some(results) = self.partial.get(&ask) else { return };
+        if results.iter().all(Option::is_some) {
+            let results = self.partial.remove(&ask).unwrap_or_default().into_iter().flatten().collect();
+            self.replies.push((ask, GroupReply::Delete(results)));
+        }
+    }
+
+    /// Tells whoever removes a group how it ended. After an error the group stays.
+    pub(super) fn end_removal(&mut self, group: &str, result: Result<(), GroupError>) {
+        let Some(known) = self.groups.get_mut(group) else { return };
+        known.is_going = false;
+        let waiters = std::mem::take(&mut known.removed_by);
+        if result.is_ok() {
+            self.forget(group);
+        }
+        for (ask, at) in waiters {
+            self.fill(ask, at, result);
+            self.finish_partial(ask);
+        }
+    }
+
+    /// Removes offsets that nobody has needed for long, and empty groups without offsets.
+    pub(super) fn expire(&mut self) {
+        let oldest_ms = self.wall_ms - RETENTION_MS;
+        let names: Vec<String> = self.groups.keys().cloned().collect();
+        for name in names {
+            let known = &self.groups[&name];
+            let is_empty = known.group.is_empty();
+            // A rebalance may change what the group is subscribed to.
+            if !is_empty && known.group.state() != "Stable" {
+                continue;
+            }
+            let old = known.old_offsets(&self.image, oldest_ms);
+            if is_empty && known.offsets.is_empty() && !known.is_going {
+                self.remove_group(&name, None);
+            } else if !old.is_empty() {
+                self.remove_offsets(&name, old, Waiter::Nobody);
+            }
+        }
+    }
+}
