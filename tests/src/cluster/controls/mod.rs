@@ -60,6 +60,8 @@ struct Member {
     /// Whether the other nodes were told that this node is dead.
     mourned: bool,
     timer: Option<Instant>,
+    /// How often the timer was set. Only the event of the last time counts.
+    timers: u64,
 }
 
 #[derive(Debug)]
@@ -90,7 +92,7 @@ pub enum ForNode {
     Host(host::Event),
     /// The node applies the next entry of the metadata log.
     Deliver,
-    Timer,
+    Timer(u64),
     /// The node asks for its leadership lease.
     AskForLease,
 }
@@ -98,7 +100,7 @@ pub enum ForNode {
 impl Member {
     fn new(node: usize) -> Self {
         let host = Host::new(node_id(node));
-        Self { host, stopped: false, heard: Instant::ZERO, mourned: false, timer: None }
+        Self { host, stopped: false, heard: Instant::ZERO, mourned: false, timer: None, timers: 0 }
     }
 }
 
@@ -109,9 +111,10 @@ impl Planes {
         let outputs = member.host.handle(clock, input)?;
         let (life, timer) = (member.host.life, member.host.control.as_ref().and_then(Control::poll_timeout));
         if timer != member.timer {
-            member.timer = timer;
+            (member.timer, member.timers) = (timer, member.timers + 1);
             if let Some(at) = timer {
-                cx.later.push((cx.now + at.since(clock), Event::Node(node, life, ForNode::Timer)));
+                cx.later
+                    .push((cx.now + at.since(clock), Event::Node(node, life, ForNode::Timer(member.timers))));
             }
         }
         for output in outputs {
@@ -197,7 +200,8 @@ impl Planes {
             }
             ForNode::Host(event) => self.members[node].host.on_event(event),
             ForNode::Deliver => return self.on_deliver(node, cx),
-            ForNode::Timer => {
+            ForNode::Timer(number) if number != self.members[node].timers => None,
+            ForNode::Timer(number) => {
                 let clock = cx.net.clock(node, cx.now);
                 let member = &mut self.members[node];
                 member.timer = member.host.control.as_ref().expect("it is up").poll_timeout();
@@ -205,8 +209,10 @@ impl Planes {
                     Some(_) => Some(Input::Timeout),
                     None => {
                         if let Some(at) = member.timer {
-                            cx.later
-                                .push((cx.now + at.since(clock), Event::Node(node, life, ForNode::Timer)));
+                            cx.later.push((
+                                cx.now + at.since(clock),
+                                Event::Node(node, life, ForNode::Timer(number)),
+                            ));
                         }
                         None
                     }
@@ -376,8 +382,9 @@ impl Plane<SimWire> for Planes {
                     cx.later.push((soon, to_host(node, life, host::Event::Lost(proposal))));
                     return Ok(());
                 }
+                let fenced = groups::Fenced::of(&entry, self.oracle.newest());
                 self.append(entry, Some(origin), cx.config);
-                Ok(())
+                fenced.check(self.oracle.newest())
             }
             Event::Asked { node, life, asking, asked } => {
                 let leader = self.oracle.leader.filter(|&l| l != node && is_reached(l, cx));

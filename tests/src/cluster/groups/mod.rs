@@ -5,6 +5,7 @@
 //! Checked are: a partition never has two owners (by what each of them was told, and when it asked); no committed offset
 //! goes back; no generation goes back; and when the faults are over, every group gets its work done again.
 
+mod fenced;
 mod member;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use highwater::metadata::groups::request::{GroupError, GroupReply, GroupRequest,
 use highwater::metadata::image::Image;
 use highwater_shards::time::Instant;
 
+pub use self::fenced::Fenced;
 use self::member::{Member, Open, Phase, Protocol, REBALANCE, assigned, assignments, name_of};
 use super::config::Config;
 use super::index_of;
