@@ -8,10 +8,9 @@
 
 use std::time::{Duration, Instant};
 
-use std::sync::mpsc;
-
-use highwater::shards::batch::BatchWriter;
-use highwater::{Config, Core, Engine, Record, Resident, Result as Outcome, Start, Topic};
+use highwater::{
+    AppendId, Caller, Config, Core, Engine, Partition, Record, Resident, Result as Outcome, Start, Topic,
+};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -21,39 +20,28 @@ const DURATION: Duration = Duration::from_secs(3);
 /// Appends one record after the other on the partition's core, and measures how long each takes to be acknowledged.
 #[derive(Default)]
 struct OnCore {
-    sent: Option<Instant>,
+    sent: Option<(Instant, Partition, Caller<Vec<Duration>>)>,
     took: Vec<Duration>,
-    done: Option<mpsc::Sender<Vec<Duration>>>,
-}
-
-impl OnCore {
-    fn append(&mut self, core: &mut Core<'_, '_>) {
-        let mut records = BatchWriter::with_capacity(1100);
-        let now = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .expect("it is later than 1970");
-        records.push(now.as_millis() as i64, None, Some(&[7; 1024]), &[]);
-        self.sent = Some(Instant::now());
-        core.append("replicated", 0, records, 0).expect("the partition is here");
-    }
 }
 
 impl Resident for OnCore {
-    type Call = mpsc::Sender<Vec<Duration>>;
+    type Call = ();
+    type Answer = Vec<Duration>;
 
-    fn call(&mut self, core: &mut Core<'_, '_>, done: Self::Call) {
-        self.done = Some(done);
-        self.append(core);
+    fn call(&mut self, core: &mut Core<'_>, partition: &Partition, (): (), caller: Caller<Self::Answer>) {
+        if self.took.len() == 100_000 {
+            return caller.answer(Ok(std::mem::take(&mut self.took)));
+        }
+        self.sent = Some((Instant::now(), partition.clone(), caller));
+        core.append(partition, &[Record::new(&[7; 1024])]);
     }
 
-    fn appended(&mut self, core: &mut Core<'_, '_>, _: u64, offset: Outcome<u64>) {
-        offset.expect("the node has room");
-        self.took.extend(self.sent.take().map(|sent| sent.elapsed()));
-        match &self.done {
-            Some(done) if self.took.len() == 100_000 => {
-                done.send(std::mem::take(&mut self.took)).expect("main waits")
-            }
-            _ => self.append(core),
+    fn appended(&mut self, core: &mut Core<'_>, _: AppendId, offset: Outcome<u64>) {
+        let (sent, partition, caller) = self.sent.take().expect("one record is under way");
+        self.took.push(sent.elapsed());
+        match offset {
+            Ok(_) => self.call(core, &partition, (), caller),
+            Err(error) => caller.answer(Err(error)),
         }
     }
 }
@@ -80,13 +68,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         report(durability, took);
     }
-    let (done, took) = mpsc::channel();
-    engine.resident::<OnCore>().expect("it was given one").call("replicated", 0, done)?;
-    report("replicated, from the partition's core", took.recv()?);
+    let took = engine.resident::<OnCore>().expect("it was given one").call("replicated", 0, ()).wait()?;
+    report("replicated, from the partition's core", took);
 
     let producer = engine.producer("replicated").buffer_bytes(64 << 20).open()?;
     let mut consumer = engine.consumer("replicated").from(Start::Latest).open()?;
-    consumer.next().wait_for(Duration::from_millis(10));
     let (record, began, mut sent) = ([7; 100], Instant::now(), 0_u64);
     while began.elapsed() < DURATION {
         for _ in 0..1000 {

@@ -46,7 +46,11 @@ pub mod cli;
 #[cfg(feature = "node")]
 mod client;
 pub mod config;
+#[cfg(any(feature = "raft", feature = "swim"))]
+mod entropy;
 pub mod error;
+#[cfg(feature = "raft")]
+mod handle;
 #[cfg(feature = "cli")]
 pub mod logging;
 #[cfg(feature = "raft")]
@@ -58,18 +62,24 @@ pub mod store;
 
 #[cfg(feature = "node")]
 pub use api::{
-    Calls, Consumer, Core, Delivery, Engine, Error, ErrorKind, Event, Group, GroupEvent, Outcome, Pending,
-    Placed, Producer, Record, Records, Resident, Result, Serving, Start, Topic,
+    AppendId, Caller, Calls, Consumer, Core, Delivery, Engine, Event, Group, GroupEvent, Partition, Placed,
+    Producer, Record, Records, Resident, Serving, Start, Topic,
 };
-pub use config::Config;
+pub use config::{Config, Cores};
+#[cfg(feature = "raft")]
+pub use handle::{Error, ErrorKind, Outcome, Pending, Result};
 pub use highwater_control as control;
 pub use highwater_gossip as swim;
 pub use highwater_groups as groups;
 pub use highwater_kafka as kafka;
 pub use highwater_metadata as metadata;
+pub use highwater_metadata::placement;
 #[cfg(feature = "raft")]
 pub use highwater_net as net;
 pub use highwater_shards as shards;
+pub use highwater_shards::partition::isr;
+#[cfg(feature = "glommio")]
+pub use highwater_shards::reactor::glommio;
 
 #[cfg(feature = "cli")]
 pub use cli::{cluster as cluster_commands, log_inspect, topic as topic_commands};

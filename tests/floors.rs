@@ -70,7 +70,9 @@ const PACKAGES: [Package; 2] = [
             ("control", Pure(1)),
             ("kafka", Pure(1)),
             ("config", Driver),
+            ("entropy", Driver),
             ("error", Driver),
+            ("handle", Driver),
             ("logging", Driver),
             ("cli", Driver),
             ("client", Driver),
@@ -117,7 +119,9 @@ const IMPURE: [&[&str]; 19] = [
 ];
 
 /// The only files that may contain `unsafe`.
-const UNSAFE_FILES: [&str; 12] = [
+const UNSAFE_FILES: [&str; 14] = [
+    "shards/src/reactor/glommio/eventfd.rs",
+    "shards/src/reactor/uring/guest.rs",
     "shards/src/reactor/uring/accept.rs",
     "shards/src/reactor/uring/buffers.rs",
     "shards/src/reactor/uring/driver.rs",

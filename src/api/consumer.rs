@@ -11,12 +11,11 @@ use futures_util::task::AtomicWaker;
 use highwater_shards::ids::Offset;
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError, ReadError, Token};
 
-use super::error::{Error, ErrorKind, Result};
 use super::inbox::{Inbox, Owner};
-use super::pending::{block_on, block_on_for};
 use super::record::Records;
 use super::roads::Roads;
 use super::site::Site;
+use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for};
 
 /// Pause before a partition is read again after an error.
 const RETRY: Duration = Duration::from_millis(20);
@@ -78,27 +77,30 @@ impl ConsumerBuilder {
     fn open_in(self, state: State, state_of_new: State) -> Result<Consumer> {
         let news = news(&self.site);
         let image = self.site.image();
-        let unknown =
-            || Error::new(ErrorKind::Unknown, format!("there is no topic `{}`: create it first", self.topic));
-        let count = image.topic(&self.topic).ok_or_else(unknown)?.partitions.len();
+        let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
+        let count = topic.partitions.len();
         let signal = Arc::new(Signal(AtomicWaker::new()));
         let owner: Weak<dyn Owner> = Arc::downgrade(&(Arc::clone(&signal) as Arc<dyn Owner>));
         let inbox = Inbox::new(owner);
         let share = (self.ahead_bytes / count.max(1)).clamp(16 << 10, 8 << 20);
         let lane = Lane { state, changes: 0 };
-        Ok(Consumer {
+        let mut consumer = Consumer {
             news,
             topic: self.topic.clone(),
-            roads: Roads::new(&self.topic, &self.site, &inbox),
+            roads: Roads::new(topic, &self.site, &inbox),
             inbox,
             signal,
             lanes: vec![lane; count],
-            todo: (0..count).collect(),
+            todo: Vec::new(),
+            deleted: None,
             ready: VecDeque::new(),
             bytes_max: u32::try_from(share).unwrap_or(u32::MAX),
             state_of_new,
             site: self.site,
-        })
+        };
+        // `Start::Latest` means now, and not when the program first waits for records.
+        (0..count).for_each(|index| consumer.ask(index));
+        Ok(consumer)
     }
 }
 
@@ -156,6 +158,8 @@ pub struct Consumer {
     /// Partitions to ask for their next records.
     todo: Vec<usize>,
     ready: VecDeque<Result<Records>>,
+    /// The error that every call gets once the topic is deleted.
+    deleted: Option<Error>,
     bytes_max: u32,
     /// The state in which partitions begin that are added to the topic.
     state_of_new: State,
@@ -196,7 +200,8 @@ impl Consumer {
         *lane = Lane { state, changes: lane.changes.wrapping_add(1) };
         self.ready
             .retain(|records| records.as_ref().map_or(true, |records| records.partition() != partition));
-        self.todo.push(index);
+        self.todo.retain(|other| *other != index);
+        self.ask(index);
         Ok(())
     }
 
@@ -230,6 +235,9 @@ impl Consumer {
             }
             if self.inbox.has_ended() {
                 return Poll::Ready(Err(Error::stopped()));
+            }
+            if let Some(error) = &self.deleted {
+                return Poll::Ready(Err(error.clone()));
             }
             if self.todo.is_empty() && self.inbox.is_empty() {
                 return Poll::Pending;
@@ -266,8 +274,10 @@ impl Consumer {
             (_, Some(at)) => Op::Locate { current_epoch: None, at },
             (_, None) => unreachable!("an offset was just set"),
         };
-        if !self.roads.submit(partition, token, op) {
-            self.later(token);
+        match self.roads.submit(partition, token, op) {
+            Ok(true) => {}
+            Ok(false) => self.later(token),
+            Err(error) => self.deleted = Some(error),
         }
     }
 
@@ -329,7 +339,7 @@ impl Next<'_> {
     /// Blocks this thread until there are records.
     ///
     /// # Errors
-    /// When records are damaged, or the engine has stopped.
+    /// When records are damaged, the topic was deleted, or the engine has stopped.
     pub fn wait(self) -> Result<Records> {
         block_on(self)
     }

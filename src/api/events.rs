@@ -10,9 +10,8 @@ use std::time::Duration;
 use highwater_shards::ids::NodeId;
 use tokio::sync::watch;
 
-use super::error::{Error, Result};
-use super::pending::{block_on, block_on_for};
 use super::site::Site;
+use crate::handle::{Error, Result, block_on, block_on_for};
 use crate::metadata::image::{Image, Topic};
 
 /// A change in the cluster.

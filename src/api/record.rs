@@ -3,10 +3,10 @@
 use std::fmt;
 
 use bytes::Bytes;
-use highwater_shards::batch::{self, BatchHeader};
+use highwater_shards::batch::{self, BatchHeader, BatchWriter};
 use highwater_shards::ids::Offset;
 
-use super::error::{Error, ErrorKind, Result};
+use crate::handle::{Error, ErrorKind, Result};
 
 /// Maximum size of the decompressed records of one batch, in bytes.
 const BATCH_BYTES_MAX: usize = 1 << 30;
@@ -64,6 +64,11 @@ impl<'a> Record<'a> {
     pub(super) fn bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len) + 10);
         self.key.map_or(0, <[u8]>::len) + self.value.map_or(0, <[u8]>::len) + headers.sum::<usize>() + 32
+    }
+
+    /// Adds the record to a batch. `now_ms` is its time unless it has one.
+    pub(super) fn write(&self, batch: &mut BatchWriter, now_ms: i64) {
+        batch.push(self.timestamp_ms.unwrap_or(now_ms), self.key, self.value, &self.headers);
     }
 
     pub(super) fn into_owned(self) -> OwnedRecord {

@@ -6,17 +6,21 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use highwater_shards::ids::{NodeId, PartitionIndex};
+use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 use highwater_shards::mail::{Op, Token};
 use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
 
 use super::elsewhere::{Job, Link};
 use super::inbox::Inbox;
 use super::site::Site;
+use crate::handle::{Error, Result};
+use crate::metadata::image::Topic;
 
 /// Sends the operations of one handle on one topic.
 pub(super) struct Roads {
     topic: Arc<str>,
+    /// A topic that is created again under the same name has another id, and other offsets.
+    id: TopicId,
     site: Arc<Site>,
     inbox: Arc<Inbox>,
     /// One for each shard of this node.
@@ -25,10 +29,11 @@ pub(super) struct Roads {
 }
 
 impl Roads {
-    pub fn new(topic: &str, site: &Arc<Site>, inbox: &Arc<Inbox>) -> Self {
+    pub fn new(topic: &Topic, site: &Arc<Site>, inbox: &Arc<Inbox>) -> Self {
         let enter = |gate: &Gate| gate.enter(Arc::clone(inbox) as Arc<dyn Answers>);
         Self {
-            topic: topic.into(),
+            topic: Arc::clone(&topic.name),
+            id: topic.id,
             site: Arc::clone(site),
             inbox: Arc::clone(inbox),
             here: site.gates.iter().map(enter).collect(),
@@ -37,24 +42,28 @@ impl Roads {
     }
 
     /// Sends an operation to the leader of a partition. Returns `false` if nobody leads it now.
-    pub fn submit(&self, index: u32, token: Token, op: Op) -> bool {
+    ///
+    /// # Errors
+    /// When the topic was deleted.
+    pub fn submit(&self, index: u32, token: Token, op: Op) -> Result<bool> {
         let image = self.site.image();
         let index = PartitionIndex(index);
-        let Some(topic) = image.topic(&self.topic) else { return false };
-        let Some(leader) = topic.partition(index).and_then(|state| state.leader) else { return false };
+        let topic = image.topic(&self.topic).filter(|topic| topic.id == self.id);
+        let topic = topic.ok_or_else(|| Error::deleted(&self.topic))?;
+        let Some(leader) = topic.partition(index).and_then(|state| state.leader) else { return Ok(false) };
         let partition = topic.partition_id(index);
         if self.site.node == leader {
-            let Some(shard) = image.local_shard(partition) else { return false };
+            let Some(shard) = image.local_shard(partition) else { return Ok(false) };
             self.here[usize::from(shard.0)].submit(token, partition, op);
-            return true;
+            return Ok(true);
         }
-        let Some(info) = image.nodes.get(&leader) else { return false };
+        let Some(info) = image.nodes.get(&leader) else { return Ok(false) };
         let mut elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
         let at = format!("{}:{}", info.client.host, info.client.port);
         if elsewhere.get(&leader).is_none_or(|link| !link.leads_to(&at)) {
             elsewhere.insert(leader, Link::start(at, Arc::clone(&self.topic), Arc::clone(&self.inbox)));
         }
         elsewhere[&leader].send(Job { index, token, op });
-        true
+        Ok(true)
     }
 }

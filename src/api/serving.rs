@@ -6,12 +6,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use highwater_shards::front::Front;
-use highwater_shards::ids::{NodeId, ShardId};
+use highwater_shards::ids::ShardId;
+use highwater_shards::reactor::boot::Executors;
+#[cfg(feature = "glommio")]
+use highwater_shards::reactor::glommio::HostedShard;
 
 use super::Settings;
 use super::resident::{self, Resident};
 use crate::config::{Config, Loaded};
-use crate::error::Failure;
+use crate::error::{ExitStatus, Failure};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::runtime::fronts::Protocol;
@@ -28,6 +31,7 @@ pub struct Serving {
 pub struct OnCores {
     protocols: Vec<Protocol>,
     resident: Option<Prepare>,
+    pub(super) executors: Option<Executors>,
 }
 
 impl fmt::Debug for Serving {
@@ -40,7 +44,7 @@ impl fmt::Debug for Serving {
 pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
 
 /// Makes the state of the program for a node with so many shards.
-type Prepare = Arc<dyn Fn(NodeId, usize) -> (Waiting, Protocol) + Send + Sync>;
+type Prepare = Arc<dyn Fn(&Config, usize) -> std::io::Result<(Waiting, Protocol)> + Send + Sync>;
 
 impl Config {
     /// Serves a protocol of the program's own at this address, on the cores that own the partitions. `make` is called once on
@@ -57,6 +61,48 @@ impl Config {
     /// A node has one kind of them.
     pub fn resident<R: Resident>(self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Serving {
         Serving { config: self, on_cores: OnCores::default() }.resident(make)
+    }
+
+    /// Runs the shards on glommio executors of the program. During the start, `host` gets each shard and passes it to
+    /// an executor, which awaits [`HostedShard::run`].
+    ///
+    /// Nothing on such an executor may block on the engine, because the shard could not answer. So start the engine on
+    /// another thread, await handles through a [`Relay`](crate::glommio::Relay), and stop it with
+    /// [`Engine::shutdown`](super::Engine::shutdown).
+    ///
+    /// ```
+    /// use highwater::glommio::runtime::{LocalExecutorBuilder, spawn_local};
+    /// use highwater::glommio::{HostedShard, Relay};
+    /// use highwater::{Config, Engine, Record, Topic};
+    ///
+    /// # let data = std::env::temp_dir().join(format!("highwater-doc-hosted-{}", std::process::id()));
+    /// let mut config = Config::new(&data);
+    /// config.cores.shard_count = Some(1);
+    /// let (shards, hosted) = std::sync::mpsc::channel::<HostedShard>();
+    /// let (started, engine) = tokio::sync::oneshot::channel::<Engine>();
+    ///
+    /// let executor = LocalExecutorBuilder::default().spawn(async move || {
+    ///     let shard = spawn_local(hosted.recv().expect("the node has a shard").run());
+    ///     // The program's own tasks run beside the shard, on the same thread.
+    ///     let mut relay = Relay::new().expect("a file descriptor");
+    ///     let engine = relay.wait(engine).await.expect("the node starts");
+    ///     relay.wait(engine.create_topic(Topic::new("orders"))).await?;
+    ///     let producer = engine.producer("orders").open()?;
+    ///     let at = relay.wait(producer.publish(Record::new("filled"))).await?;
+    ///     relay.wait(engine.shutdown()).await?;
+    ///     shard.await;
+    ///     highwater::Result::Ok(at.offset)
+    /// })?;
+    ///
+    /// let engine = Engine::start(config.hosted(move |shard| shards.send(shard).expect("the executor waits")))?;
+    /// started.send(engine).expect("the executor waits");
+    /// assert_eq!(executor.join()?, Ok::<_, highwater::Error>(0));
+    /// # std::fs::remove_dir_all(data)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[cfg(feature = "glommio")]
+    pub fn hosted(self, host: impl Fn(HostedShard) + Send + Sync + 'static) -> Serving {
+        Serving { config: self, on_cores: OnCores::default() }.hosted(host)
     }
 }
 
@@ -79,25 +125,39 @@ impl Serving {
     #[must_use]
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);
-        let prepare = move |node, shards| {
-            let (waiting, host) = resident::prepare(Arc::clone(&make), node, shards);
-            (waiting, Protocol::new(None, host))
+        let prepare = move |config: &Config, shards| {
+            let (waiting, host) = resident::prepare(Arc::clone(&make), config, shards)?;
+            Ok((Arc::new(waiting) as Waiting, Protocol::new(None, host)))
         };
         self.on_cores.resident = Some(Arc::new(prepare));
+        self
+    }
+
+    /// Runs the shards on executors of the program, see [`Config::hosted`].
+    #[cfg(feature = "glommio")]
+    #[must_use]
+    pub fn hosted(mut self, host: impl Fn(HostedShard) + Send + Sync + 'static) -> Self {
+        self.on_cores.executors = Some(Executors::Hosted(Arc::new(host)));
         self
     }
 }
 
 impl OnCores {
     /// Returns what each of so many shards runs, and the calls that wait for the program's state.
-    pub(super) fn prepare(self, node: NodeId, shards: usize) -> (Vec<Protocol>, Option<Waiting>) {
-        let mut protocols = self.protocols;
-        let waiting = self.resident.map(|prepare| {
-            let (waiting, host) = prepare(node, shards);
-            protocols.push(host);
-            waiting
-        });
-        (protocols, waiting)
+    pub(super) fn prepare(
+        &self,
+        config: &Config,
+        shards: usize,
+    ) -> Result<(Vec<Protocol>, Option<Waiting>), Failure> {
+        let resident =
+            self.resident.as_ref().map(|prepare| prepare(config, shards)).transpose().map_err(|error| {
+                Failure::new(
+                    ExitStatus::Environment,
+                    format!("cannot start the thread that saves residents: {error}"),
+                )
+            })?;
+        let (waiting, host) = resident.unzip();
+        Ok((self.protocols.iter().cloned().chain(host).collect(), waiting))
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use super::Client;
 use super::alarm::Alarm;
-use super::error::{Error, Result};
+use crate::handle::{Error, Result};
 use crate::metadata::image::{Image, Topic};
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::topic_config::{TopicDefaults, partition_config};

@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     fn auto() -> Cores {
-        Cores { control: None, shards: None, shard_count: None, pin: None, spin: None }
+        Cores::default()
     }
 
     fn named(control: u16, shards: &[u16]) -> Cores {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use super::names::NodeNumber;
 use super::shape::*;
 use super::{
-    CleanupPolicy, Config, Durability, LogFormat, Mode, OnDamage, Profile, Roles, Routing, SECRET_BYTES_MAX,
-    SECRET_BYTES_MIN, SHARDS_MAX, Secret,
+    CleanupPolicy, Config, Durability, LogFormat, Mode, OnDamage, Profile, Roles, Routing, Runtime,
+    SECRET_BYTES_MAX, SECRET_BYTES_MIN, SHARDS_MAX, Secret,
 };
 use crate::metadata::placement::{Strategy, VIRTUAL_NODES_MAX};
 use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, SEGMENT_BYTES_MIN};
@@ -474,6 +474,14 @@ pub static KEYS: &[Key] = &[
         ]
     ),
     key!(
+        "cores.runtime",
+        words::<Runtime>(),
+        |c| c.cores.runtime,
+        [
+            "What runs a shard: `uring`, a plain loop, or `glommio`, an executor (in a build with that feature).",
+        ]
+    ),
+    key!(
         "storage.data_dir",
         FilePath,
         |c| c.storage.data_dir,
@@ -640,6 +648,10 @@ impl Words for OnDamage {
 
 impl Words for Routing {
     const ALL: &'static [(&'static str, Self)] = &[("node", Self::Node), ("core", Self::Core)];
+}
+
+impl Words for Runtime {
+    const ALL: &'static [(&'static str, Self)] = &[("uring", Self::Uring), ("glommio", Self::Glommio)];
 }
 
 impl Words for LogFormat {

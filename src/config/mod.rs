@@ -45,6 +45,7 @@ use shape::show_size;
 pub use text::decode;
 pub use yaml::FILE_BYTES_MAX;
 
+use crate::metadata::image::Endpoint;
 use crate::metadata::placement::Placement;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -229,7 +230,7 @@ pub enum CleanupPolicy {
 
 /// Which threads run on which cores. [`CorePlan::resolve`] fits these
 /// settings to the host. In every field, `None` stands for the value `auto`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cores {
     pub control: Option<CoreId>,
     pub shards: Option<Vec<CoreId>>,
@@ -237,6 +238,18 @@ pub struct Cores {
     pub pin: Option<bool>,
     /// How long an idle shard looks for work before it sleeps. With zero, it never spins.
     pub spin: Option<Duration>,
+    /// What runs each shard on its thread.
+    pub runtime: Runtime,
+}
+
+/// What runs a shard on its thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Runtime {
+    /// One loop over one io_uring, without an executor.
+    #[default]
+    Uring,
+    /// A glommio executor. This needs the feature `glommio`.
+    Glommio,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -359,7 +372,7 @@ impl Default for Config {
                 placement: Placement::default(),
             },
             security: Security { cluster_secret: None, cluster_secret_file: None },
-            cores: Cores { control: None, shards: None, shard_count: None, pin: None, spin: None },
+            cores: Cores::default(),
             storage: Storage {
                 data_dir: PathBuf::from("./highwater-data"),
                 journal_file_bytes: 64 << 20,
@@ -387,15 +400,23 @@ impl Default for Config {
     }
 }
 
+impl Cores {
+    /// Pins the control thread to the core `control`, and one shard to each of the cores `shards`.
+    pub fn pinned(control: u16, shards: impl IntoIterator<Item = u16>) -> Self {
+        let shards = shards.into_iter().map(CoreId).collect();
+        Self { control: Some(CoreId(control)), shards: Some(shards), ..Self::default() }
+    }
+}
+
 impl Cluster {
     /// Returns the address that clients connect to: the advertised one, or else the bound one.
     pub fn advertised(&self) -> HostPort {
-        self.client_addr_advertised.clone().unwrap_or_else(|| host_port(self.client_addr))
+        self.client_addr_advertised.clone().unwrap_or_else(|| self.client_addr.into())
     }
 
     /// Returns the address that other nodes connect to: the advertised one, or else the bound one.
     pub fn cluster_advertised(&self) -> HostPort {
-        self.cluster_addr_advertised.clone().unwrap_or_else(|| host_port(self.cluster_addr))
+        self.cluster_addr_advertised.clone().unwrap_or_else(|| self.cluster_addr.into())
     }
 
     /// Returns the UDP address that this node binds for gossip.
@@ -406,7 +427,7 @@ impl Cluster {
     /// Returns the gossip address that is advertised to other nodes. Its host name is not resolved yet.
     pub fn swim_advertised(&self) -> HostPort {
         match self.swim.addr_advertised {
-            Some(addr) => host_port(addr),
+            Some(addr) => addr.into(),
             None => self.swim_of(&self.cluster_advertised()),
         }
     }
@@ -421,8 +442,16 @@ impl Cluster {
     }
 }
 
-fn host_port(addr: SocketAddr) -> HostPort {
-    HostPort { host: addr.ip().to_string(), port: addr.port() }
+impl From<SocketAddr> for HostPort {
+    fn from(addr: SocketAddr) -> Self {
+        Self { host: addr.ip().to_string(), port: addr.port() }
+    }
+}
+
+impl From<&HostPort> for Endpoint {
+    fn from(at: &HostPort) -> Self {
+        Self { host: at.host.clone(), port: at.port }
+    }
 }
 
 impl Config {
@@ -434,6 +463,15 @@ impl Config {
         config.cluster.client_addr.set_port(0);
         config.admin.addr = None;
         config
+    }
+
+    /// Reads the text of a configuration file, as `highwater serve --config` does. Environment variables do not count.
+    ///
+    /// # Errors
+    /// Returns every problem of the text, each with its line.
+    pub fn from_yaml(text: &str) -> Result<Self, Problems> {
+        let sources = Sources { file: Some(("the configuration".into(), text.into())), ..Sources::default() };
+        load(&sources).map(|loaded| loaded.config)
     }
 
     /// Finds keys that contradict each other although each single

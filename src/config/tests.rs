@@ -114,7 +114,7 @@ fn every_key_can_be_set_by_its_variable_and_by_a_flag() {
 
 #[test]
 fn every_key_sets_its_own_field_and_no_other() {
-    const SAMPLES: [&str; 21] = [
+    const SAMPLES: [&str; 22] = [
         "false",
         "7",
         "2000",
@@ -136,6 +136,7 @@ fn every_key_sets_its_own_field_and_no_other() {
         "[voter]",
         "sixteen bytes or more",
         "least_loaded",
+        "glommio",
     ];
     let defaults = Config::default();
     for key in KEYS {
@@ -172,7 +173,7 @@ fn an_unknown_key_names_its_line_and_the_nearest_key() {
     );
     assert_eq!(
         refused("cores: {quux: 1}\n"),
-        "highwater.yaml, line 1: unknown key `quux` in `cores`; known there: control, shards, shard_count, pin, spin_us"
+        "highwater.yaml, line 1: unknown key `quux` in `cores`; known there: control, shards, shard_count, pin, spin_us, runtime"
     );
 }
 

@@ -4,6 +4,44 @@
 //! is the interface. Callers use a [`Network`], and the called node gets an [`Incoming`].
 //! Neither depends on sockets, so tests can use a network of their own, and TLS or QUIC can
 //! be added below. This module makes no decisions for the protocols that use it.
+//!
+//! [`peers::Peers`] is the network over TCP, with pooled connections and keepalive. It can be used on its own:
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use highwater_metadata::image::{Endpoint, Incarnation};
+//! use highwater_net::auth::{DiskId, PeerIdentity, Secret, VERSION};
+//! use highwater_net::peers::{Config, Peers};
+//! use highwater_net::{Class, Network as _};
+//! use highwater_shards::ids::NodeId;
+//!
+//! let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+//! tokio::task::LocalSet::new().block_on(&runtime, async {
+//!     let start = |id: u32, listener| {
+//!         let (node, disk) = (NodeId(id), DiskId(id.into()));
+//!         let me = PeerIdentity { node, disk, cluster: None, incarnation: Incarnation(1), version: VERSION };
+//!         Secret::new(b"16 bytes or more of secret").map(|secret| Peers::start(Config::default(), secret, me, listener))
+//!     };
+//!     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+//!     let at = Endpoint { host: "127.0.0.1".into(), port: listener.local_addr()?.port() };
+//!     let (_server, mut calls) = start(1, Some(listener))?;
+//!     tokio::task::spawn_local(async move {
+//!         while let Some(call) = calls.recv().await {
+//!             let answer = format!("{} bytes from node {}", call.body.len(), call.from);
+//!             call.answer(answer.into());
+//!         }
+//!     });
+//!
+//!     // The first call opens the connection, and later ones share it. Kinds from 0x0400 on are free.
+//!     let (client, _) = start(2, None)?;
+//!     client.set_peer(NodeId(1), at);
+//!     let answer = client.call(NodeId(1), Class::Append, 0x0400, "hello".into(), Duration::from_secs(60)).await?;
+//!     assert_eq!(answer, "5 bytes from node 2");
+//!     Ok::<(), Box<dyn std::error::Error>>(())
+//! })?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 pub mod auth;
 pub mod body;

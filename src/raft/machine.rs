@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use highwater_shards::ids::{NodeId, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::types::{LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Tag};
-use crate::metadata::command::Entry;
-use crate::metadata::envelope::EnvelopeError;
 
 /// The last applied proposal of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -39,7 +38,7 @@ pub(super) enum Applied {
     Change {
         revision: Revision,
         tag: Option<Tag>,
-        entry: Entry,
+        entry: Bytes,
     },
 }
 
@@ -49,11 +48,7 @@ impl Machine {
     }
 
     /// Applies the next entry of the log.
-    ///
-    /// # Errors
-    /// When the entry cannot be decoded. The node must stop then,
-    /// since its image would diverge from that of other nodes.
-    pub fn apply(&mut self, entry: &LogEntry) -> Result<Applied, EnvelopeError> {
+    pub fn apply(&mut self, entry: &LogEntry) -> Applied {
         let applied = match &entry.payload {
             openraft::EntryPayload::Blank | openraft::EntryPayload::Normal(Payload::Probe(_)) => {
                 Applied::Nothing
@@ -68,17 +63,16 @@ impl Machine {
                 Applied::Duplicate
             }
             openraft::EntryPayload::Normal(Payload::Entry { tag, body }) => {
-                let entry = Entry::decode(body)?;
                 if let Some(tag) = tag {
                     let session = Session { incarnation: tag.incarnation, sequence: tag.sequence };
                     self.sessions.insert(tag.node, session);
                 }
                 self.revision.0 += 1;
-                Applied::Change { revision: self.revision, tag: *tag, entry }
+                Applied::Change { revision: self.revision, tag: *tag, entry: body.clone() }
             }
         };
         self.applied = Some(entry.log_id);
-        Ok(applied)
+        applied
     }
 
     /// Whether this proposal, or a newer one of the same node, was applied. A node sends a proposal only when it knows
@@ -92,13 +86,11 @@ impl Machine {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
 
     fn entry(index: u64, incarnation: u64, sequence: u64) -> LogEntry {
         let tag = Some(Tag { node: NodeId(1), incarnation, sequence });
-        let payload = Payload::Entry { tag, body: Bytes::from(Entry::default().encode()) };
+        let payload = Payload::Entry { tag, body: Bytes::new() };
         LogEntry { log_id: LogId::new_term_index(1, index), payload: openraft::EntryPayload::Normal(payload) }
     }
 
@@ -109,23 +101,11 @@ mod tests {
         let effects: Vec<bool> = (0..)
             .zip(tags)
             .map(|(index, (life, sequence))| {
-                matches!(machine.apply(&entry(index, life, sequence)).unwrap(), Applied::Change { .. })
+                matches!(machine.apply(&entry(index, life, sequence)), Applied::Change { .. })
             })
             .collect();
         assert_eq!(effects, [true, false, true, false, true, false, true]);
         assert_eq!(machine.revision, Revision(4));
         assert_eq!(machine.applied, Some(LogId::new_term_index(1, 6)));
-    }
-
-    #[test]
-    fn what_cannot_be_read_is_not_skipped() {
-        let mut machine = Machine::default();
-        let payload = Payload::Entry { tag: None, body: Bytes::from_static(b"something newer") };
-        let entry = LogEntry {
-            log_id: LogId::new_term_index(1, 0),
-            payload: openraft::EntryPayload::Normal(payload),
-        };
-        assert!(machine.apply(&entry).is_err());
-        assert_eq!(machine, Machine::default());
     }
 }

@@ -8,6 +8,8 @@
 //! The data directory holds `raft/log.*` with the votes and log entries, and `raft/snapshot`
 //! with the metadata image as of some log index. The current state is only in memory: the
 //! control loop owns the image, and this module owns the rest, such as the membership.
+//!
+//! [`Store`] runs the same driver without a node, for a state machine of your own.
 
 mod admin;
 pub mod host;
@@ -15,12 +17,14 @@ mod log;
 mod machine;
 mod metrics;
 mod older;
+mod owner;
 mod peer;
 mod propose;
 mod runtime;
 mod serve;
 mod snapshot;
 mod state;
+mod store;
 pub mod types;
 mod watch;
 pub mod wire;
@@ -49,12 +53,14 @@ use self::machine::{Applied, Machine};
 use self::metrics::Counters;
 pub use self::metrics::RaftStats;
 use self::older::OwnIncarnation;
+use self::owner::{Owner, Replica, Report};
 use self::peer::Peers;
 use self::propose::{Ask, Proposer};
 use self::serve::{LeaderContact, Server, Slot};
 use self::snapshot::SnapshotFile;
 pub use self::state::REPLACED_BY_SNAPSHOT;
-use self::state::{Shared, StateMachine};
+use self::state::Shared;
+pub use self::store::{StateMachine, Store, StoreConfig};
 pub use self::types::{DiskId, Member};
 use self::types::{Payload, TypeConfig, node_id, raft_id};
 use crate::control::{Input, ProposalId};
@@ -67,7 +73,7 @@ use crate::store::{StoreError, ahead};
 
 pub use self::wire::{APPEND, PRE_VOTE, PROPOSE, SNAPSHOT_CHUNK, TRANSFER_LEADER, VOTE};
 
-type Group = openraft::Raft<TypeConfig, StateMachine>;
+type Group = openraft::Raft<TypeConfig, state::StateMachine>;
 
 /// Name of the Raft folder in the data directory.
 pub const FOLDER: &str = "raft";
@@ -240,6 +246,13 @@ pub fn open(folder: &Path, disk: DiskId) -> Result<Opened, StoreError> {
 /// # Errors
 /// When the folder is damaged, in use or of another version.
 pub fn open_in(folder: Arc<dyn Folder>, disk: DiskId) -> Result<Opened, StoreError> {
+    let mut image = Image::default();
+    let storage = recover(folder, disk, &mut image)?;
+    Ok(Opened { storage, image })
+}
+
+/// Opens or creates the Raft folder, and brings `replica` up to the last entry that is known to be committed.
+fn recover(folder: Arc<dyn Folder>, disk: DiskId, replica: &mut dyn Replica) -> Result<Storage, StoreError> {
     let file = folder.path().join(log::FILE_NAME);
     let failed = |error: std::io::Error| Failure::Redb(redb::Error::Io(error)).at(&file);
     let journal = folder.direct(log::JOURNAL_NAME).map_err(failed)?;
@@ -253,8 +266,12 @@ pub fn open_in(folder: Arc<dyn Folder>, disk: DiskId) -> Result<Opened, StoreErr
     // New file names survive a crash only once the folder is flushed.
     folder.sync().map_err(failed)?;
     let content = snapshot.as_ref().and_then(|snapshot| snapshot.content.clone());
-    let snapshot::Content { mut machine, mut image } = content.map(Arc::unwrap_or_clone).unwrap_or_default();
     let damaged = |reason: String| StoreError::Damaged { file: file.clone(), reason };
+    let mut machine = Machine::default();
+    if let Some(content) = content.map(Arc::unwrap_or_clone) {
+        machine = content.machine;
+        replica.restore(machine.revision, content.state).map_err(damaged)?;
+    }
     if log.purged() > machine.applied {
         return Err(damaged("the snapshot that replaced its first entries is missing".into()));
     }
@@ -263,13 +280,12 @@ pub fn open_in(folder: Arc<dyn Folder>, disk: DiskId) -> Result<Opened, StoreErr
         let first = machine.applied.map_or(0, |id| id.index + 1);
         let end = committed.map_or(0, |id| id.index + 1);
         for entry in log.read(first..end)? {
-            let applied = machine.apply(&entry).map_err(|error| damaged(error.to_string()))?;
-            if let Applied::Change { revision, entry, .. } = applied {
-                image.apply(revision, &entry);
+            if let Applied::Change { revision, entry, .. } = machine.apply(&entry) {
+                replica.replay(revision, &entry).map_err(damaged)?;
             }
         }
     }
-    Ok(Opened { storage: Storage { folder, log, machine, snapshot }, image })
+    Ok(Storage { folder, log, machine, snapshot })
 }
 
 /// A handle to the Raft group on this node. All clones belong to the same group; [`Raft::shutdown`] ends it.
@@ -315,6 +331,17 @@ impl Raft {
         net: impl Network,
         workers: Rc<dyn Workers>,
     ) -> Result<(Self, mpsc::Receiver<Event>), RaftError> {
+        let (events, inbox) = mpsc::channel(EVENTS_MAX);
+        Ok((Self::start_for(Owner::Control(events), config, storage, net, workers).await?, inbox))
+    }
+
+    async fn start_for(
+        owner: Owner,
+        config: RaftConfig,
+        storage: Storage,
+        net: impl Network,
+        workers: Rc<dyn Workers>,
+    ) -> Result<Self, RaftError> {
         runtime::seed(config.seed);
         let openraft = config.openraft().map_err(|error| RaftError::Config(error.to_string()))?;
         let Storage { folder, log, machine, snapshot } = storage;
@@ -325,14 +352,13 @@ impl Raft {
             .start(counters.clone(), |writer| workers.start_log(writer))
             .map_err(|error| RaftError::Thread(error.to_string()))?;
         let reader = log.reader();
-        let (events, inbox) = mpsc::channel(EVENTS_MAX);
         let current = snapshot.map(|mut file| {
             let content = file.content.take().expect("an opened snapshot was read");
             openraft::Snapshot { meta: content.machine.meta(), snapshot: file }
         });
         let shared = Shared::new(
             (folder, Rc::clone(&workers)),
-            events.clone(),
+            owner.clone(),
             counters.clone(),
             machine,
             life,
@@ -341,7 +367,7 @@ impl Raft {
         let shared = Rc::new(shared);
         let peers =
             Peers { net: net.clone(), counters: counters.clone(), workers, acknowledged: Rc::default() };
-        let machine = StateMachine::new(Rc::clone(&shared));
+        let machine = state::StateMachine::new(Rc::clone(&shared));
         let id = raft_id(config.node);
         let group = Group::new(id, Arc::new(openraft), peers, log, machine).await;
         let group = group.map_err(|error| RaftError::Fatal(error.to_string()))?;
@@ -369,7 +395,7 @@ impl Raft {
         let snapshots = (group.clone(), Rc::clone(&shared));
         let tasks = [
             tokio::task::spawn_local(proposer.run(asked)),
-            tokio::task::spawn_local(watch(group.clone(), events, heard, silence)),
+            tokio::task::spawn_local(watch(group.clone(), owner, heard, silence)),
             tokio::task::spawn_local(async move {
                 let (group, shared) = snapshots;
                 loop {
@@ -394,7 +420,7 @@ impl Raft {
         };
         let raft = Self(Rc::new(inner));
         raft.elect_sole_voter().await;
-        Ok((raft, inbox))
+        Ok(raft)
     }
 
     /// Starts an election without delay if this node is the only voter, because no other node can be leading.
@@ -426,9 +452,12 @@ impl Raft {
 
     /// Proposes a change. Exactly one event reports its outcome.
     pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
-        self.0.counters.count(|stats| stats.proposals += 1);
         let forever = entry.commands.iter().any(|command| matches!(command, Command::RegisterNode(_)));
-        let body = Bytes::from(entry.encode());
+        self.propose_bytes(proposal, entry.encode().into(), forever);
+    }
+
+    fn propose_bytes(&self, proposal: ProposalId, body: Bytes, forever: bool) {
+        self.0.counters.count(|stats| stats.proposals += 1);
         if body.len() > ENTRY_BYTES_MAX {
             let reason = format!("a metadata change of {} bytes is too large, split the request", body.len());
             return self.fail(proposal, reason);
@@ -447,10 +476,10 @@ impl Raft {
 
     fn fail(&self, proposal: ProposalId, reason: String) {
         self.0.counters.count(|stats| stats.proposals_failed += 1);
-        let events = self.0.shared.events.clone();
+        let owner = self.0.shared.owner.clone();
         tokio::task::spawn_local(async move {
             // If the control loop has ended, nobody waits for this event.
-            let _ = events.send(Event::Input(Input::ProposalFailed { proposal, reason })).await;
+            let _ = owner.tell(Report::ProposalFailed { proposal, reason }).await;
         });
     }
 
@@ -506,7 +535,7 @@ impl Network for Alone {
 /// openraft keeps naming a leader that is gone until another one is elected, which takes long while
 /// pre-votes fail. So this function reports no leader after a silence: when this node has not heard the
 /// leader for `silence`, or when this node is the leader and no majority has answered it for `silence`.
-async fn watch(group: Group, events: mpsc::Sender<Event>, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
+async fn watch(group: Group, owner: Owner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
     let mut metrics = group.server_metrics();
     let mut told = None;
     loop {
@@ -539,7 +568,7 @@ async fn watch(group: Group, events: mpsc::Sender<Event>, heard: Rc<Cell<LeaderC
                 None if is_silent => tracing::warn!(term, "no heartbeats from the metadata leader"),
                 None => tracing::debug!(term, "no leader of the metadata is known"),
             }
-            if events.send(Event::Input(Input::Leadership { term, leader })).await.is_err() {
+            if owner.tell(Report::Leadership { term, leader }).await.is_err() {
                 return;
             }
         }
@@ -562,7 +591,7 @@ async fn watch(group: Group, events: mpsc::Sender<Event>, heard: Rc<Cell<LeaderC
     let ended = metrics.borrow_watched().running_state.clone();
     let reason = ended.err().map_or_else(|| "it has stopped".into(), |error| error.to_string());
     // If the control loop has ended, no node is left to stop.
-    let _ = events.send(Event::Failed(RaftError::Fatal(reason))).await;
+    let _ = owner.tell(Report::Failed(RaftError::Fatal(reason))).await;
 }
 
 #[expect(clippy::disallowed_methods, reason = "driver: measures how long proposals take")]

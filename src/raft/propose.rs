@@ -14,13 +14,14 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::Group;
 use super::metrics::Counters;
+use super::owner::Report;
 use super::serve::answer_of;
 use super::state::{Own, Shared};
 use super::types::{Payload, Tag, node_id};
 use super::wire::{self, Propose, ProposeAnswer};
-use super::{Event, Group};
-use crate::control::{Input, ProposalId};
+use crate::control::ProposalId;
 use crate::net::{CallError, Class, Network};
 
 /// How long a proposal is repeated while no leader accepts it.
@@ -109,9 +110,9 @@ impl<N: Network> Proposer<N> {
     async fn fail(&self, reason: String) {
         let own = self.shared.own.borrow_mut().take().expect("nobody else takes one that was not applied");
         self.counters.count(|stats| stats.proposals_failed += 1);
-        let failed = Input::ProposalFailed { proposal: own.proposal, reason };
+        let failed = Report::ProposalFailed { proposal: own.proposal, reason };
         // If the control loop has ended, nobody waits for this event.
-        let _ = self.shared.events.send(Event::Input(failed)).await;
+        let _ = self.shared.owner.tell(failed).await;
     }
 
     /// Waits until this node knows another leader than `leader`. A deposed leader

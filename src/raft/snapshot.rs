@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | 0 | 4 | length of the first envelope in bytes, little endian |
 //! | 4 | | envelope with the state besides the image: last applied log id, membership, last applied proposals |
-//! | | | envelope with the image, up to the end of the file |
+//! | | | envelope with the image, or with a Raft store's state, up to the end of the file |
 
 use std::io;
 use std::sync::Arc;
@@ -20,9 +20,8 @@ use crc_fast::{CrcAlgorithm, Digest};
 
 use super::host::{File, Folder};
 use super::machine::Machine;
+use super::owner::State;
 use crate::metadata::envelope::{self, Schema};
-use crate::metadata::image::Image;
-use crate::metadata::snapshot;
 use crate::store::StoreError;
 
 /// Name of the current snapshot's file in the Raft folder.
@@ -48,10 +47,10 @@ pub struct SnapshotFile {
     pub(super) content: Option<Arc<Content>>,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Content {
     pub machine: Machine,
-    pub image: Image,
+    pub state: State,
 }
 
 impl SnapshotFile {
@@ -84,16 +83,11 @@ impl SnapshotFile {
 fn decode(bytes: &[u8]) -> Result<Content, String> {
     let (len, rest) = bytes.split_first_chunk::<4>().ok_or("it is too short")?;
     let len = usize::try_from(u32::from_le_bytes(*len)).map_err(|error| error.to_string())?;
-    let (machine, image) = rest.split_at_checked(len).ok_or("it is cut off")?;
+    let (machine, state) = rest.split_at_checked(len).ok_or("it is cut off")?;
     let machine: Machine = envelope::open(MACHINE, machine).map_err(|error| error.to_string())?;
-    let image = snapshot::decode(image).map_err(|error| error.to_string())?;
-    if image.revision != machine.revision {
-        return Err(format!(
-            "its image has revision {}, but its log has {}",
-            image.revision, machine.revision
-        ));
-    }
-    Ok(Content { machine, image })
+    let state = State::decode(state).map_err(|error| error.to_string())?;
+    state.check(machine.revision)?;
+    Ok(Content { machine, state })
 }
 
 /// A CRC-32C that is computed piece by piece.
@@ -133,13 +127,13 @@ pub(super) fn open(folder: &dyn Folder) -> Result<Option<SnapshotFile>, StoreErr
 }
 
 /// Writes a snapshot file and makes it durable. [`put_in_place`] then makes it the current snapshot.
-pub(super) fn build(folder: &dyn Folder, machine: &Machine, image: &Image) -> io::Result<SnapshotFile> {
+pub(super) fn build(folder: &dyn Folder, machine: &Machine, state: &State) -> io::Result<SnapshotFile> {
     let machine = envelope::seal(MACHINE, machine);
     let len = u32::try_from(machine.len()).map_err(io::Error::other)?.to_le_bytes();
-    let image = snapshot::encode(image);
+    let state = state.encode();
     let file = folder.create(BUILDING)?;
     let (mut sum, mut at) = (Sum::new(), 0);
-    for part in [&len[..], &machine, &image] {
+    for part in [&len[..], &machine, &state] {
         sum.add(part);
         file.write_at(part, at)?;
         at += part.len() as u64;
@@ -216,33 +210,35 @@ mod tests {
     }
 
     fn content() -> Content {
-        let mut content = Content::default();
-        content.machine.revision = Revision(7);
-        content.image.revision = Revision(7);
-        content
+        let mut image = crate::metadata::image::Image::default();
+        image.revision = Revision(7);
+        Content {
+            machine: Machine { revision: Revision(7), ..Machine::default() },
+            state: State::Metadata(Box::new(image)),
+        }
     }
 
     #[test]
     fn a_snapshot_is_current_once_it_is_in_its_place() {
         let folder = folder("place");
         assert!(open(&folder).unwrap().is_none());
-        let Content { machine, image } = content();
-        let built = build(&folder, &machine, &image).unwrap();
+        let Content { machine, state } = content();
+        let built = build(&folder, &machine, &state).unwrap();
         assert!(open(&folder).unwrap().is_none(), "and what was not finished is gone");
-        build(&folder, &machine, &image).unwrap();
+        build(&folder, &machine, &state).unwrap();
         put_in_place(&folder, false).unwrap();
         let found = open(&folder).unwrap().unwrap();
         assert_eq!((found.len, found.crc), (built.len, built.crc));
         assert_eq!(found.content.unwrap().machine, machine);
-        assert_eq!(built.read().unwrap().image, image, "the removed file is still readable");
+        assert_eq!(built.read().unwrap().state, state, "the removed file is still readable");
         fs::remove_dir_all(folder.path()).unwrap();
     }
 
     #[test]
     fn any_changed_byte_and_any_cut_is_noticed() {
         let folder = folder("damage");
-        let Content { machine, image } = content();
-        build(&folder, &machine, &image).unwrap();
+        let Content { machine, state } = content();
+        build(&folder, &machine, &state).unwrap();
         let whole = fs::read(folder.path().join(BUILDING)).unwrap();
         for at in 0..whole.len() {
             let mut bytes = whole.clone();
@@ -258,8 +254,8 @@ mod tests {
     #[test]
     fn a_received_snapshot_is_checked_as_a_whole() {
         let (from, to) = (folder("from"), folder("to"));
-        let Content { machine, image } = content();
-        let sent = build(&from, &machine, &image).unwrap();
+        let Content { machine, state } = content();
+        let sent = build(&from, &machine, &state).unwrap();
         let bytes = sent.chunk(0).unwrap();
         let mut receiving = Receiving::begin(&to, sent.len, sent.crc).unwrap();
         for piece in bytes.chunks(10) {

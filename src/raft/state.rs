@@ -10,19 +10,20 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::future::LocalBoxFuture;
 use futures_util::{Stream, StreamExt as _};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
-use tokio::sync::{Mutex, Notify, mpsc, oneshot};
+use tokio::sync::{Mutex, Notify};
 
+use super::RaftError;
 use super::host::{Folder, Workers, patiently};
 use super::machine::{Applied, Machine};
 use super::metrics::{Counters, record};
 use super::older::OwnIncarnation;
+use super::owner::{Owner, Report, State};
 use super::snapshot::{self, Content, SnapshotFile};
 use super::types::{LogId, SnapshotMeta, StoredMembership, Tag, TypeConfig};
-use super::{Event, RaftError};
-use crate::control::{Input, ProposalId};
-use crate::metadata::image::Image;
+use crate::control::ProposalId;
 
 /// Number of bytes of applied entries after which a snapshot is due, however few the entries are.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
@@ -37,7 +38,7 @@ pub(super) type WholeSnapshot = openraft::type_config::alias::SnapshotOf<TypeCon
 pub(super) struct Shared {
     pub folder: Arc<dyn Folder>,
     pub workers: Rc<dyn Workers>,
-    pub events: mpsc::Sender<Event>,
+    pub owner: Owner,
     pub counters: Counters,
     pub machine: RefCell<Machine>,
     pub life: OwnIncarnation,
@@ -63,13 +64,13 @@ impl Shared {
     pub(super) async fn refuse(&self, error: RaftError) -> io::Error {
         let why = io::Error::other(error.to_string());
         // If the control loop has ended, no node is left to stop.
-        let _ = self.events.send(Event::Failed(error)).await;
+        let _ = self.owner.tell(Report::Failed(error)).await;
         why
     }
 
     pub fn new(
         (folder, workers): (Arc<dyn Folder>, Rc<dyn Workers>),
-        events: mpsc::Sender<Event>,
+        owner: Owner,
         counters: Counters,
         machine: Machine,
         life: OwnIncarnation,
@@ -78,7 +79,7 @@ impl Shared {
         Self {
             folder,
             workers,
-            events,
+            owner,
             counters,
             machine: RefCell::new(machine),
             life,
@@ -87,10 +88,6 @@ impl Shared {
             snapshot_due: Notify::new(),
             current: Mutex::new(current),
         }
-    }
-
-    async fn tell(&self, event: Event) -> io::Result<()> {
-        self.events.send(event).await.map_err(|_| io::Error::other("the control loop has ended"))
     }
 
     /// If this node's proposal in flight has the tag `tag`, removes the proposal and returns its id.
@@ -145,7 +142,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let openraft::EntryPayload::Normal(payload) = &entry.payload {
                 self.bytes += payload.bytes();
             }
-            let outcome = self.shared.machine.borrow_mut().apply(&entry).map_err(io::Error::other)?;
+            let outcome = self.shared.machine.borrow_mut().apply(&entry);
             match outcome {
                 Applied::Nothing => {}
                 Applied::Duplicate => duplicates += 1,
@@ -154,7 +151,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                         return Err(self.shared.refuse(error).await);
                     }
                     let proposal = self.shared.take_own(tag);
-                    self.shared.tell(Event::Input(Input::Committed { revision, proposal, entry })).await?;
+                    self.shared.owner.tell(Report::Committed { revision, proposal, entry }).await?;
                 }
             }
             applied += 1;
@@ -176,10 +173,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> Builder {
         self.bytes = 0;
         let machine = self.shared.machine.borrow().clone();
-        let (reply, image) = oneshot::channel();
-        // If the control loop has ended, the image never comes, and the builder returns an error.
-        let _ = self.shared.tell(Event::WantImage { revision: machine.revision, reply }).await;
-        Builder { shared: Rc::clone(&self.shared), machine, image: Some(image) }
+        let state = self.shared.owner.want_state(machine.revision).await;
+        Builder { shared: Rc::clone(&self.shared), machine, state: Some(state) }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> Result<(), io::Error> {
@@ -189,7 +184,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             None => patiently(&self.shared.workers, move || received.receive_in(&*folder)).await?,
         };
         let content = file.content.take().expect("what was received was read");
-        let Content { machine, image } = Arc::unwrap_or_clone(content);
+        let Content { machine, state } = Arc::unwrap_or_clone(content);
+        let revision = machine.revision;
         if machine.meta() != *meta {
             return Err(io::Error::other("a snapshot covers another part of the log than announced"));
         }
@@ -206,11 +202,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let own = self.shared.own.borrow_mut().take_if(|own| machine.has_applied(own.tag));
         *self.shared.machine.borrow_mut() = machine;
         self.shared.counters.count(|stats| stats.snapshots_installed += 1);
-        self.shared.tell(Event::Input(Input::Image(Box::new(image)))).await?;
+        self.shared.owner.tell(Report::Installed { revision, state }).await?;
         if let Some(own) = own {
             // Leaders refuse proposals of a node that lags this far, so this case hardly ever occurs.
             let reason = REPLACED_BY_SNAPSHOT.to_owned();
-            self.shared.tell(Event::Input(Input::ProposalFailed { proposal: own.proposal, reason })).await?;
+            self.shared.owner.tell(Report::ProposalFailed { proposal: own.proposal, reason }).await?;
             self.shared.own_applied.notify_one();
         }
         Ok(())
@@ -225,21 +221,17 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 pub(super) struct Builder {
     shared: Rc<Shared>,
     machine: Machine,
-    image: Option<oneshot::Receiver<Box<Image>>>,
+    state: Option<LocalBoxFuture<'static, io::Result<State>>>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<WholeSnapshot, io::Error> {
-        let image = self.image.take().expect("a builder builds once").await;
-        let image = image.map_err(|_| io::Error::other("the control loop has ended"))?;
-        if image.revision != self.machine.revision {
-            let (found, wanted) = (image.revision, self.machine.revision);
-            return Err(io::Error::other(format!("the image is at {found} when it should be at {wanted}")));
-        }
+        let state = self.state.take().expect("a builder builds once").await?;
+        state.check(self.machine.revision).map_err(io::Error::other)?;
         let (folder, machine) = (Arc::clone(&self.shared.folder), self.machine.clone());
-        let build = move || snapshot::build(&*folder, &machine, &image);
+        let build = move || snapshot::build(&*folder, &machine, &state);
         let file = patiently(&self.shared.workers, build).await?;
         let built = Snapshot { meta: self.machine.meta(), snapshot: file };
         self.shared.put_built_in_place(&built).await?;

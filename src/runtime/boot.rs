@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use highwater_shards::reactor::boot::{Shards, start};
+use highwater_shards::reactor::boot::{Executors, Shards, start_on};
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{mpsc, watch};
@@ -20,7 +20,7 @@ use super::reshard::reshard;
 use super::shards::{entropy, shard_setups};
 use super::{COMMANDS_MAX, Command, NodeError, reserve};
 use crate::config::{
-    Config, CoreClaims, CorePlan, Host, HostPort, Loaded, Memory, Mode, Routing, memory_limit,
+    Config, CoreClaims, CorePlan, Host, Loaded, Memory, Mode, Routing, Runtime, memory_limit,
 };
 use crate::control::forming::{ClusterId, Founders, Member};
 use crate::control::lease::Times;
@@ -78,14 +78,19 @@ pub struct Node {
 /// # Errors
 /// When a step of the start fails. Nothing is left running then.
 pub fn boot(config: &Config, plan: &CorePlan) -> Result<Node, NodeError> {
-    boot_with(config, plan, &[])
+    boot_with(config, plan, &[], None)
 }
 
-/// Does the same with protocols of the program's own.
+/// Starts a node like [`boot`], with the program's own protocols, and on its executors if it has some.
 ///
 /// # Errors
 /// See [`boot`].
-pub fn boot_with(config: &Config, plan: &CorePlan, protocols: &[Protocol]) -> Result<Node, NodeError> {
+pub fn boot_with(
+    config: &Config,
+    plan: &CorePlan,
+    protocols: &[Protocol],
+    executors: Option<Executors>,
+) -> Result<Node, NodeError> {
     if protocols.len() > PROTOCOLS_MAX {
         let why = format!(
             "a node serves at most {PROTOCOLS_MAX} protocols of the program, not {}",
@@ -131,7 +136,12 @@ pub fn boot_with(config: &Config, plan: &CorePlan, protocols: &[Protocol]) -> Re
         Mode::Standalone => None,
         Mode::Cluster => Some(listen_peers(config)?),
     };
-    let shards = start(shard_setups(config, plan, &data_dir, &image, protocols)?)?;
+    let executors = executors.unwrap_or(match config.cores.runtime {
+        Runtime::Uring => Executors::None,
+        Runtime::Glommio => Executors::Glommio,
+    });
+    let shards =
+        start_on(&executors, shard_setups(config, plan, &data_dir, &image, protocols)?)?.cancelled_on_drop();
     let addresses = Addresses {
         peers: peers.as_ref().and_then(|peers| peers.listener.local_addr().ok()),
         ..addresses_of(&shards, config, admin.as_ref())
@@ -219,8 +229,7 @@ fn cluster_setup(
     shards: u16,
 ) -> Result<Setup, NodeError> {
     let cluster = &config.cluster;
-    let endpoint = |at: &HostPort| Endpoint { host: at.host.clone(), port: at.port };
-    let at = peers.as_ref().map(|_| endpoint(&cluster.cluster_advertised())).unwrap_or_default();
+    let at = peers.as_ref().map(|_| Endpoint::from(&cluster.cluster_advertised())).unwrap_or_default();
     let member = Member { node: identity.node, disk: identity.disk, at };
     let formed = match identity.cluster_id.parse::<ClusterId>() {
         Ok(id) if identity.founders.members().is_empty() && peers.is_none() => {
@@ -242,7 +251,7 @@ fn cluster_setup(
         member,
         incarnation: identity.incarnation,
         may_vote: cluster.roles.voter,
-        seeds: cluster.seeds.iter().map(endpoint).collect(),
+        seeds: cluster.seeds.iter().map(Endpoint::from).collect(),
         voters: cluster.raft.voters,
         raft,
         storage,

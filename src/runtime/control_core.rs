@@ -35,6 +35,8 @@ use crate::store::{Identity, Store, StoreEvent};
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a request for a [`Snapshot`] waits for the shards' counters.
 const STATS_DEADLINE: Duration = Duration::from_secs(2);
+/// Maximum number of committed offsets in a [`Snapshot`].
+const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages that are taken from one shard before the next shard gets its turn.
 const BATCH_MAX: usize = 256;
 /// A shard gets no further connections to shards of other nodes while this many messages wait for its ring.
@@ -454,6 +456,7 @@ impl Loop {
                 forming,
                 net,
                 gossip,
+                group_offsets: self.core.control.group_offsets().take(GROUP_OFFSETS_MAX).collect(),
                 shards: asked.shards,
             };
             // The requester may be gone.
@@ -466,7 +469,7 @@ impl Loop {
     async fn end(mut self, late: Vec<ShardId>, clean: Option<RegistrationEpoch>) -> Result<(), NodeError> {
         self.cluster.leave();
         self.cluster.shutdown().await;
-        let ControlCore { mut store, identity, shards, data_dir, .. } = self.core;
+        let ControlCore { data_dir, mut store, identity, shards, .. } = self.core;
         if !late.is_empty() {
             return Err(NodeError::Late(late));
         }

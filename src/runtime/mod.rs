@@ -18,7 +18,7 @@ mod http;
 #[cfg(feature = "node")]
 mod loop_stats;
 #[cfg(feature = "metrics")]
-mod metrics;
+pub(crate) mod metrics;
 #[cfg(feature = "node")]
 mod node;
 #[cfg(feature = "node")]
@@ -26,7 +26,7 @@ mod reserve;
 #[cfg(feature = "node")]
 mod reshard;
 #[cfg(feature = "node")]
-pub(crate) mod shards;
+mod shards;
 #[cfg(feature = "node")]
 pub mod signals;
 pub mod swim;

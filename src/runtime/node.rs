@@ -13,6 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::control::membership::change::{Change, Changed};
 use crate::control::{ControlFatal, ControlStats};
 use crate::error::{ExitStatus, Failure};
+use crate::groups::GroupOffset;
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::net::stats::NetStats;
@@ -68,6 +69,8 @@ pub struct Snapshot {
     pub waits_for: Option<String>,
     pub image: Arc<Image>,
     pub control: ControlStats,
+    /// The first committed offsets of the groups that this node coordinates, up to 10,000.
+    pub group_offsets: Vec<GroupOffset>,
     /// How late the control core's timers run, and how long shards take to apply committed entries.
     pub control_loop: LoopStats,
     /// State and counters of the Raft group. `None` while the node is in no cluster.
@@ -175,5 +178,11 @@ impl NodeError {
 impl From<NodeError> for Failure {
     fn from(error: NodeError) -> Self {
         Self::new(error.exit_status(), error.to_string())
+    }
+}
+
+impl From<NodeError> for crate::handle::Error {
+    fn from(error: NodeError) -> Self {
+        Failure::from(error).into()
     }
 }

@@ -108,12 +108,6 @@ fn listeners(config: &Config, shard: u16) -> Vec<Listen> {
     }
 }
 
-pub(crate) fn entropy<const N: usize>() -> Result<[u8; N], NodeError> {
-    let mut bytes = [0; N];
-    let drawn = rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty());
-    match drawn {
-        Ok(n) if n == N => Ok(bytes),
-        Ok(_) => Err(NodeError::Resources("too little entropy".into())),
-        Err(error) => Err(NodeError::Resources(format!("no entropy: {error}"))),
-    }
+pub(super) fn entropy<const N: usize>() -> Result<[u8; N], NodeError> {
+    crate::entropy::entropy().map_err(|error| NodeError::Resources(error.to_string()))
 }

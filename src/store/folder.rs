@@ -159,6 +159,16 @@ impl Directory {
         Ok(Self::at(path))
     }
 
+    /// Replaces a file durably. After a crash it has either its old content or the new one.
+    pub fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let new = format!("{name}.new");
+        let file = self.create(&new)?;
+        file.write_at(bytes, 0)?;
+        file.sync()?;
+        self.rename(&new, name)?;
+        self.sync()
+    }
+
     /// Makes the folder's own name durable.
     pub fn sync_parent(&self) -> io::Result<()> {
         self.0.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())

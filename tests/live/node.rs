@@ -135,6 +135,9 @@ impl Home {
         command.arg(binary).arg("serve").arg("--data-dir").arg(&self.data);
         command.args(["--listen", &self.client.to_string(), "--admin", &self.admin.to_string()]);
         command.args(["--set", "cluster.topic_defaults.retention_ms=none"]);
+        if let Ok(runtime) = std::env::var("HIGHWATER_CORES_RUNTIME") {
+            command.args(["--set", &format!("cores.runtime={runtime}")]);
+        }
         command.args(&self.flags).current_dir(&self.root).stdin(Stdio::null());
         without_own_settings(&mut command);
         command

@@ -181,6 +181,9 @@ impl Args {
     }
 }
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 thread_local! {
     static RUNNING: Cell<Option<Task>> = const { Cell::new(None) };
 }

@@ -61,7 +61,7 @@ impl BatchWriter {
     ) {
         let (base_ms, max_ms) = self.timestamps_ms.unwrap_or((timestamp_ms, timestamp_ms));
         self.timestamps_ms = Some((base_ms, max_ms.max(timestamp_ms)));
-        let (time, offset) = (timestamp_ms - base_ms, i64::from(self.records));
+        let (time, offset) = (timestamp_ms.wrapping_sub(base_ms), i64::from(self.records));
         let of_headers: usize =
             headers.iter().map(|(key, value)| nullable_bytes(Some(key)) + nullable_bytes(*value)).sum();
         let len = 1

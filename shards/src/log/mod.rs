@@ -63,6 +63,10 @@ pub enum Note {
 #[non_exhaustive]
 pub enum FatalReason {
     #[error(
+        "the program cancelled the shard's task while the node was running; stop the node before its executors"
+    )]
+    Cancelled,
+    #[error(
         "journal {file}: write or flush failed: {error}. Later writes to this disk could be lost; records \
          acknowledged before are safe. Check the disk, then restart"
     )]

@@ -8,7 +8,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{OwnedFd, RawFd};
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -16,9 +16,10 @@ use std::time::Duration;
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use rustix::thread::CpuSet;
 
 use super::handover::{ToDriver, ToShard};
+use super::lifecycle::ExitReporter;
+pub use super::lifecycle::{ShardExit, StartError};
 use super::mailbox::{Doorbell, Full, Receiver, Sender, mailbox};
 use super::outside::Gate;
 use super::places::{Places, Shares};
@@ -26,7 +27,7 @@ use super::uring::{self, KernelUse, LinkConfig, Mailboxes, Spin, Start};
 use crate::front::Front;
 use crate::ids::ShardId;
 use crate::mail::{ShardMail, ToControl};
-use crate::shard::{FatalReason, Machine};
+use crate::shard::Machine;
 
 /// The number of attempts to bind a port that is in use. After a process was killed, its ports stay in use for a
 /// while, because the kernel closes its listeners only once the operations in flight on its io_urings have ended.
@@ -35,6 +36,9 @@ const PORT_RETRY: Duration = Duration::from_millis(30);
 
 /// The capacity in messages of each of the two rings between a shard and the control core.
 const CONTROL_SLOTS: usize = 1024;
+
+/// How long to wait for a cancelled shard. A shard itself waits at most 5 s for its operations in flight.
+const CANCEL_MAX: Duration = Duration::from_secs(6);
 
 /// By default, a shard keeps at most this many segments and indexes open.
 pub const OPEN_FILES_MAX: usize = 512;
@@ -61,6 +65,40 @@ pub struct ShardSetup<M> {
     pub make: Box<dyn FnOnce() -> M + Send>,
 }
 
+/// What runs the shards of a process.
+#[derive(Clone, Default)]
+#[non_exhaustive]
+pub enum Executors {
+    /// Each shard has a thread with the io_uring loop, and no executor.
+    #[default]
+    None,
+    /// Each shard has a thread with a glommio executor. This needs the feature `glommio`.
+    Glommio,
+    /// The function passes each shard to a glommio executor of the program, on another thread than the starting one.
+    #[cfg(feature = "glommio")]
+    Hosted(Arc<dyn Fn(super::glommio::HostedShard) + Send + Sync>),
+}
+
+impl Executors {
+    /// Starts one shard. Returns its thread, unless the thread is the program's.
+    fn launch<M: Machine + 'static>(&self, start: Start<M>) -> Result<Option<JoinHandle<()>>, StartError> {
+        let run = match self {
+            Self::None => uring::run,
+            #[cfg(not(feature = "glommio"))]
+            Self::Glommio => return Err(StartError::NoGlommio),
+            #[cfg(feature = "glommio")]
+            Self::Glommio => super::glommio::run,
+            #[cfg(feature = "glommio")]
+            Self::Hosted(host) => {
+                host(super::glommio::HostedShard::new(start));
+                return Ok(None);
+            }
+        };
+        let thread = std::thread::Builder::new().name(format!("shard-{}", start.shard));
+        thread.spawn(move || run(start)).map(Some).map_err(|error| StartError::Resources { error })
+    }
+}
+
 /// An address on which a shard accepts connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Listen {
@@ -70,48 +108,6 @@ pub enum Listen {
     Shared(SocketAddr),
     /// An address that only this shard uses. With port 0, the shard gets a free port of its own.
     Own(SocketAddr),
-}
-
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum StartError {
-    #[error("kernel {release} is too old: Linux 5.15 or later is needed (6.1 or later to be fast)")]
-    KernelTooOld { release: String },
-    #[error(
-        "io_uring is denied on this host ({error}): set the sysctl kernel.io_uring_disabled to 0, and in a \
-         container allow the io_uring_setup, io_uring_enter and io_uring_register calls in its seccomp profile"
-    )]
-    Denied { error: io::Error },
-    #[error("io_uring could not be set up: {error}; check the memory limits (ulimit -l, cgroup)")]
-    Ring { error: io::Error },
-    #[error("{address} is in use: another process listens there; stop it, or choose another address or port")]
-    AddressInUse { address: SocketAddr },
-    #[error("cannot listen on {address}: {error}; the address has to be one of this host's")]
-    Listen { address: SocketAddr, error: io::Error },
-    #[error(
-        "shard {shard} cannot be pinned to core {core}: this process may use the cores {allowed:?}; change `cores` \
-         or the CPU set it is started in"
-    )]
-    CoreNotAllowed { shard: ShardId, core: usize, allowed: Vec<usize> },
-    #[error("the journal directory {} cannot be used: {error}; it has to be a writable directory", path.display())]
-    JournalDir { path: PathBuf, error: io::Error },
-    #[error("the directory of the partitions {} cannot be used: {error}; it has to be a writable directory", path.display())]
-    PartitionsDir { path: PathBuf, error: io::Error },
-    #[error("the process is out of threads or file descriptors: {error}; raise its limits (ulimit -n, -u)")]
-    Resources { error: io::Error },
-}
-
-/// How a shard's thread ended.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ShardExit {
-    /// The shard stopped as requested.
-    Stopped,
-    /// The shard cannot go on, and the process has to exit. The operations that the shard had in flight are still
-    /// being cancelled.
-    Fatal(FatalReason),
-    /// The shard's thread panicked, which is a bug. Only builds that
-    /// unwind report this, because release builds abort on a panic.
-    Panicked,
 }
 
 /// The control core's access to all shards of this process.
@@ -126,8 +122,22 @@ pub struct Shards<F: Front> {
     /// The eventfd that the control core sleeps on. When it becomes readable, call `up` and `drain` on it, then check
     /// all links and [`Self::try_exit`]. Call [`Self::may_sleep`] before sleeping again.
     pub doorbell: Arc<Doorbell>,
-    exits: mpsc::Receiver<(ShardId, ShardExit)>,
+    exits: Exits,
     threads: Vec<JoinHandle<()>>,
+}
+
+/// Receives the exits of shards. The channel closes when the last shard has ended, also on a thread of the program.
+struct Exits {
+    channel: mpsc::Receiver<(ShardId, ShardExit)>,
+    /// The shards that are cancelled when this is dropped.
+    tied: Vec<Gate>,
+}
+
+impl Drop for Exits {
+    fn drop(&mut self) {
+        self.tied.iter().for_each(Gate::cancel);
+        while !self.tied.is_empty() && self.channel.recv_timeout(CANCEL_MAX).is_ok() {}
+    }
 }
 
 /// The control core's ends of the two mailboxes between it and one shard.
@@ -178,7 +188,15 @@ impl<F: Front> Shards<F> {
     /// Returns a shard that has ended, and how it ended, or `None` if no
     /// further shard has ended. The doorbell rings for each shard that ends.
     pub fn try_exit(&mut self) -> Option<(ShardId, ShardExit)> {
-        self.exits.try_recv().ok()
+        self.exits.channel.try_recv().ok()
+    }
+
+    /// Ties the shards to this value. If it is dropped while they run, they end as in a crash and free their
+    /// ports and files. A process that outlives a failed node needs this.
+    #[must_use]
+    pub fn cancelled_on_drop(mut self) -> Self {
+        self.exits.tied.clone_from(&self.gates);
+        self
     }
 
     /// Waits until all shards have ended. Returns the exits that [`Self::try_exit`] has not returned yet.
@@ -187,32 +205,7 @@ impl<F: Front> Shards<F> {
             // If the thread panicked, this was already reported as its exit.
             let _ = thread.join();
         }
-        self.exits.try_iter().collect()
-    }
-}
-
-/// Reports to the control core how a shard's thread ended, even if it panicked.
-pub(super) struct ExitReporter {
-    shard: ShardId,
-    exits: mpsc::Sender<(ShardId, ShardExit)>,
-    control: Arc<Doorbell>,
-    gate: Gate,
-}
-
-impl ExitReporter {
-    pub(super) fn report(&self, exit: ShardExit) {
-        // Sending fails only when the control core is gone, and then nobody needs the report.
-        let _ = self.exits.send((self.shard, exit));
-        self.control.wake();
-        self.gate.end();
-    }
-}
-
-impl Drop for ExitReporter {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.report(ShardExit::Panicked);
-        }
+        self.exits.channel.iter().collect()
     }
 }
 
@@ -223,6 +216,18 @@ impl Drop for ExitReporter {
 ///
 /// Returns the first failure. No shard is left running.
 pub fn start<M: Machine + 'static>(setups: Vec<ShardSetup<M>>) -> Result<Shards<M::Front>, StartError> {
+    start_on(&Executors::None, setups)
+}
+
+/// Starts all shards like [`start`], and lets `executors` run them.
+///
+/// # Errors
+///
+/// Returns the first failure. No shard is left running.
+pub fn start_on<M: Machine + 'static>(
+    executors: &Executors,
+    setups: Vec<ShardSetup<M>>,
+) -> Result<Shards<M::Front>, StartError> {
     assert!(!setups.is_empty(), "a process has a shard at least");
     assert!(
         (0..).zip(&setups).all(|(k, s)| s.shard == ShardId(k)),
@@ -240,12 +245,18 @@ pub fn start<M: Machine + 'static>(setups: Vec<ShardSetup<M>>) -> Result<Shards<
         (0..count).map(|_| Doorbell::new().map(Arc::new)).collect::<io::Result<_>>().map_err(resources)?;
     let (mails, links) = connect::<M::Front>(&doorbells, &control);
     let gates: Vec<Gate> = mails.iter().map(|mail| mail.gate.clone()).collect();
-    let (ready, all_ready) = mpsc::channel();
     let (exits_sender, exits) = mpsc::channel();
     let mut threads = Vec::with_capacity(count);
-    let mut goes = Vec::with_capacity(count);
+    let mut starting = Vec::with_capacity(count);
     for ((setup, listeners), mail) in setups.into_iter().zip(sockets).zip(mails) {
         let (go_sender, go) = mpsc::channel();
+        let (ready, set_up) = mpsc::channel();
+        starting.push(Starting {
+            shard: setup.shard,
+            set_up,
+            go: Some(go_sender),
+            doorbell: Arc::clone(&mail.doorbell),
+        });
         let start = Start {
             shard: setup.shard,
             core: setup.core,
@@ -258,35 +269,60 @@ pub fn start<M: Machine + 'static>(setups: Vec<ShardSetup<M>>) -> Result<Shards<
             spin: setup.spin,
             spare_core,
             kernel_use: setup.kernel_use,
-            exit: ExitReporter {
-                shard: setup.shard,
-                exits: exits_sender.clone(),
-                control: Arc::clone(&control),
-                gate: mail.gate.clone(),
-            },
+            exit: ExitReporter::new(
+                setup.shard,
+                exits_sender.clone(),
+                Arc::clone(&control),
+                mail.gate.clone(),
+            ),
             mail,
             make: setup.make,
-            ready: ready.clone(),
+            ready,
             go,
         };
-        let name = format!("shard-{}", start.shard);
-        let thread =
-            std::thread::Builder::new().name(name).spawn(move || uring::run(start)).map_err(resources)?;
-        threads.push(thread);
-        goes.push(go_sender);
+        threads.extend(executors.launch(start)?);
     }
-    drop((ready, exits_sender));
-    let mut rings = vec![0; count];
-    for _ in 0..count {
-        // Every thread reports once. If a thread ends without a report, that is a bug.
-        let (shard, set_up) = all_ready.recv().expect("a shard's thread says whether it is set up");
-        // Returning drops the `go` senders, which ends the threads that are already set up.
-        rings[usize::from(shard.0)] = set_up?;
+    let rings = starting.iter().map(Starting::ring).collect::<Result<Vec<_>, _>>()?;
+    for shard in starting {
+        shard.go(rings.clone());
     }
-    for go in goes {
-        go.send(rings.clone()).expect("a shard that is set up waits for the word to go");
+    Ok(Shards {
+        links,
+        gates,
+        addresses,
+        doorbell: control,
+        exits: Exits { channel: exits, tied: Vec::new() },
+        threads,
+    })
+}
+
+/// The starting thread's handle to a shard that does not serve yet. Dropping it ends the shard.
+struct Starting {
+    shard: ShardId,
+    set_up: mpsc::Receiver<Result<RawFd, StartError>>,
+    go: Option<mpsc::Sender<Vec<RawFd>>>,
+    doorbell: Arc<Doorbell>,
+}
+
+impl Starting {
+    /// Waits until the shard is set up. Returns the descriptor of its io_uring.
+    fn ring(&self) -> Result<RawFd, StartError> {
+        self.set_up.recv().unwrap_or(Err(StartError::NotRun { shard: self.shard }))
     }
-    Ok(Shards { links, gates, addresses, doorbell: control, exits, threads })
+
+    /// Lets the shard serve.
+    fn go(self, rings: Vec<RawFd>) {
+        // A shard that was cancelled meanwhile has reported its exit.
+        let _ = self.go.as_ref().map(|go| go.send(rings));
+    }
+}
+
+impl Drop for Starting {
+    fn drop(&mut self) {
+        // A shard on an executor looks at the channel only when its doorbell rings.
+        self.go = None;
+        self.doorbell.wake();
+    }
 }
 
 /// Raises the soft limit on open files to the hard limit. Returns the limit that then applies.
@@ -410,19 +446,4 @@ fn bind(address: SocketAddr, share: Share, backlog: usize) -> Result<(OwnedFd, S
     rustix::net::listen(&socket, i32::try_from(backlog).unwrap_or(i32::MAX)).map_err(failed)?;
     let bound = rustix::net::getsockname(&socket).and_then(SocketAddr::try_from).map_err(failed)?;
     Ok((socket, bound))
-}
-
-/// Pins the calling thread, which is the shard's, to a core. The core must be in the
-/// CPU set of the process. The affinity that the thread has inherited does not matter.
-pub(super) fn pin(shard: ShardId, core: usize) -> Result<(), StartError> {
-    let mut wanted = CpuSet::new();
-    if core < CpuSet::MAX_CPU {
-        wanted.set(core);
-        if rustix::thread::sched_setaffinity(None, &wanted).is_ok() {
-            return Ok(());
-        }
-    }
-    let allowed = rustix::thread::sched_getaffinity(None).unwrap_or_else(|_| CpuSet::new());
-    let allowed = (0..CpuSet::MAX_CPU).filter(|&c| allowed.is_set(c)).collect();
-    Err(StartError::CoreNotAllowed { shard, core, allowed })
 }

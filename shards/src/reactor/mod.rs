@@ -8,7 +8,10 @@ mod bell;
 mod bell_under_loom;
 pub mod boot;
 pub mod clock;
+#[cfg(feature = "glommio")]
+pub mod glommio;
 pub mod handover;
+mod lifecycle;
 pub mod mailbox;
 pub mod outside;
 mod places;

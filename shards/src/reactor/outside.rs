@@ -36,6 +36,7 @@ enum Message {
     Op(ConnId, Token, PartitionId, Op),
     Leave(ConnId),
     Knock,
+    Cancel,
 }
 
 /// What comes from outside.
@@ -43,6 +44,8 @@ pub(super) enum FromOutside {
     Mail(ShardMail),
     /// The program has something for its session inside of the shard.
     Knock,
+    /// The shard has to end at once, as in a crash.
+    Cancel,
 }
 
 struct Door {
@@ -90,6 +93,12 @@ impl Gate {
     /// Has the shard call the session of the program itself, see [`Front::has_inside`](crate::front::Front::has_inside).
     pub fn knock(&self) {
         self.0.messages.push(Message::Knock);
+        self.0.doorbell.ring();
+    }
+
+    /// Ends the shard at once, without flushing anything.
+    pub(super) fn cancel(&self) {
+        self.0.messages.push(Message::Cancel);
         self.0.doorbell.ring();
     }
 
@@ -165,6 +174,7 @@ impl Visitors {
                     self.inside.remove(&conn);
                 }
                 Message::Knock => return Some(FromOutside::Knock),
+                Message::Cancel => return Some(FromOutside::Cancel),
                 Message::Op(conn, token, partition, op) => {
                     let reply_to = ReplyTo { shard: OUTSIDE, conn, token };
                     return Some(FromOutside::Mail(ShardMail::Op { reply_to, partition, op }));

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc as events, oneshot};
 
 use super::membership::{Membership, Step};
-use crate::api::error::{Error, ErrorKind, Result};
 use crate::api::site::Site;
 use crate::client::Client;
 use crate::error::Failure;
+use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::consumer_heartbeat::{ConsumerGroupHeartbeatRequest, TopicPartitions};
 use crate::kafka::messages::coordinator::FindCoordinatorRequest;

@@ -12,12 +12,11 @@ use tokio::sync::{mpsc as events, oneshot};
 
 use self::member::{Member, News, Order};
 use super::consumer::{Consumer, ConsumerBuilder, Start};
-use super::error::{Error, ErrorKind, Result};
-use super::pending::{Pending, block_on, block_on_for};
 use super::record::Records;
 use super::site::Site;
+use crate::entropy::entropy;
+use crate::handle::{Error, ErrorKind, Pending, Result, block_on, block_on_for};
 use crate::metadata::cluster_id::ClusterId;
-use crate::runtime::shards::entropy;
 
 /// Joins a [`Group`].
 #[derive(Clone, Debug)]
@@ -118,12 +117,10 @@ impl Group {
     }
 
     fn order(&self, order: impl FnOnce(oneshot::Sender<Result<()>>) -> Order) -> Pending<()> {
-        let (done, outcome) = oneshot::channel();
-        let sent = self.orders.send(order(done));
-        Pending::new(async move {
-            sent.map_err(|_| Error::stopped())?;
-            outcome.await.unwrap_or_else(|_| Err(Error::stopped()))
-        })
+        let (done, outcome) = Pending::channel(Error::stopped);
+        // If the member's thread has ended, `done` is dropped.
+        let _ = self.orders.send(order(done));
+        outcome
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<GroupEvent>> {

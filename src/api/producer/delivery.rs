@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use crossbeam_queue::SegQueue;
 
-use crate::api::error::Result;
-use crate::api::pending::{block_on, block_on_for};
+use crate::handle::{Result, block_on, block_on_for};
 
 /// Where a record was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -14,9 +14,9 @@ use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
 
 use super::delivery::{Delivery, Ticket};
-use crate::api::error::{Error, Outcome};
 use crate::api::record::Record;
 use crate::api::site::Identity;
+use crate::handle::{Error, Outcome};
 
 /// How long a batch is tried again before its records are given up.
 const TRIES_MAX: Duration = Duration::from_secs(120);
@@ -86,19 +86,22 @@ impl Lane {
         let fits = |last: &Filling| last.writer.bytes() + len <= self.batch_bytes_max;
         let is_new = !self.filling.back().is_some_and(fits);
         if is_new {
-            let writer = BatchWriter::with_capacity(len.max(1024));
+            // A batch tends to be as large as the one before it, and growing it would copy its records again.
+            let before = self.filling.back().map(|last| last.writer.bytes());
+            let before = before.or(self.flight.as_ref().map(|flight| flight.bytes.len())).unwrap_or(0);
+            let writer = BatchWriter::with_capacity(len + before);
             self.filling.push_back(Filling { writer, room: 0, ticket: Ticket::new(self.index) });
         }
         let last = self.filling.back_mut().expect("there is one now");
         let delivery = Delivery::new(&last.ticket, last.writer.records());
         last.room += len;
-        last.writer.push(record.timestamp_ms.unwrap_or(now_ms), record.key, record.value, &record.headers);
+        record.write(&mut last.writer, now_ms);
         (delivery, is_new)
     }
 
-    /// Whether records are under way, so that others have to wait.
-    pub fn is_sent(&self) -> bool {
-        self.is_sent
+    /// Whether a new batch can be sent: none is under way or waits to be sent again.
+    pub fn can_send(&self) -> bool {
+        self.flight.is_none()
     }
 
     pub fn is_idle(&self) -> bool {

@@ -22,12 +22,11 @@ use highwater_shards::reactor::clock;
 
 pub use delivery::{Delivery, Placed};
 
-use super::error::{Error, ErrorKind, Result};
 use super::inbox::{Inbox, Owner};
-use super::pending::{Pending, block_on};
 use super::record::Record;
 use super::roads::Roads;
 use super::site::{Identity, Site};
+use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use lane::{Lane, Next};
 
 /// Pause before records are sent again.
@@ -77,27 +76,27 @@ impl ProducerBuilder {
         self
     }
 
-    /// Opens the producer. This blocks for a moment, while the node gives it an id.
+    /// Opens the producer. This does not block: records wait in the buffer until the producer has its id.
     ///
     /// # Errors
     /// When there is no such topic, or the engine has stopped.
     pub fn open(self) -> Result<Producer> {
         let image = self.site.image();
-        let unknown =
-            || Error::new(ErrorKind::Unknown, format!("there is no topic `{}`: create it first", self.topic));
-        let topic = image.topic(&self.topic).ok_or_else(unknown)?;
+        let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
         let batch_bytes_max = BATCH_BYTES_MAX.min(self.site.batch_bytes_max(topic, &image));
         let lanes =
             (0..).take(topic.partitions.len()).map(|index| Lane::new(index, batch_bytes_max)).collect();
-        let identity = if self.is_idempotent { Some(block_on(self.site.new_identity())?) } else { None };
+        if self.site.has_stopped() {
+            return Err(Error::stopped());
+        }
         let core = Core {
             lanes,
             used: 0,
             has_freed: false,
             turn: 0,
-            identity,
-            is_renewing: false,
-            is_over: false,
+            identity: None,
+            is_renewing: self.is_idempotent,
+            ended: None,
             todo: Vec::new(),
         };
         let shared = Arc::new_cyclic(|this: &Weak<Shared>| {
@@ -105,7 +104,7 @@ impl ProducerBuilder {
             Shared {
                 this: this.clone(),
                 topic: self.topic.clone(),
-                roads: Roads::new(&self.topic, &self.site, &inbox),
+                roads: Roads::new(topic, &self.site, &inbox),
                 inbox,
                 core: Mutex::new(core),
                 room: SegQueue::new(),
@@ -115,6 +114,9 @@ impl ProducerBuilder {
                 site: self.site,
             }
         });
+        if self.is_idempotent {
+            shared.renew(Duration::ZERO);
+        }
         Ok(Producer(Arc::new(Handle(shared))))
     }
 }
@@ -151,7 +153,7 @@ impl Producer {
     /// Takes a record as soon as there is room in the buffer. The [`Delivery`] is its acknowledgement.
     pub fn enqueue(&self, record: Record<'_>) -> Pending<Delivery> {
         match self.try_enqueue(record) {
-            Ok(delivery) => Pending::new(std::future::ready(Ok(delivery))),
+            Ok(delivery) => Pending::ready(Ok(delivery)),
             Err(Full(record)) => Pending::new(self.when_there_is_room(record)),
         }
     }
@@ -228,7 +230,8 @@ struct Core {
     identity: Option<Identity>,
     /// Whether a new identity was asked for, so that nothing new can be sent.
     is_renewing: bool,
-    is_over: bool,
+    /// The error that all records get once the engine has stopped or the topic is deleted.
+    ended: Option<Error>,
     /// Partitions that may have something to send.
     todo: Vec<usize>,
 }
@@ -279,10 +282,10 @@ impl Shared {
             }
         }
         core.used += len;
-        if !core.lanes[index].is_sent() {
+        if core.lanes[index].can_send() {
             core.todo.push(index);
+            core.work(self);
         }
-        core.work(self);
         delivery
     }
 
@@ -295,8 +298,8 @@ impl Shared {
     }
 
     fn refusal(&self, core: &Core, index: usize, len: usize) -> Option<Error> {
-        if core.is_over {
-            return Some(Error::stopped());
+        if core.ended.is_some() {
+            return core.ended.clone();
         }
         if index >= core.lanes.len() {
             let last = core.lanes.len() - 1;
@@ -321,7 +324,7 @@ impl Shared {
 
     /// Releases the lock. Returns whether answers came meanwhile, which whoever brought them could not handle.
     fn release(&self, mut core: MutexGuard<'_, Core>) -> bool {
-        let (has_freed, is_over) = (std::mem::take(&mut core.has_freed), core.is_over);
+        let (has_freed, is_over) = (std::mem::take(&mut core.has_freed), core.ended.is_some());
         drop(core);
         if has_freed || is_over {
             while let Some(waker) = self.room.pop() {
@@ -345,7 +348,7 @@ impl Shared {
         });
     }
 
-    /// Asks for a new identity, since nobody knows which sequence numbers are used.
+    /// Asks for a new identity: the first one, or another when nobody knows which sequence numbers are used.
     fn renew(&self, after: Duration) {
         let this = self.this.clone();
         self.site.alarm().after(after, move || {
@@ -365,7 +368,7 @@ impl Shared {
 
     /// Keeps this until all records are acknowledged.
     fn linger(self: Arc<Self>) {
-        let is_done = self.with(|core| core.is_over || core.lanes.iter().all(Lane::is_idle));
+        let is_done = self.with(|core| core.ended.is_some() || core.lanes.iter().all(Lane::is_idle));
         if !is_done {
             let site = Arc::clone(&self.site);
             site.alarm().after(RETRY, move || self.linger());
@@ -392,7 +395,7 @@ impl Owner for Shared {
             };
             let has_ended = self.inbox.has_ended();
             core.work(self);
-            if has_ended && !core.is_over {
+            if has_ended && core.ended.is_none() {
                 core.end(&Error::stopped());
             }
             if !self.release(core) {
@@ -411,15 +414,17 @@ impl Core {
             self.on_answer(shared, index, answer);
         }
         while let Some(index) = self.todo.pop() {
-            if self.is_renewing || self.is_over {
+            if self.is_renewing || self.ended.is_some() {
                 continue;
             }
             let now = clock::now();
             let Some(records) = self.lanes[index].next(now, self.identity) else { continue };
             let op = Op::Append { acks: shared.acks, deadline: now + APPEND_MAX, records };
             let partition = u32::try_from(index).expect("partitions are few");
-            if !shared.roads.submit(partition, Token(index as u64), op) {
-                self.on_answer(shared, index, Err(PartitionError::NotLeader));
+            match shared.roads.submit(partition, Token(index as u64), op) {
+                Ok(true) => {}
+                Ok(false) => self.on_answer(shared, index, Err(PartitionError::NotOwned)),
+                Err(error) => self.end(&error),
             }
         }
     }
@@ -445,7 +450,7 @@ impl Core {
     }
 
     fn end(&mut self, error: &Error) {
-        self.is_over = true;
+        self.ended = Some(error.clone());
         self.lanes.iter_mut().for_each(|lane| lane.give_up(error));
         self.used = 0;
     }

@@ -372,7 +372,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Folder> for Build {
         tokio::task::spawn_local(keep_image(inbox));
         let shared = StateShared::new(
             (directory, Rc::new(Threads)),
-            events,
+            crate::raft::owner::Owner::Control(events),
             Counters::default(),
             Machine::default(),
             OwnIncarnation::new(NodeId(1), 1, 0),

@@ -25,7 +25,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::metrics::{self, ProcessStats};
+use super::metrics;
 use super::{Command, Snapshot, ask};
 use crate::raft::Status;
 
@@ -112,11 +112,9 @@ async fn answer(request: Request<Incoming>, client: SocketAddr, commands: &mpsc:
         return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
     };
     match path {
-        "/metrics" => typed(
-            StatusCode::OK,
-            "text/plain; version=0.0.4; charset=utf-8",
-            metrics::render(&snapshot, &ProcessStats::read()),
-        ),
+        "/metrics" => {
+            typed(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", metrics::render_now(&snapshot))
+        }
         "/healthz" => health(&snapshot),
         "/readyz" => readiness(&snapshot),
         "/members" => typed(StatusCode::OK, "application/json", members::render(&snapshot)),

@@ -31,6 +31,7 @@ fn node(ready: bool, second: Option<ShardStats>) -> Snapshot {
         ready,
         waits_for: None,
         image: Arc::default(),
+        group_offsets: Vec::new(),
         raft: None,
         forming: None,
         net: None,

@@ -316,7 +316,11 @@ const PARTITION: [Family<PartitionStats>; 3] = [
 ];
 
 /// Renders all metric families of the node.
-pub(super) fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
+pub(crate) fn render_now(snapshot: &Snapshot) -> String {
+    render(snapshot, &ProcessStats::read())
+}
+
+fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
     let mut out = Exposition::default();
     out.family("highwater_build_info", Kind::Gauge, "The version of the node; always 1.");
     out.sample("highwater_build_info", &[("version", &env!("CARGO_PKG_VERSION"))], 1);
@@ -344,6 +348,7 @@ pub(super) fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
     }
     shards(&mut out, snapshot);
     partitions(&mut out, snapshot);
+    groups(&mut out, snapshot);
     out.text
 }
 
@@ -479,6 +484,24 @@ fn partitions(out: &mut Exposition, snapshot: &Snapshot) {
             let labels: [(&str, &dyn Display); 2] = [("topic", topic), ("partition", &stats.partition.index)];
             out.sample(&name, &labels, (family.value)(stats));
         }
+    }
+}
+
+fn groups(out: &mut Exposition, snapshot: &Snapshot) {
+    let (name, stats) = ("highwater_group_commit_seconds", &snapshot.control.groups);
+    out.family(name, Kind::Histogram, "From a commit's arrival at its coordinator to its answer.");
+    out.powers(name, &[], &stats.commit_times);
+    let name = "highwater_group_offsets_unlisted";
+    out.family(name, Kind::Gauge, "Committed offsets beyond the number that this text lists.");
+    out.sample(name, &[], stats.offsets.saturating_sub(snapshot.group_offsets.len() as u64));
+    let name = "highwater_group_committed_offset";
+    out.family(name, Kind::Gauge, "The group's committed offset. Its lag is the high watermark minus this.");
+    for at in &snapshot.group_offsets {
+        out.sample(
+            name,
+            &[("group", &at.group), ("topic", &at.topic), ("partition", &at.partition)],
+            at.offset,
+        );
     }
 }
 

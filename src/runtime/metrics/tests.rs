@@ -126,6 +126,12 @@ fn snapshot() -> Snapshot {
     Snapshot {
         ready: true,
         waits_for: None,
+        group_offsets: vec![crate::groups::GroupOffset {
+            group: "a\"b".into(),
+            topic: "orders".into(),
+            partition: 0,
+            offset: 7,
+        }],
         image: Arc::new(image),
         raft: None,
         forming: None,
@@ -398,4 +404,13 @@ fn each_peer_is_told_of_with_its_calls_and_streams() {
     assert_eq!((below("0.00005"), below("0.00025"), below("10"), below("+Inf")), (0.0, 2.0, 2.0, 3.0));
     assert_eq!(call("seconds_count", ""), 3.0);
     assert!((call("seconds_sum", "") - 30.0).abs() < 0.3);
+}
+
+#[test]
+fn committed_offsets_have_the_labels_of_their_partitions() {
+    let samples = parse(&render(&snapshot(), &ProcessStats::default()));
+    assert_eq!(
+        samples[r#"highwater_group_committed_offset{group="a\"b",topic="orders",partition="0"}"#],
+        7.0
+    );
 }

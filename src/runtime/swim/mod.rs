@@ -50,6 +50,7 @@ use highwater_shards::time::Instant;
 
 use self::socket::Socket;
 use crate::config::HostPort;
+use crate::entropy::entropy;
 use crate::swim::{
     ConfigError, DATAGRAM_BYTES_MAX, Entropy, Event, Input, Keyring, MemberView, Membership, Output,
     SwimConfig, SwimStats,
@@ -103,16 +104,8 @@ impl Swim {
         keys: Keyring,
         seeds: Vec<HostPort>,
     ) -> Result<Self, StartError> {
-        let mut bytes = [0; 32];
-        let drawn = rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty());
-        if drawn.map_err(io::Error::from)? < bytes.len() {
-            return Err(io::Error::other("too little entropy").into());
-        }
-        let mut seed = [0; 8];
-        rustix::rand::getrandom(&mut seed[..], rustix::rand::GetRandomFlags::empty())
-            .map_err(io::Error::from)?;
-        let membership = Membership::new(config, keys, &Entropy(bytes), Instant::ZERO)?;
-        let mut seeds = Names::new(seeds, u64::from_ne_bytes(seed));
+        let membership = Membership::new(config, keys, &Entropy(entropy()?), Instant::ZERO)?;
+        let mut seeds = Names::new(seeds, u64::from_ne_bytes(entropy()?));
         seeds.ask();
         Ok(Self {
             membership,

@@ -28,11 +28,11 @@ use super::spin::Spinner;
 use crate::front::{CloseReason, Front as _};
 use crate::ids::{ConnId, ShardId};
 use crate::mail::{FromControl, ToControl};
-use crate::reactor::boot::ShardExit;
 use crate::reactor::clock;
 use crate::reactor::handover::ToDriver;
+use crate::reactor::lifecycle::ShardExit;
 use crate::reactor::places::Places;
-use crate::shard::{ClientInput, Input, Machine, Output, PeerInput, WALL_CLOCK_EVERY};
+use crate::shard::{ClientInput, FatalReason, Input, Machine, Output, PeerInput, WALL_CLOCK_EVERY};
 use crate::time::Instant;
 
 /// When a shard ends, it waits at most this long for the operations in flight.
@@ -80,22 +80,21 @@ pub(super) struct Driver<M: Machine> {
     exit: Option<ShardExit>,
     counters: LoopCounters,
     /// The ring must be the last field, so that it is dropped last. A driver
-    /// is dropped only when no operation is in flight, see [`Driver::run`].
-    ring: Ring,
+    /// is dropped only when no operation is in flight, see [`Driver::finish`].
+    pub ring: Ring,
 }
 
 impl<M: Machine> Driver<M> {
     pub fn new(parts: Parts<M>, machine: M) -> Self {
         let mut ring = parts.ring;
+        let mut links =
+            Links::new(parts.link, parts.places, M::Front::PROTOCOL, machine.requests_bytes_max(), &mut ring);
+        if machine.has_inside() {
+            links.open_inside();
+        }
         Self {
             shard: parts.shard,
-            links: Links::new(
-                parts.link,
-                parts.places,
-                M::Front::PROTOCOL,
-                machine.requests_bytes_max(),
-                &mut ring,
-            ),
+            links,
             machine,
             listeners: Listeners::new(parts.listeners),
             files: Files::new(parts.journal, parts.partitions),
@@ -111,23 +110,27 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Runs turns until the machine stops or fails. Then cancels the operations in flight, and
-    /// passes the exit to `report`. A stop is reported after the cancellation, a failure before it.
+    /// Runs turns until the machine stops or fails, and sleeps in the ring between them.
+    pub fn run(&mut self) -> ShardExit {
+        let mut now = clock::now();
+        loop {
+            if let Some(exit) = self.turn(now) {
+                return exit;
+            }
+            self.arm_eventfd();
+            now = clock::now();
+            let wait = self.wait(now);
+            self.ring.enter(wait);
+            now = if wait == Wait::No { clock::now() } else { self.wake_up(now) };
+        }
+    }
+
+    /// Cancels the operations in flight, and passes the exit to `report`. A stop is reported after the
+    /// cancellation, a failure before it.
     ///
     /// Returns whether all operations have ended. If not, the kernel may
     /// still use this driver's memory, so the driver must not be dropped.
-    pub fn run(&mut self, report: impl FnOnce(ShardExit)) -> bool {
-        let mut now = clock::now();
-        if self.machine.has_inside() {
-            self.links.open_inside();
-        }
-        let exit = loop {
-            self.turn(now);
-            if let Some(exit) = self.exit.take() {
-                break exit;
-            }
-            now = self.wait();
-        };
+    pub fn finish(&mut self, exit: ShardExit, report: impl FnOnce(ShardExit)) -> bool {
         match exit {
             ShardExit::Stopped => {
                 let clean = self.tear_down();
@@ -141,7 +144,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    fn turn(&mut self, now: Instant) {
+    /// Runs one turn without entering the ring. Returns the exit if the machine has stopped or failed.
+    pub fn turn(&mut self, now: Instant) -> Option<ShardExit> {
         self.counters.turns += 1;
         if self.wall_clock_due <= now {
             self.wall_clock_due = now + WALL_CLOCK_EVERY;
@@ -161,7 +165,7 @@ impl<M: Machine> Driver<M> {
         }
         self.listeners.arm(&mut self.ring, now);
         self.post.flush(&mut self.ring);
-        self.arm_eventfd();
+        self.exit.take()
     }
 
     fn reap(&mut self, now: Instant) {
@@ -205,6 +209,10 @@ impl<M: Machine> Driver<M> {
                     Input::Peer(PeerInput::DialFailed { node, shard })
                 }
                 Came::FromControl(ToDriver::Adopt(adopted)) => return self.links.adopt(now, adopted),
+                Came::Cancel => {
+                    self.exit.get_or_insert(ShardExit::Fatal(FatalReason::Cancelled));
+                    return;
+                }
                 Came::Knock => {
                     Input::Client(ClientInput::Frame { conn: ConnId::INSIDE, frame: Bytes::new() })
                 }
@@ -246,28 +254,27 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Enters the kernel, and sleeps there if there is nothing to do. Before it sleeps,
-    /// the core may spin for a while. Returns the time at which the next turn begins.
-    fn wait(&mut self) -> Instant {
-        let now = clock::now();
+    /// Returns how long the core may sleep, possibly after spinning for a while. Unless
+    /// that is [`Wait::No`], other cores ring the doorbell until [`Self::wake_up`] is called.
+    pub fn wait(&mut self, now: Instant) -> Wait {
         let deadline = [self.machine.poll_timeout(), self.links.next(), self.listeners.next()]
             .into_iter()
             .flatten()
             .min();
         let events = !self.links.events.is_empty() || !self.files.events.is_empty();
         if events || deadline.is_some_and(|at| at <= now) || self.spin(now) || !self.may_sleep() {
-            self.ring.enter(Wait::No);
-            return clock::now();
+            return Wait::No;
         }
-        let wait = match [deadline.map(|at| at - now), self.post.retry()].into_iter().flatten().min() {
-            Some(time) => Wait::AtMost(time),
-            None => Wait::Forever,
-        };
+        let time = [deadline.map(|at| at - now), self.post.retry()].into_iter().flatten().min();
+        time.map_or(Wait::Forever, Wait::AtMost)
+    }
+
+    /// Ends the sleep that began at `since`. Returns the time at which the next turn begins.
+    pub fn wake_up(&mut self, since: Instant) -> Instant {
         self.counters.parks += 1;
-        self.ring.enter(wait);
         self.post.doorbell().up();
         let woken = clock::now();
-        self.spinner.parked(woken - now);
+        self.spinner.parked(woken - since);
         woken
     }
 

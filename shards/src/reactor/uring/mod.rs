@@ -4,6 +4,7 @@
 //! completions. `accept`, `links`, `conn` and `send` are the sockets of clients and of other nodes' shards, and
 //! `intake` bounds the memory of large requests. `files` holds the journal's files and the segments, `post` the mail
 //! between cores. `spin` decides when to spin before sleeping, and `buffers` is memory shared with the kernel.
+//! `guest` runs the same loop on a thread that belongs to an executor.
 //!
 //! Sockets and files are not registered with the ring: a multishot operation looks its socket up only once anyway, and
 //! reading a peer's address needs a descriptor.
@@ -13,6 +14,8 @@ mod buffers;
 mod conn;
 mod driver;
 mod files;
+#[cfg(feature = "glommio")]
+mod guest;
 mod intake;
 mod links;
 mod post;
@@ -27,5 +30,7 @@ pub use links::LinkConfig;
 pub use ring::KernelUse;
 pub use spin::Spin;
 
+#[cfg(feature = "glommio")]
+pub(super) use guest::{Guest, check_host};
 pub(super) use post::Mailboxes;
 pub(super) use thread::{Start, run};

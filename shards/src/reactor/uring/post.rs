@@ -92,6 +92,7 @@ pub(super) enum Came<F: Front> {
     FromShard(ShardMail),
     FromControl(ToDriver<F>),
     Knock,
+    Cancel,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -161,6 +162,7 @@ impl<F: Front> Post<F> {
         self.visitors.turn().for_each(|came| match came {
             FromOutside::Mail(mail) => each(Came::FromShard(mail)),
             FromOutside::Knock => each(Came::Knock),
+            FromOutside::Cancel => each(Came::Cancel),
         });
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use io_uring::types::{SubmitArgs, Timespec};
 use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
 
-use crate::reactor::boot::StartError;
+use crate::reactor::lifecycle::StartError;
 
 /// The size of the submission queue, which is the largest number of operations
 /// that one system call submits. Further operations wait for the next turn.
@@ -37,6 +37,15 @@ pub enum KernelUse {
     Newest,
     /// Uses only the features of the oldest supported kernel. This is a way out if a newer feature misbehaves.
     Oldest,
+}
+
+/// Where the thread of a ring sleeps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Sleep {
+    InRing,
+    /// The thread sleeps in an executor, so the kernel must not defer completions until it enters this ring.
+    #[cfg(feature = "glommio")]
+    InExecutor,
 }
 
 /// The features of this kernel beyond those of 5.15.
@@ -160,9 +169,9 @@ impl Ring {
     /// # Errors
     ///
     /// Fails if the kernel is too old, denies io_uring, or lacks memory.
-    pub fn new(kernel_use: KernelUse) -> Result<Self, StartError> {
+    pub fn new(kernel_use: KernelUse, sleep: Sleep) -> Result<Self, StartError> {
         check_kernel()?;
-        let uring = build(kernel_use)?;
+        let uring = build(kernel_use, sleep)?;
         assert!(uring.params().is_feature_nodrop(), "5.5 and later keep completions that find the ring full");
         assert!(uring.params().is_feature_ext_arg(), "5.11 and later take a timeout");
         let kernel = match kernel_use {
@@ -292,10 +301,15 @@ fn check_kernel() -> Result<(), StartError> {
 }
 
 /// Sets a ring up in the best way that the kernel accepts.
-fn build(kernel_use: KernelUse) -> Result<IoUring, StartError> {
+fn build(kernel_use: KernelUse, sleep: Sleep) -> Result<IoUring, StartError> {
     let mut error = None;
     let ways = [Setup::Deferred, Setup::Cooperative, Setup::Plain];
-    for way in ways.into_iter().filter(|way| kernel_use == KernelUse::Newest || *way == Setup::Plain) {
+    let is_allowed = |way: &Setup| match way {
+        Setup::Deferred => kernel_use == KernelUse::Newest && sleep == Sleep::InRing,
+        Setup::Cooperative => kernel_use == KernelUse::Newest,
+        Setup::Plain => true,
+    };
+    for way in ways.into_iter().filter(is_allowed) {
         let mut builder = IoUring::builder();
         builder.setup_cqsize(COMPLETIONS).setup_clamp();
         if way != Setup::Plain {

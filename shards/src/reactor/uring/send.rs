@@ -200,7 +200,7 @@ mod tests {
     use std::os::fd::{AsFd, OwnedFd};
     use std::os::unix::net::UnixStream;
 
-    use super::super::ring::{KernelUse, Kind, Wait};
+    use super::super::ring::{KernelUse, Kind, Sleep, Wait};
     use super::*;
 
     fn part(len: usize, byte: u8) -> Bytes {
@@ -271,7 +271,7 @@ mod tests {
         }
 
         fn of(near: OwnedFd, far: OwnedFd) -> Self {
-            let ring = Ring::new(KernelUse::Newest).unwrap();
+            let ring = Ring::new(KernelUse::Newest, Sleep::InRing).unwrap();
             Self { ring, near, far, queue: SendQueue::default() }
         }
 

@@ -15,10 +15,10 @@ use super::driver::{Driver, Parts};
 use super::files::{Journal, Partitions};
 use super::links::LinkConfig;
 use super::post::{Mailboxes, Post};
-use super::ring::{KernelUse, Ring};
+use super::ring::{KernelUse, Ring, Sleep};
 use super::spin::{Spin, Spinner};
 use crate::ids::ShardId;
-use crate::reactor::boot::{ExitReporter, StartError, pin};
+use crate::reactor::lifecycle::{ExitReporter, ShardExit, StartError, pin};
 use crate::reactor::places::Places;
 use crate::shard::Machine;
 
@@ -39,51 +39,76 @@ pub(crate) struct Start<M: Machine> {
     pub mail: Mailboxes<M::Front>,
     pub make: Box<dyn FnOnce() -> M + Send>,
     /// Reports once whether the shard is set up, with the descriptor of its io_uring.
-    pub ready: mpsc::Sender<(ShardId, Result<RawFd, StartError>)>,
+    pub ready: mpsc::Sender<Result<RawFd, StartError>>,
     /// Delivers the io_uring descriptors of all shards once all are set
     /// up. It is closed without a message if one of them has failed.
     pub go: mpsc::Receiver<Vec<RawFd>>,
     pub exit: ExitReporter,
 }
 
+/// The ring and the directories of a shard that is set up.
+pub(super) type Resources = (Ring, Journal, Partitions);
+
 pub(crate) fn run<M: Machine>(start: Start<M>) {
-    let shard = start.shard;
-    let (ring, journal, partitions) = match set_up(&start) {
-        Ok(made) => made,
-        Err(error) => {
-            // Sending fails only when the starting thread is gone, and then no shard starts.
-            let _ = start.ready.send((shard, Err(error)));
-            return;
-        }
-    };
-    let _ = start.ready.send((shard, Ok(ring.fd())));
-    drop(start.ready);
+    let Some(resources) = start.report(start.set_up(Sleep::InRing)) else { return };
     let Ok(rings) = start.go.recv() else { return };
-    let exit = start.exit;
-    let parts = Parts {
-        shard,
-        ring,
-        link: start.link,
-        places: start.places,
-        listeners: start.listeners,
-        journal,
-        partitions,
-        post: Post::new(start.mail, rings),
-        spinner: Spinner::new(start.spin, start.spare_core),
-    };
-    // The driver is dropped only when no operation is in flight, so never after a panic.
-    let mut driver = ManuallyDrop::new(Driver::new(parts, (start.make)()));
-    info!(%shard, core = start.core, "serving");
-    if driver.run(|how| exit.report(how)) {
-        drop(ManuallyDrop::into_inner(driver));
+    let mut running = start.begin(resources, rings);
+    let exit = running.driver.run();
+    running.finish(exit);
+}
+
+impl<M: Machine> Start<M> {
+    pub(super) fn set_up(&self, sleep: Sleep) -> Result<Resources, StartError> {
+        if let Some(core) = self.core {
+            pin(self.shard, core)?;
+        }
+        let ring = Ring::new(self.kernel_use, sleep)?;
+        let journal = Journal::open(&self.journal_dir)?;
+        Ok((ring, journal, Partitions::open(&self.partitions_dir, self.open_files_max)?))
+    }
+
+    /// Tells the starting thread whether the shard is set up.
+    pub(super) fn report(&self, set_up: Result<Resources, StartError>) -> Option<Resources> {
+        let resources = set_up.map_err(|error| self.fail(error)).ok()?;
+        self.ready.send(Ok(resources.0.fd())).ok().map(|()| resources)
+    }
+
+    /// Tells the starting thread that the shard cannot be set up.
+    pub fn fail(&self, error: StartError) {
+        // Sending fails only when the starting thread has given up, and then no shard starts.
+        let _ = self.ready.send(Err(error));
+    }
+
+    /// Creates the machine and its driver. `rings` are the io_uring descriptors of all shards.
+    pub(super) fn begin(self, (ring, journal, partitions): Resources, rings: Vec<RawFd>) -> Running<M> {
+        let parts = Parts {
+            shard: self.shard,
+            ring,
+            link: self.link,
+            places: self.places,
+            listeners: self.listeners,
+            journal,
+            partitions,
+            post: Post::new(self.mail, rings),
+            spinner: Spinner::new(self.spin, self.spare_core),
+        };
+        let driver = ManuallyDrop::new(Driver::new(parts, (self.make)()));
+        info!(shard = %self.shard, core = self.core, "serving");
+        Running { driver, exit: self.exit }
     }
 }
 
-fn set_up<M: Machine>(start: &Start<M>) -> Result<(Ring, Journal, Partitions), StartError> {
-    if let Some(core) = start.core {
-        pin(start.shard, core)?;
+/// A shard that serves.
+pub(super) struct Running<M: Machine> {
+    /// The driver is dropped only when no operation is in flight, so never after a panic.
+    pub driver: ManuallyDrop<Driver<M>>,
+    exit: ExitReporter,
+}
+
+impl<M: Machine> Running<M> {
+    pub fn finish(mut self, exit: ShardExit) {
+        if self.driver.finish(exit, |exit| self.exit.report(exit)) {
+            drop(ManuallyDrop::into_inner(self.driver));
+        }
     }
-    let ring = Ring::new(start.kernel_use)?;
-    let journal = Journal::open(&start.journal_dir)?;
-    Ok((ring, journal, Partitions::open(&start.partitions_dir, start.open_files_max)?))
 }

@@ -24,7 +24,7 @@ use super::super::ring::is_transient;
 use super::uncached::Uncached;
 use super::{FILE_MODE, Fd, TEMPORARY, TRANSFER_MAX, checked};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, OpNo, SECTOR};
-use crate::reactor::boot::StartError;
+use crate::reactor::lifecycle::StartError;
 
 /// The journal's directory, and the features that its file system was found to support at start.
 pub(in crate::reactor::uring) struct Journal {

@@ -23,7 +23,7 @@ use super::Fd;
 use super::uncached::Uncached;
 use crate::ids::{Map, PartitionId};
 use crate::log::disk::{DiskError, FileName, FolderName, SegmentName};
-use crate::reactor::boot::StartError;
+use crate::reactor::lifecycle::StartError;
 
 /// After this many bytes were written to one file, the kernel is asked to begin writing them out. On a shared
 /// host with 286 MiB/s of puts, the slowest flushes of the journal took 22 and 32 ms with this, and 218 and

@@ -9,12 +9,14 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use super::error::Result;
+use tokio::sync::oneshot;
+
+use super::error::{Error, Result};
 
 /// The outcome of something that takes time. It needs no runtime of any kind: await it anywhere, or call
 /// [`Pending::wait`] on a plain thread.
 ///
-/// What was asked for goes on if this is dropped.
+/// Dropping it cancels the operation only while the operation still waits for room in a queue.
 #[must_use = "this is the only way to learn of an error"]
 pub struct Pending<T>(Pin<Box<dyn Future<Output = Result<T>> + Send>>);
 
@@ -24,11 +26,33 @@ impl<T> std::fmt::Debug for Pending<T> {
     }
 }
 
-impl<T> Pending<T> {
-    pub(super) fn new(future: impl Future<Output = Result<T>> + Send + 'static) -> Self {
+impl<T: Send + 'static> Pending<T> {
+    pub(crate) fn new(future: impl Future<Output = Result<T>> + Send + 'static) -> Self {
         Self(Box::pin(future))
     }
 
+    pub(crate) fn ready(outcome: Result<T>) -> Self {
+        Self::new(std::future::ready(outcome))
+    }
+
+    /// Polls `future` once, so that its request is on its way before anybody waits.
+    pub(crate) fn begun(future: impl Future<Output = Result<T>> + Send + 'static) -> Self {
+        // The budget of a surrounding tokio task must not hold the request back.
+        let mut pending = Self::new(tokio::task::unconstrained(future));
+        match pending.0.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(outcome) => Self::ready(outcome),
+            Poll::Pending => pending,
+        }
+    }
+
+    /// Returns an outcome and its sender. If the sender is dropped, the outcome is `unanswered`.
+    pub(crate) fn channel(unanswered: fn() -> Error) -> (oneshot::Sender<Result<T>>, Self) {
+        let (sender, outcome) = oneshot::channel();
+        (sender, Self::new(async move { outcome.await.unwrap_or_else(|_| Err(unanswered())) }))
+    }
+}
+
+impl<T> Pending<T> {
     /// Blocks this thread until the outcome is there.
     ///
     /// # Errors
@@ -98,17 +122,18 @@ impl Signal {
 }
 
 /// Blocks this thread until others complete `future`.
-pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
-    let mut future = pin!(future);
-    run(&mut future, None).expect("without a limit there is an outcome")
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    run(future, None).expect("without a limit there is an outcome")
 }
 
 /// Does the same for at most `time`.
-pub(super) fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), time: Duration) -> Option<T> {
-    run(&mut Pin::new(future), Instant::now().checked_add(time))
+pub(crate) fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), time: Duration) -> Option<T> {
+    run(future, Instant::now().checked_add(time))
 }
 
-fn run<T>(future: &mut Pin<&mut impl Future<Output = T>>, until: Option<Instant>) -> Option<T> {
+fn run<T>(future: impl Future<Output = T>, until: Option<Instant>) -> Option<T> {
+    // Inside a tokio task, channels stop answering after 128 polls until the task yields, which a blocked task never does.
+    let mut future = pin!(tokio::task::unconstrained(future));
     let signal = Arc::new(Signal {
         thread: std::thread::current(),
         is_woken: AtomicBool::new(false),
@@ -122,6 +147,20 @@ fn run<T>(future: &mut Pin<&mut impl Future<Output = T>>, until: Option<Instant>
         }
         if !signal.wait(until) {
             return None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn blocking_waits_do_not_use_up_the_budget_of_a_tokio_task() {
+        for n in 0..1000 {
+            let (sender, mut pending) = Pending::channel(Error::stopped);
+            sender.send(Ok(n)).unwrap();
+            assert_eq!(pending.wait_for(Duration::ZERO), Some(Ok(n)));
         }
     }
 }

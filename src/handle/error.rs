@@ -4,9 +4,10 @@ use std::fmt;
 
 use highwater_shards::mail::PartitionError;
 
+use crate::error::{ExitStatus, Failure};
 use crate::metadata::request::{Refusal, Why};
 
-/// What the handles of an [`Engine`](super::Engine) return.
+/// What the handles of an engine or of a Raft store return.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation failed.
@@ -33,12 +34,16 @@ pub enum ErrorKind {
     NotEnoughReplicas,
     /// The disk is full.
     StorageFull,
-    /// The records could not be read.
+    /// Stored data could not be read or written.
     Damaged,
     /// Nobody answered in time.
     TimedOut,
     /// The engine has stopped.
     Stopped,
+    /// A queue is full, so the operation was not begun.
+    Overloaded,
+    /// The host lacks something that the engine needs: a port, a core, memory, a right.
+    Environment,
 }
 
 /// What is known about a write that failed.
@@ -51,19 +56,27 @@ pub enum Outcome {
 }
 
 impl Error {
-    pub(super) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self { kind, outcome: Outcome::NotWritten, message: message.into() }
     }
 
-    pub(super) fn unknown(self) -> Self {
+    pub(crate) fn unknown(self) -> Self {
         Self { outcome: Outcome::Unknown, ..self }
     }
 
-    pub(super) fn stopped() -> Self {
+    pub(crate) fn stopped() -> Self {
         Self::new(ErrorKind::Stopped, "the engine has stopped")
     }
 
-    pub(super) fn refused(refusal: Refusal) -> Self {
+    pub(crate) fn no_topic(topic: &str) -> Self {
+        Self::new(ErrorKind::Unknown, format!("there is no topic `{topic}`: create it first"))
+    }
+
+    pub(crate) fn deleted(topic: &str) -> Self {
+        Self::new(ErrorKind::Unknown, format!("topic `{topic}` was deleted after this handle was opened"))
+    }
+
+    pub(crate) fn refused(refusal: Refusal) -> Self {
         let kind = match refusal.why {
             Why::TopicExists => ErrorKind::Exists,
             Why::UnknownTopic | Why::UnknownTopicId => ErrorKind::Unknown,
@@ -82,8 +95,8 @@ impl Error {
 
     /// Whether the same operation may succeed later.
     pub fn is_retriable(&self) -> bool {
-        use ErrorKind::{NotAvailable, NotEnoughReplicas, StorageFull, TimedOut};
-        matches!(self.kind, NotAvailable | NotEnoughReplicas | StorageFull | TimedOut)
+        use ErrorKind::{NotAvailable, NotEnoughReplicas, Overloaded, StorageFull, TimedOut};
+        matches!(self.kind, NotAvailable | NotEnoughReplicas | Overloaded | StorageFull | TimedOut)
     }
 
     /// What is known about the records of a write that failed.
@@ -100,6 +113,18 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        let kind = match failure.status {
+            ExitStatus::Ok | ExitStatus::Refused | ExitStatus::Usage => ErrorKind::Invalid,
+            ExitStatus::Environment => ErrorKind::Environment,
+            ExitStatus::Unreachable => ErrorKind::NotAvailable,
+            ExitStatus::Storage | ExitStatus::Damaged => ErrorKind::Damaged,
+        };
+        Self::new(kind, failure.message)
+    }
+}
+
 impl From<PartitionError> for Error {
     fn from(error: PartitionError) -> Self {
         use PartitionError as E;
@@ -110,12 +135,15 @@ impl From<PartitionError> for Error {
             | E::UnknownLeaderEpoch
             | E::OffsetNotAvailable => ErrorKind::NotAvailable,
             E::NotEnoughReplicas | E::NotEnoughReplicasAfterAppend => ErrorKind::NotEnoughReplicas,
-            E::TimedOut | E::Overloaded => ErrorKind::TimedOut,
+            E::TimedOut => ErrorKind::TimedOut,
+            E::Overloaded => ErrorKind::Overloaded,
             E::StorageFull => ErrorKind::StorageFull,
             E::StorageFailed => ErrorKind::Damaged,
             _ => ErrorKind::Invalid,
         };
-        let written = matches!(error, E::NotEnoughReplicasAfterAppend | E::TimedOut | E::StorageFull);
+        // A deposed leader answers `NotLeader` also for records that its successor has.
+        let written =
+            matches!(error, E::NotLeader | E::NotEnoughReplicasAfterAppend | E::TimedOut | E::StorageFull);
         let new = Self::new(kind, error.to_string());
         if written { new.unknown() } else { new }
     }

@@ -1,0 +1,92 @@
+//! Shards as tasks of glommio executors: of executors that the node starts, or of those that the program has.
+//!
+//! The executor owns the thread, schedules the shard among other tasks, and sleeps. The shard's sockets and files stay
+//! on its own io_uring, because glommio's TCP takes 1.3 to 3.4 times the CPU and has no vectored sends.
+//!
+//! This module avoids three faults of glommio 0.9, and a program that hosts a shard should avoid them too:
+//! - With a short preempt timer or `Latency::Matters`, the executor can sleep although tasks are runnable.
+//! - A task that is always runnable delays the I/O of all others by up to 100 ms. Tasks must wait for I/O, not yield.
+//! - A task's waker is not safe to drop on another thread. A [`Relay`] keeps it on its own.
+
+mod eventfd;
+mod relay;
+
+use std::fmt;
+use std::pin::Pin;
+
+/// The version of glommio whose executors can run a shard.
+pub use ::glommio as runtime;
+pub use relay::Relay;
+
+use self::eventfd::Eventfd;
+use super::lifecycle::StartError;
+use super::uring::{Guest, Start};
+use crate::ids::ShardId;
+use crate::shard::Machine;
+
+/// Size in bytes of the I/O buffers of an executor that runs only a shard. They are locked in memory.
+const IO_MEMORY_BYTES: usize = 64 << 10;
+
+type Task = Pin<Box<dyn Future<Output = ()>>>;
+
+/// A shard that waits to be run by an executor of the program. It can be sent to the executor's thread.
+#[must_use = "the node starts only when all of its shards run"]
+pub struct HostedShard {
+    shard: ShardId,
+    core: Option<usize>,
+    task: Box<dyn FnOnce() -> Task + Send>,
+}
+
+impl HostedShard {
+    pub(super) fn new<M: Machine + 'static>(mut start: Start<M>) -> Self {
+        let (shard, core) = (start.shard, start.core.take());
+        Self { shard, core, task: Box::new(move || Box::pin(serve(start))) }
+    }
+
+    /// Returns the number of the shard, counted from 0.
+    pub fn id(&self) -> ShardId {
+        self.shard
+    }
+
+    /// Returns the core that the configuration names for the shard, if any. Pinning the executor is up to the program.
+    pub fn core(&self) -> Option<usize> {
+        self.core
+    }
+
+    /// Runs the shard until the node stops. Dropping the future earlier ends the node as a crash would.
+    ///
+    /// # Panics
+    /// If it is not awaited on a glommio executor.
+    pub async fn run(self) {
+        // In a task of its own, the shard is polled only when its doorbell was read.
+        runtime::spawn_local((self.task)()).await;
+    }
+}
+
+impl fmt::Debug for HostedShard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "hosted shard {}", self.shard)
+    }
+}
+
+/// Runs a shard on a new executor on the calling thread.
+pub(super) fn run<M: Machine>(start: Start<M>) {
+    // glommio panics where io_uring is denied, so the error has to come from a ring of our own.
+    if let Err(error) = super::uring::check_host() {
+        return start.fail(error);
+    }
+    match runtime::LocalExecutorBuilder::default().io_memory(IO_MEMORY_BYTES).make() {
+        Ok(executor) => executor.run(serve(start)),
+        Err(error) => start.fail(StartError::Ring { error: error.into() }),
+    }
+}
+
+async fn serve<M: Machine>(start: Start<M>) {
+    match Eventfd::of(&start.mail.doorbell) {
+        Ok(doorbell) => {
+            Guest::run(start, async || doorbell.read().await).await;
+            doorbell.close().await;
+        }
+        Err(error) => start.fail(StartError::Resources { error }),
+    }
+}

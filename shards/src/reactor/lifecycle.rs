@@ -1,0 +1,117 @@
+//! The beginning and the end of a shard, as `boot` and the drivers share them: pinning, errors of the start, and exits.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+
+use rustix::thread::CpuSet;
+
+use super::mailbox::Doorbell;
+use super::outside::Gate;
+use crate::ids::ShardId;
+use crate::shard::FatalReason;
+
+/// Why the shards of a process did not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    #[error("kernel {release} is too old: Linux 5.15 or later is needed (6.1 or later to be fast)")]
+    KernelTooOld { release: String },
+    #[error(
+        "io_uring is denied on this host ({error}): set the sysctl kernel.io_uring_disabled to 0, and in a \
+         container allow the io_uring_setup, io_uring_enter and io_uring_register calls in its seccomp profile"
+    )]
+    Denied { error: io::Error },
+    #[error("io_uring could not be set up: {error}; check the memory limits (ulimit -l, cgroup)")]
+    Ring { error: io::Error },
+    #[error("{address} is in use: another process listens there; stop it, or choose another address or port")]
+    AddressInUse { address: SocketAddr },
+    #[error("cannot listen on {address}: {error}; the address has to be one of this host's")]
+    Listen { address: SocketAddr, error: io::Error },
+    #[error(
+        "shard {shard} cannot be pinned to core {core}: this process may use the cores {allowed:?}; change `cores` \
+         or the CPU set it is started in"
+    )]
+    CoreNotAllowed { shard: ShardId, core: usize, allowed: Vec<usize> },
+    #[error("the journal directory {} cannot be used: {error}; it has to be a writable directory", path.display())]
+    JournalDir { path: PathBuf, error: io::Error },
+    #[error("the directory of the partitions {} cannot be used: {error}; it has to be a writable directory", path.display())]
+    PartitionsDir { path: PathBuf, error: io::Error },
+    #[error("the process is out of threads or file descriptors: {error}; raise its limits (ulimit -n, -u)")]
+    Resources { error: io::Error },
+    #[error(
+        "this program was built without glommio: build it with `--features glommio`, or say `cores.runtime: uring`"
+    )]
+    NoGlommio,
+    #[error(
+        "shard {shard} was dropped before it ran: a program that hosts shards has to await `run` for each of them"
+    )]
+    NotRun { shard: ShardId },
+}
+
+/// How a shard's thread ended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ShardExit {
+    /// The shard stopped as requested.
+    Stopped,
+    /// The shard cannot go on, and the process has to exit. The operations that the shard had in flight are still
+    /// being cancelled.
+    Fatal(FatalReason),
+    /// The shard's thread panicked, which is a bug. Only builds that
+    /// unwind report this, because release builds abort on a panic.
+    Panicked,
+}
+
+/// Reports to the control core how a shard's thread ended, even if it panicked.
+pub(super) struct ExitReporter {
+    shard: ShardId,
+    exits: mpsc::Sender<(ShardId, ShardExit)>,
+    control: Arc<Doorbell>,
+    gate: Gate,
+    has_reported: bool,
+}
+
+impl ExitReporter {
+    pub(super) fn new(
+        shard: ShardId,
+        exits: mpsc::Sender<(ShardId, ShardExit)>,
+        control: Arc<Doorbell>,
+        gate: Gate,
+    ) -> Self {
+        Self { shard, exits, control, gate, has_reported: false }
+    }
+
+    pub(super) fn report(&mut self, exit: ShardExit) {
+        self.has_reported = true;
+        // Sending fails only when the control core is gone, and then nobody needs the report.
+        let _ = self.exits.send((self.shard, exit));
+        self.control.wake();
+        self.gate.end();
+    }
+}
+
+impl Drop for ExitReporter {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.report(ShardExit::Panicked);
+        } else if !self.has_reported {
+            self.report(ShardExit::Fatal(FatalReason::Cancelled));
+        }
+    }
+}
+
+/// Pins the calling thread, which is the shard's, to a core. The core must be in the
+/// CPU set of the process. The affinity that the thread has inherited does not matter.
+pub(super) fn pin(shard: ShardId, core: usize) -> Result<(), StartError> {
+    let mut wanted = CpuSet::new();
+    if core < CpuSet::MAX_CPU {
+        wanted.set(core);
+        if rustix::thread::sched_setaffinity(None, &wanted).is_ok() {
+            return Ok(());
+        }
+    }
+    let allowed = rustix::thread::sched_getaffinity(None).unwrap_or_else(|_| CpuSet::new());
+    let allowed = (0..CpuSet::MAX_CPU).filter(|&c| allowed.is_set(c)).collect();
+    Err(StartError::CoreNotAllowed { shard, core, allowed })
+}

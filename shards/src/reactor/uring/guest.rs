@@ -1,0 +1,132 @@
+//! A shard on a thread that belongs to an executor. The shard keeps its own io_uring, but never sleeps in it.
+//!
+//! Everything that gives the shard work makes its doorbell readable: other cores ring it, the kernel signals each
+//! completion there, and deadlines are operations of the ring. So the executor has to watch only this one eventfd.
+
+#![expect(unsafe_code, reason = "driver: a timeout of the ring points to its duration")]
+
+use std::os::fd::AsRawFd as _;
+use std::sync::Arc;
+use std::sync::mpsc::TryRecvError;
+use std::time::Duration;
+
+use io_uring::opcode;
+use io_uring::types::Timespec;
+
+use super::ring::{KernelUse, Ring, Sleep, Tag, Wait};
+use super::thread::{Running, Start};
+use crate::reactor::clock;
+use crate::reactor::lifecycle::{ShardExit, StartError};
+use crate::reactor::mailbox::Doorbell;
+use crate::shard::{FatalReason, Machine};
+use crate::time::Instant;
+
+/// A busy shard gives the thread back to the executor at the end of the first turn after this time.
+const SLICE: Duration = Duration::from_micros(200);
+
+/// Fails if this host does not let the process use io_uring.
+pub(crate) fn check_host() -> Result<(), StartError> {
+    Ring::new(KernelUse::Oldest, Sleep::InExecutor).map(drop)
+}
+
+pub(crate) struct Guest<M: Machine> {
+    /// `None` once the shard has ended.
+    running: Option<Running<M>>,
+    doorbell: Arc<Doorbell>,
+    alarms: Alarms,
+}
+
+impl<M: Machine> Guest<M> {
+    /// Runs a shard until it ends. `rung` waits until the shard's doorbell is readable, and reads it.
+    pub async fn run(start: Start<M>, rung: impl AsyncFn()) {
+        let doorbell = Arc::clone(&start.mail.doorbell);
+        let set_up = start.set_up(Sleep::InExecutor).and_then(|resources| {
+            let registered = resources.0.uring().submitter().register_eventfd(doorbell.as_raw_fd());
+            registered.map(|()| resources).map_err(|error| StartError::Ring { error })
+        });
+        let Some(resources) = start.report(set_up) else { return };
+        let rings = loop {
+            match start.go.try_recv() {
+                Ok(rings) => break rings,
+                Err(TryRecvError::Empty) => rung().await,
+                Err(TryRecvError::Disconnected) => return,
+            }
+        };
+        let mut guest =
+            Self { running: Some(start.begin(resources, rings)), doorbell, alarms: Alarms::default() };
+        let exit = guest.serve(rung).await;
+        guest.finish(exit);
+    }
+
+    async fn serve(&mut self, rung: impl AsyncFn()) -> ShardExit {
+        let driver = &mut *self.running.as_mut().expect("a shard serves before it ends").driver;
+        let mut now = clock::now();
+        let mut slice_end = now + SLICE;
+        loop {
+            if let Some(exit) = driver.turn(now) {
+                return exit;
+            }
+            now = clock::now();
+            let wait = driver.wait(now);
+            driver.ring.enter(Wait::No);
+            if let Wait::AtMost(time) = wait {
+                self.alarms.set(&mut driver.ring, now, time);
+            }
+            let is_idle =
+                wait != Wait::No && !driver.ring.has_submissions() && !driver.ring.has_completions();
+            if is_idle || now >= slice_end {
+                if !is_idle {
+                    // An executor may poll the I/O of other tasks only when all of its tasks wait for I/O.
+                    // So a busy shard waits for its own doorbell instead of yielding.
+                    self.doorbell.wake();
+                }
+                rung().await;
+                slice_end = clock::now() + SLICE;
+            }
+            now = if wait == Wait::No { clock::now() } else { driver.wake_up(now) };
+        }
+    }
+
+    fn finish(&mut self, exit: ShardExit) {
+        if let Some(running) = self.running.take() {
+            running.finish(exit);
+        }
+    }
+}
+
+impl<M: Machine> Drop for Guest<M> {
+    fn drop(&mut self) {
+        // After a panic the driver's state is unknown. It is leaked, and the panic is reported.
+        if !std::thread::panicking() {
+            self.finish(ShardExit::Fatal(FatalReason::Cancelled));
+        }
+    }
+}
+
+/// The timeouts that the ring has in flight. None is ever cancelled: one that is no longer needed costs an empty turn.
+#[derive(Default)]
+struct Alarms {
+    /// When the timeouts expire, the earliest last.
+    due: Vec<Instant>,
+    /// The duration of the newest timeout. The kernel copies it when the timeout is submitted.
+    time: Box<Timespec>,
+}
+
+impl Alarms {
+    /// Makes sure that the ring has a completion at most `time` after `now`.
+    fn set(&mut self, ring: &mut Ring, now: Instant, time: Duration) {
+        self.due.retain(|at| *at > now);
+        if self.due.last().is_some_and(|first| *first <= now + time) {
+            return;
+        }
+        // The previous timeout may be among operations that are not submitted yet. The shard stays awake for them.
+        if ring.has_submissions() {
+            return;
+        }
+        self.due.push(now + time);
+        *self.time = time.into();
+        // SAFETY: the duration is in a box that outlives the driver, and stays unchanged until it is submitted.
+        unsafe { ring.push(opcode::Timeout::new(&raw const *self.time).build(), Tag::IGNORED) };
+        ring.enter(Wait::No);
+    }
+}

@@ -1,0 +1,108 @@
+//! Calls from any thread to the residents of a node, and their answers.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+
+use highwater_shards::ids::Revision;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+
+use super::Resident;
+use super::core::Partition;
+use super::saves::Saves;
+use crate::api::site::Site;
+use crate::handle::{Error, ErrorKind, Pending, Result};
+
+/// Maximum number of calls on their way to one shard, and of those that wait there. Further calls fail.
+pub(super) const CALLS_MAX: usize = 65_536;
+
+/// The thread or task that waits for the answer to a call. Dropping it fails the call.
+#[derive(Debug)]
+pub struct Caller<T>(pub(super) oneshot::Sender<Result<T>>);
+
+impl<T> Caller<T> {
+    /// Completes the call.
+    pub fn answer(self, answer: Result<T>) {
+        // The caller may have stopped waiting.
+        let _ = self.0.send(answer);
+    }
+}
+
+/// A call that the resident has not seen yet.
+pub(super) struct Queued<R: Resident> {
+    pub partition: Partition,
+    /// The revision of the metadata that the caller saw. The shard may not have it yet.
+    pub revision: Revision,
+    pub call: R::Call,
+    pub caller: Caller<R::Answer>,
+}
+
+impl<R: Resident> Queued<R> {
+    pub fn refuse_as_overload(self) {
+        let why =
+            format!("{CALLS_MAX} calls wait for the core of {} already: try again later", self.partition);
+        self.caller.answer(Err(Error::new(ErrorKind::Overloaded, why)));
+    }
+}
+
+/// What an engine keeps of its residents.
+pub(in crate::api) struct Residents<R: Resident> {
+    /// The queue of calls to each shard.
+    pub(super) queues: Arc<[mpsc::Sender<Queued<R>>]>,
+    /// The engine drops this after its shards, and so waits for their last saves.
+    pub(super) _saves: Arc<Saves>,
+}
+
+/// Sends calls to the [`Resident`] state on the cores of this node, from any thread.
+pub struct Calls<R: Resident> {
+    queues: Arc<[mpsc::Sender<Queued<R>>]>,
+    site: Arc<Site>,
+}
+
+impl<R: Resident> Clone for Calls<R> {
+    fn clone(&self) -> Self {
+        Self { queues: Arc::clone(&self.queues), site: Arc::clone(&self.site) }
+    }
+}
+
+impl<R: Resident> fmt::Debug for Calls<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Calls").finish_non_exhaustive()
+    }
+}
+
+impl<R: Resident> Calls<R> {
+    pub(in crate::api) fn new(site: &Arc<Site>, residents: &(dyn Any + Send + Sync)) -> Option<Self> {
+        let queues = Arc::clone(&residents.downcast_ref::<Residents<R>>()?.queues);
+        Some(Self { queues, site: Arc::clone(site) })
+    }
+
+    /// Calls the state beside a partition. The calls of one thread to one partition arrive in order.
+    ///
+    /// A call fails if this node does not lead the partition, or if 65,536 calls wait for its core.
+    pub fn call(&self, topic: &str, partition: u32, call: R::Call) -> Pending<R::Answer> {
+        if self.site.has_stopped() {
+            return Pending::ready(Err(Error::stopped()));
+        }
+        let image = self.site.image();
+        let partition = match Partition::led_by(self.site.node, &image, topic, partition) {
+            Ok((partition, _)) => partition,
+            Err(error) => return Pending::ready(Err(error)),
+        };
+        let unanswered =
+            || Error::new(ErrorKind::NotAvailable, "the call was dropped without an answer").unknown();
+        let ((caller, answer), shard) = (Pending::channel(unanswered), usize::from(partition.shard.0));
+        match self.queues[shard].try_send(Queued {
+            partition,
+            revision: image.revision,
+            call,
+            caller: Caller(caller),
+        }) {
+            Ok(()) => self.site.gates[shard].knock(),
+            Err(TrySendError::Full(queued)) => queued.refuse_as_overload(),
+            Err(TrySendError::Closed(queued)) => queued.caller.answer(Err(Error::stopped())),
+        }
+        answer
+    }
+}

@@ -1,0 +1,131 @@
+//! What a resident can do on its shard. Its actions take effect when it returns.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::batch::{Attributes, BatchWriter};
+use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex, ShardId};
+use highwater_shards::reactor::clock::wall_ms;
+use highwater_shards::time::Instant;
+
+use crate::api::record::Record;
+use crate::handle::{Error, ErrorKind, Result};
+use crate::metadata::image::Image;
+
+/// A partition that this node leads.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Partition {
+    pub(super) id: PartitionId,
+    pub(super) shard: ShardId,
+    topic: Arc<str>,
+}
+
+impl Partition {
+    /// Returns a partition with its leader epoch if `node` leads it.
+    pub(super) fn led_by(
+        node: NodeId,
+        image: &Image,
+        topic: &str,
+        index: u32,
+    ) -> Result<(Self, LeaderEpoch)> {
+        let found = image.topic(topic).ok_or_else(|| Error::no_topic(topic))?;
+        let id = found.partition_id(PartitionIndex(index));
+        let unknown = || Error::new(ErrorKind::Unknown, format!("there is no partition {topic}/{index}"));
+        let state = found.partition(id.index).ok_or_else(unknown)?;
+        let why = match (state.leader, image.local_shard(id)) {
+            (Some(leader), Some(shard)) if leader == node => {
+                return Ok((Self { id, shard, topic: Arc::clone(&found.name) }, state.leader_epoch));
+            }
+            (Some(leader), _) if leader != node => format!("node {leader} leads {topic}/{index}: ask there"),
+            _ => format!("{topic}/{index} has no leader at the moment: try again"),
+        };
+        Err(Error::new(ErrorKind::NotAvailable, why))
+    }
+
+    /// Returns the name of the partition's topic.
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the index of the partition in its topic.
+    pub fn index(&self) -> u32 {
+        self.id.index.0
+    }
+}
+
+impl fmt::Display for Partition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.topic, self.index())
+    }
+}
+
+/// Identifies one [`Core::append`] on its core. Later appends have higher ids.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct AppendId(pub(super) u64);
+
+pub(super) enum Action {
+    Append { id: AppendId, shard: ShardId, partition: PartitionId, records: Bytes },
+    SetTimer { id: u32, at: Instant },
+    CancelTimer { id: u32 },
+}
+
+/// What a [`Resident`](super::Resident) can do on its core.
+pub struct Core<'a> {
+    pub(super) now: Instant,
+    pub(super) node: NodeId,
+    pub(super) shard: ShardId,
+    pub(super) view: &'a Image,
+    pub(super) last_append: &'a mut u64,
+    pub(super) actions: &'a mut Vec<Action>,
+}
+
+impl fmt::Debug for Core<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "core of shard {}", self.shard)
+    }
+}
+
+impl Core<'_> {
+    /// Returns the number of this core's shard.
+    pub fn shard(&self) -> u16 {
+        self.shard.0
+    }
+
+    /// Returns the monotonic time since the host's boot at which this turn of the shard began.
+    pub fn now(&self) -> Duration {
+        self.now - Instant::ZERO
+    }
+
+    /// Looks up a partition, to append to it. It may belong to another core of this node.
+    ///
+    /// # Errors
+    /// When there is no such partition, or this node does not lead it.
+    pub fn partition(&self, topic: &str, index: u32) -> Result<Partition> {
+        Partition::led_by(self.node, self.view, topic, index).map(|(partition, _)| partition)
+    }
+
+    /// Appends one or more records as one batch: all of them or none.
+    /// [`Resident::appended`](super::Resident::appended) gets the outcome with the returned id.
+    pub fn append(&mut self, to: &Partition, records: &[Record<'_>]) -> AppendId {
+        let mut batch = BatchWriter::with_capacity(records.iter().map(Record::bytes).sum());
+        let now_ms = wall_ms();
+        records.iter().for_each(|record| record.write(&mut batch, now_ms));
+        *self.last_append += 1;
+        let (id, records) = (AppendId(*self.last_append), batch.finish(Attributes::default(), None));
+        self.actions.push(Action::Append { id, shard: to.shard, partition: to.id, records });
+        id
+    }
+
+    /// Has [`Resident::timer`](super::Resident::timer) called once after `time`. This replaces a timer with the same id.
+    pub fn set_timer(&mut self, id: u32, time: Duration) {
+        // A timer that is due at once waits for the next turn, so that it cannot hold the core by setting itself again.
+        self.actions.push(Action::SetTimer { id, at: self.now + time.max(Duration::from_nanos(1)) });
+    }
+
+    /// Cancels the timer with this id, if it is set.
+    pub fn cancel_timer(&mut self, id: u32) {
+        self.actions.push(Action::CancelTimer { id });
+    }
+}

@@ -1,0 +1,425 @@
+//! Runs a resident on its shard, as a front whose only session is the program itself.
+//!
+//! A followed partition goes through the steps of [`Stage`] in each leader epoch. It has one operation or one timer
+//! under way at a time, under a number that no other epoch uses.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::mpsc::{Receiver, TryRecvError};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use crossbeam_queue::SegQueue;
+use highwater_shards::front::{Cx, Front};
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, ShardId};
+use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, ReadError, Token};
+use highwater_shards::time::Instant;
+use tokio::sync::mpsc;
+
+use super::Resident;
+use super::calls::{CALLS_MAX, Queued, Residents};
+use super::core::{Action, AppendId, Core, Partition};
+use super::saves::{Job, Saved, Saves};
+use crate::api::record::Records;
+use crate::config::Config;
+use crate::handle::{Error, Result};
+use crate::metadata::image::Image;
+use crate::metadata::request::{Reply, Request};
+
+/// How long records may wait for other replicas.
+const APPEND_MAX: Duration = Duration::from_secs(30);
+/// Size of one read in bytes.
+const READ_BYTES: u32 = 1 << 20;
+/// Pause before a step of a partition is tried again.
+const RETRY: Duration = Duration::from_millis(5);
+/// Maximum number of answers that a resident handles in one turn of its shard. Appends in memory are answered at once,
+/// so a resident that appends on each answer would otherwise hold the core.
+pub(super) const TURN_ANSWERS_MAX: usize = 256;
+/// Marks the tokens of followed partitions. Tokens without it are the resident's appends and timers.
+const FOLLOWED: u64 = 1 << 63;
+/// The timer for answers that wait for the next turn.
+const NEXT_TURN: Token = Token(FOLLOWED);
+
+/// Creates the queues for `shards` shards. Returns their sending ends, and a function that makes each shard's host.
+pub(in crate::api) fn prepare<R: Resident>(
+    make: Arc<dyn Fn(ShardId) -> R + Send + Sync>,
+    config: &Config,
+    shards: usize,
+) -> io::Result<(Residents<R>, impl Fn(ShardId) -> Host<R> + Send + Sync + use<R>)> {
+    let (node, saves) = (config.cluster.node_id, Arc::new(Saves::start(&config.storage.data_dir)?));
+    let receivers: Vec<_> = (0..shards).map(|_| SegQueue::new()).collect();
+    let queues = receivers.iter().map(|place| {
+        let (sender, receiver) = mpsc::channel(CALLS_MAX);
+        place.push(receiver);
+        sender
+    });
+    let residents = Residents::<R> { queues: queues.collect(), _saves: Arc::clone(&saves) };
+    let host = move |shard: ShardId| {
+        let calls = receivers[usize::from(shard.0)].pop().expect("each shard is made once");
+        Host::new(make(shard), node, calls, Arc::clone(&saves))
+    };
+    Ok((residents, host))
+}
+
+enum Stage {
+    /// The last save is being read.
+    Loading(Receiver<Saved>),
+    /// The log is asked whether it still has the records that the save was built from.
+    Checking(Saved),
+    /// The partition has begun, and the high watermark of this epoch is not known yet.
+    Locating,
+    /// Records are read. Calls wait until `until` is reached.
+    Reading { until: Offset },
+    /// The records cannot be decoded, so the state is incomplete and calls fail.
+    Failed(Error),
+}
+
+struct Followed {
+    partition: Partition,
+    epoch: LeaderEpoch,
+    stage: Stage,
+    /// The offset of the first record that the state lacks. `saved <= next`.
+    next: Offset,
+    saved: Offset,
+    /// The last save, while it is being written.
+    saving: Weak<Saved>,
+}
+
+impl Followed {
+    fn has_caught_up(&self) -> Result<bool> {
+        match &self.stage {
+            Stage::Reading { until } => Ok(self.next >= *until),
+            Stage::Failed(error) => Err(error.clone()),
+            Stage::Loading(_) | Stage::Checking(_) | Stage::Locating => Ok(false),
+        }
+    }
+}
+
+/// A resident with what its calls need.
+pub(super) struct Tenant<R> {
+    pub state: R,
+    node: NodeId,
+    saves: Arc<Saves>,
+    last_append: u64,
+    actions: Vec<Action>,
+}
+
+impl<R: Resident> Tenant<R> {
+    /// Calls the resident, and carries out its actions.
+    fn call(&mut self, cx: &mut Cx<'_, Host<R>>, call: impl FnOnce(&mut R, &mut Core<'_>)) {
+        let Self { state, node, last_append, actions, .. } = self;
+        call(
+            state,
+            &mut Core { now: cx.now, node: *node, shard: cx.shard, view: cx.view, last_append, actions },
+        );
+        for action in actions.drain(..) {
+            match action {
+                Action::Append { id, shard, partition, records } => {
+                    let op = Op::Append { acks: Acks::All, deadline: cx.now + APPEND_MAX, records };
+                    cx.submit(shard, partition, Token(id.0), op);
+                }
+                Action::SetTimer { id, at } => cx.set_timer(Token(id.into()), at),
+                Action::CancelTimer { id } => cx.cancel_timer(Token(id.into())),
+            }
+        }
+    }
+
+    fn begin(&mut self, cx: &mut Cx<'_, Host<R>>, followed: &mut Followed, saved: Option<Saved>) {
+        followed.next = Offset(saved.as_ref().map_or(0, |saved| saved.next));
+        (followed.saved, followed.stage) = (followed.next, Stage::Locating);
+        self.call(cx, |state, core| state.begins(core, &followed.partition, saved.map(|saved| saved.state)));
+    }
+
+    fn apply(&mut self, cx: &mut Cx<'_, Host<R>>, followed: &mut Followed, batches: Vec<Bytes>) {
+        match Records::new(followed.partition.index(), followed.next, batches) {
+            Ok(records) => {
+                followed.next = records.next;
+                self.call(cx, |state, core| state.committed(core, &followed.partition, &records));
+                if followed.next.0 - followed.saved.0 >= R::SAVE_EVERY && followed.saving.strong_count() == 0
+                {
+                    self.save(followed);
+                }
+            }
+            Err(error) => {
+                tracing::error!(%error, "{}: the resident cannot follow the log, so its calls fail", followed.partition);
+                followed.stage = Stage::Failed(error);
+            }
+        }
+    }
+
+    fn save(&mut self, followed: &mut Followed) {
+        if std::mem::replace(&mut followed.saved, followed.next) < followed.next
+            && let Some(state) = self.state.save(&followed.partition)
+        {
+            let saved = Saved { epoch: followed.epoch, next: followed.next.0, state };
+            followed.saving = self.saves.save(followed.partition.id, saved);
+        }
+    }
+
+    /// Starts the operation that the partition's stage needs.
+    fn step(&mut self, cx: &mut Cx<'_, Host<R>>, token: Token, followed: &mut Followed) {
+        let current_epoch = Some(followed.epoch);
+        let op = match &followed.stage {
+            Stage::Loading(loading) => {
+                match loading.try_recv() {
+                    Ok(saved) => followed.stage = Stage::Checking(saved),
+                    Err(TryRecvError::Disconnected) => self.begin(cx, followed, None),
+                    Err(TryRecvError::Empty) => return cx.set_timer(token, cx.now + RETRY),
+                }
+                return self.step(cx, token, followed);
+            }
+            Stage::Checking(saved) => Op::EpochEnd { current_epoch, epoch: saved.epoch },
+            Stage::Locating => Op::Locate { current_epoch, at: Locate::Latest },
+            Stage::Reading { .. } => Op::Read {
+                from_follower: false,
+                nearer: Vec::new(),
+                current_epoch,
+                offset: followed.next,
+                bytes_max: READ_BYTES,
+                first_batch_whole: true,
+                watch_below_bytes: 1,
+            },
+            Stage::Failed(_) => return,
+        };
+        cx.submit(cx.shard, followed.partition.id, token, op);
+    }
+
+    fn on_step(&mut self, cx: &mut Cx<'_, Host<R>>, token: Token, followed: &mut Followed, answer: Answer) {
+        match (answer, &followed.stage) {
+            (Answer::EpochEnd(Ok(end)), Stage::Checking(saved)) => {
+                // An unclean election, or a power failure under `replicated`, can take back committed records.
+                let is_valid = end.is_some_and(|end| end.end.0 >= saved.next);
+                if !is_valid {
+                    tracing::warn!(
+                        "{}: the log was truncated after the resident's save; replaying it",
+                        followed.partition
+                    );
+                }
+                let saved = is_valid.then(|| saved.clone());
+                self.begin(cx, followed, saved);
+            }
+            (Answer::Located(Ok(Some(end))), _) => followed.stage = Stage::Reading { until: end.offset },
+            (Answer::Read(Ok(read)), _) if !read.records.is_empty() => self.apply(cx, followed, read.records),
+            (Answer::Read(Ok(read)), _) if read.watching => return,
+            (
+                Answer::Read(Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) })),
+                _,
+            ) if followed.next < ends.log_start => {
+                let (from, to) = (followed.next, ends.log_start);
+                tracing::warn!(
+                    "{}: offsets {from}..{to} were deleted before the resident read them",
+                    followed.partition
+                );
+                followed.next = to;
+            }
+            (Answer::Readable, _) => {}
+            // A new leader does not know the high watermark yet. A deposed leader is told by the next view.
+            _ => return cx.set_timer(token, cx.now + RETRY),
+        }
+        self.step(cx, token, followed);
+    }
+}
+
+pub(in crate::api) struct Host<R: Resident> {
+    pub(super) tenant: Tenant<R>,
+    calls: mpsc::Receiver<Queued<R>>,
+    /// Calls that wait for the state to catch up, or for newer metadata.
+    held: BTreeMap<PartitionId, Vec<Queued<R>>>,
+    held_count: usize,
+    seen: Option<Arc<Image>>,
+    followed: BTreeMap<Token, Followed>,
+    tokens: BTreeMap<PartitionId, Token>,
+    last_token: Token,
+    /// The current turn of the shard, and how many answers were handled in it.
+    turn: (Instant, usize),
+    answers: VecDeque<(Token, Answer)>,
+}
+
+impl<R: Resident> Host<R> {
+    pub(super) fn new(state: R, node: NodeId, calls: mpsc::Receiver<Queued<R>>, saves: Arc<Saves>) -> Self {
+        Self {
+            tenant: Tenant { state, node, saves, last_append: 0, actions: Vec::new() },
+            calls,
+            held: BTreeMap::new(),
+            held_count: 0,
+            seen: None,
+            followed: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            last_token: NEXT_TURN,
+            turn: (Instant::ZERO, 0),
+            answers: VecDeque::new(),
+        }
+    }
+
+    /// Ends and begins partitions according to a new view of the metadata.
+    fn on_new_view(&mut self, cx: &mut Cx<'_, Self>) {
+        let (view, shard, node) = (cx.view, cx.shard, self.tenant.node);
+        let is_first = self.seen.replace(Arc::clone(view)).is_none();
+        let mut led = BTreeMap::new();
+        for topic in view.topics().filter(|topic| self.tenant.state.follows(&topic.name)) {
+            let own = (0..).zip(&topic.partitions).filter(|(_, state)| state.leader == Some(node));
+            let own = own.filter_map(|(index, _)| Partition::led_by(node, view, &topic.name, index).ok());
+            led.extend(own.filter(|(partition, _)| partition.shard == shard));
+        }
+        let is_over = |followed: &Followed| led.get(&followed.partition) != Some(&followed.epoch);
+        let over: Vec<Token> =
+            self.followed.iter().filter(|(_, of)| is_over(of)).map(|(token, _)| *token).collect();
+        over.iter().for_each(|token| self.end(cx, *token));
+        if is_first || !over.is_empty() {
+            self.tenant.saves.send(Job::Sweep(Arc::clone(view)));
+        }
+        for (partition, epoch) in led {
+            if !self.tokens.contains_key(&partition.id) {
+                self.follow(cx, partition, epoch);
+            }
+        }
+        for partition in self.held.keys().copied().collect::<Vec<_>>() {
+            self.release(cx, partition);
+        }
+    }
+
+    fn follow(&mut self, cx: &mut Cx<'_, Self>, partition: Partition, epoch: LeaderEpoch) {
+        self.last_token.0 += 1;
+        self.tokens.insert(partition.id, self.last_token);
+        let stage = Stage::Loading(self.tenant.saves.load(partition.id));
+        let mut followed = Followed {
+            partition,
+            epoch,
+            stage,
+            next: Offset::ZERO,
+            saved: Offset::ZERO,
+            saving: Weak::new(),
+        };
+        self.tenant.step(cx, self.last_token, &mut followed);
+        self.followed.insert(self.last_token, followed);
+    }
+
+    fn end(&mut self, cx: &mut Cx<'_, Self>, token: Token) {
+        let Some(mut followed) = self.followed.remove(&token) else { return };
+        self.tokens.remove(&followed.partition.id);
+        cx.submit(cx.shard, followed.partition.id, token, Op::Unwatch);
+        if !matches!(followed.stage, Stage::Loading(_) | Stage::Checking(_)) {
+            self.tenant.save(&mut followed);
+            self.tenant.call(cx, |state, core| state.ends(core, &followed.partition));
+        }
+    }
+
+    /// Whether the resident can handle a call now. An error is the answer to the call.
+    fn can_handle(&self, view: &Image, queued: &Queued<R>) -> Result<bool> {
+        let partition = &queued.partition;
+        if let Some(token) = self.tokens.get(&partition.id) {
+            return self.followed[token].has_caught_up();
+        }
+        match Partition::led_by(self.tenant.node, view, partition.topic(), partition.index()) {
+            Ok((led, _)) if led == *partition => Ok(true),
+            _ if view.revision < queued.revision => Ok(false),
+            Ok(_) => Err(Error::deleted(partition.topic())),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn on_call(&mut self, cx: &mut Cx<'_, Self>, queued: Queued<R>) {
+        match self.can_handle(cx.view, &queued) {
+            Ok(true) => self
+                .tenant
+                .call(cx, |state, core| state.call(core, &queued.partition, queued.call, queued.caller)),
+            Ok(false) if self.held_count == CALLS_MAX => queued.refuse_as_overload(),
+            Ok(false) => {
+                self.held_count += 1;
+                self.held.entry(queued.partition.id).or_default().push(queued);
+            }
+            Err(error) => queued.caller.answer(Err(error)),
+        }
+    }
+
+    /// Tries the held calls of a partition again.
+    fn release(&mut self, cx: &mut Cx<'_, Self>, partition: PartitionId) {
+        let held = self.held.remove(&partition).unwrap_or_default();
+        self.held_count -= held.len();
+        held.into_iter().for_each(|queued| self.on_call(cx, queued));
+    }
+
+    /// Handles as many of the waiting answers as this turn allows.
+    fn take_answers(&mut self, cx: &mut Cx<'_, Self>) {
+        if self.turn.0 != cx.now {
+            self.turn = (cx.now, 0);
+        }
+        while self.turn.1 < TURN_ANSWERS_MAX
+            && let Some((token, answer)) = self.answers.pop_front()
+        {
+            self.turn.1 += 1;
+            self.dispatch(cx, token, answer);
+        }
+        if !self.answers.is_empty() {
+            cx.set_timer(NEXT_TURN, cx.now + Duration::from_nanos(1));
+        }
+    }
+
+    fn dispatch(&mut self, cx: &mut Cx<'_, Self>, token: Token, answer: Answer) {
+        if let Answer::Appended(appended) = answer {
+            let offset = appended.map(|at| at.base_offset.0).map_err(Error::from);
+            self.tenant.call(cx, |state, core| state.appended(core, AppendId(token.0), offset));
+        } else if let Some(followed) = self.followed.get_mut(&token) {
+            self.tenant.on_step(cx, token, followed, answer);
+            if followed.has_caught_up() != Ok(false) {
+                let partition = followed.partition.id;
+                self.release(cx, partition);
+            }
+        }
+    }
+}
+
+impl<R: Resident> Front for Host<R> {
+    type Session = ();
+    type View = Arc<Image>;
+    type Request = Request;
+    type Reply = Reply;
+
+    fn open(&mut self, cx: &mut Cx<'_, Self>, _: SocketAddr) {
+        self.on_frame(cx, &mut (), Bytes::new());
+    }
+
+    /// An empty frame means that the program has called, or that the metadata has changed.
+    fn on_frame(&mut self, cx: &mut Cx<'_, Self>, (): &mut (), _: Bytes) {
+        if !self.seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, cx.view)) {
+            self.on_new_view(cx);
+        }
+        // Calls that arrive meanwhile bring frames of their own. `try_recv` could block while a sender is preempted.
+        for _ in 0..self.calls.len() {
+            let Poll::Ready(Some(queued)) = self.calls.poll_recv(&mut Context::from_waker(Waker::noop()))
+            else {
+                break;
+            };
+            self.on_call(cx, queued);
+        }
+    }
+
+    fn on_answer(&mut self, cx: &mut Cx<'_, Self>, (): &mut (), token: Token, answer: Answer) {
+        self.answers.push_back((token, answer));
+        self.take_answers(cx);
+    }
+
+    fn on_reply(&mut self, _: &mut Cx<'_, Self>, (): &mut (), _: Token, _: Reply) {}
+
+    fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, (): &mut (), token: Token) {
+        match u32::try_from(token.0) {
+            Ok(id) => self.tenant.call(cx, |state, core| state.timer(core, id)),
+            Err(_) if token == NEXT_TURN => self.take_answers(cx),
+            Err(_) => self.dispatch(cx, token, Answer::Readable),
+        }
+    }
+
+    fn on_closed(&mut self, cx: &mut Cx<'_, Self>, (): &mut ()) {
+        while let Some(token) = self.followed.keys().next().copied() {
+            self.end(cx, token);
+        }
+        self.seen = None;
+    }
+
+    fn in_flight(&self, (): &()) -> usize {
+        0
+    }
+}

@@ -1,0 +1,109 @@
+//! State of the program beside its partitions: on the core that owns them, without a lock or a socket.
+//!
+//! This file has the trait that a program implements, and `core` what it can do on its shard. `calls` carries calls from
+//! other threads, `host` runs the state and feeds it the log, and `saves` keeps saved state on disk.
+
+mod calls;
+mod core;
+mod host;
+mod saves;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+
+pub use self::calls::{Caller, Calls};
+pub use self::core::{AppendId, Core, Partition};
+pub(super) use self::host::prepare;
+use super::record::Records;
+use crate::handle::Result;
+
+/// State that lives on a core of the node, such as the accounts or the order book of its partitions. There is one for each
+/// shard, made on the shard's thread. No method may block, because all partitions of the core would wait.
+///
+/// ```
+/// use std::collections::BTreeMap;
+///
+/// use highwater::{Caller, Config, Core, Engine, Partition, Record, Records, Resident, Topic};
+///
+/// /// Counts the records of each partition of "visits".
+/// #[derive(Default)]
+/// struct Counts(BTreeMap<u32, usize>);
+///
+/// impl Resident for Counts {
+///     type Call = ();
+///     type Answer = usize;
+///
+///     fn follows(&self, topic: &str) -> bool {
+///         topic == "visits"
+///     }
+///     fn committed(&mut self, _: &mut Core<'_>, partition: &Partition, records: &Records) {
+///         *self.0.entry(partition.index()).or_default() += records.iter().count();
+///     }
+///     fn ends(&mut self, _: &mut Core<'_>, partition: &Partition) {
+///         self.0.remove(&partition.index());
+///     }
+///     fn call(&mut self, _: &mut Core<'_>, partition: &Partition, (): (), caller: Caller<usize>) {
+///         caller.answer(Ok(self.0.get(&partition.index()).copied().unwrap_or(0)));
+///     }
+/// }
+///
+/// # let data = std::env::temp_dir().join(format!("highwater-doc-resident-{}", std::process::id()));
+/// let engine = Engine::start(Config::new(&data).resident(|_shard| Counts::default()))?;
+/// engine.create_topic(Topic::new("visits").partitions(2)).wait()?;
+/// engine.producer("visits").open()?.publish(Record::new("/index.html").partition(1)).wait()?;
+/// let counts = engine.resident::<Counts>().expect("the node was started with it");
+/// assert_eq!(counts.call("visits", 1, ()).wait()?, 1);
+/// # engine.stop()?;
+/// # std::fs::remove_dir_all(data)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[expect(unused_variables, reason = "named for those who implement it")]
+pub trait Resident: 'static {
+    /// What other threads of the program ask for.
+    type Call: Send + 'static;
+    /// The answer to a call.
+    type Answer: Send + 'static;
+    /// Number of records of a partition after which [`Self::save`] is called.
+    const SAVE_EVERY: u64 = 1_000_000;
+
+    /// Handles a call of [`Calls::call`]. `caller` may be kept and answered later. After a partition has begun, its
+    /// calls wait until the state has all records that were committed before.
+    fn call(
+        &mut self,
+        core: &mut Core<'_>,
+        partition: &Partition,
+        call: Self::Call,
+        caller: Caller<Self::Answer>,
+    );
+
+    /// Handles the outcome of [`Core::append`]: the offset of the first record once all are committed, or an error.
+    fn appended(&mut self, core: &mut Core<'_>, append: AppendId, offset: Result<u64>) {}
+
+    /// Handles the expiry of a timer of [`Core::set_timer`].
+    fn timer(&mut self, core: &mut Core<'_>, id: u32) {}
+
+    /// Whether this state is built from the records of a topic.
+    fn follows(&self, topic: &str) -> bool {
+        false
+    }
+
+    /// Begins the state of a followed partition that this core now leads. With `saved`, which [`Self::save`] returned
+    /// on this node, the records after that save follow. Otherwise all records of the log follow.
+    fn begins(&mut self, core: &mut Core<'_>, partition: &Partition, saved: Option<Bytes>) {}
+
+    /// Applies the next committed records of a partition that has begun, in order.
+    fn committed(&mut self, core: &mut Core<'_>, partition: &Partition, records: &Records) {}
+
+    /// Returns the state of a partition after the records of [`Self::committed`], so that they need not be read again.
+    /// This is called regularly, and before the partition ends.
+    ///
+    /// Saves are not replicated. Another node builds the state from the log, so the topic has to keep the
+    /// records that the state needs: compact it, or switch its retention off.
+    fn save(&mut self, partition: &Partition) -> Option<Bytes> {
+        None
+    }
+
+    /// Drops the state of a partition, because its leader epoch has ended or the node stops.
+    fn ends(&mut self, core: &mut Core<'_>, partition: &Partition) {}
+}

@@ -1,0 +1,342 @@
+//! Tests of whole nodes inside of the test process.
+
+use super::*;
+use crate::metadata::request::{MorePartitions, NewTopic};
+
+/// Returns an address whose port was free a moment ago.
+fn free_address() -> String {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    listener.local_addr().expect("it is bound").to_string()
+}
+
+fn builder(folder: &std::path::Path) -> EngineBuilder {
+    let settings = [
+        ("cluster.client_addr", &*free_address()),
+        ("admin.addr", "none"),
+        ("cores.shard_count", "2"),
+        ("cores.pin", "false"),
+        ("storage.journal_file_bytes", "16MiB"),
+        ("cluster.topic_defaults.batch_bytes_max", "1MiB"),
+    ];
+    let start = EngineBuilder::new().data_dir(folder);
+    settings.iter().fold(start, |builder, (key, value)| builder.set(key, value).expect("a setting"))
+}
+
+#[test]
+fn an_embedded_node_serves_stops_and_comes_back_with_its_topics() {
+    let folder = std::env::temp_dir().join(format!("highwater-engine-{}", std::process::id()));
+    let engine = builder(&folder).start().expect("the node starts");
+    let clients = engine.addresses().clients.expect("clients have an address");
+    std::net::TcpStream::connect(clients).expect("clients can connect");
+    let create = Request::CreateTopics {
+        topics: vec![NewTopic { name: "orders".into(), partitions: Some(3), ..NewTopic::default() }],
+        validate_only: false,
+        timeout: std::time::Duration::from_secs(30),
+    };
+    let client = engine.client();
+    let Some(Reply::CreateTopics(created)) = client.ask_blocking(create) else { panic!("a reply") };
+    assert_eq!(created[0].as_ref().map(|topic| topic.partitions), Ok(3));
+    let snapshot = client.snapshot_blocking().expect("the node runs");
+    let owned = snapshot.shards.iter().filter_map(|(_, stats)| Some(stats.as_ref()?.partitions_total));
+    assert_eq!(owned.sum::<u64>(), 3);
+    assert!(builder(&folder).start().is_err(), "a second node on the same data is refused");
+    engine.stop().expect("a clean end");
+    assert!(client.snapshot_blocking().is_none(), "a node that has ended answers nothing");
+
+    let engine = builder(&folder).start().expect("the node starts again");
+    let snapshot = engine.client().snapshot_blocking().expect("the node runs");
+    assert!(snapshot.ready && snapshot.image.topic("orders").is_some());
+    drop(engine);
+    std::fs::remove_dir_all(&folder).expect("the folder is free");
+}
+
+#[test]
+fn records_go_in_and_come_out_without_a_socket() {
+    let folder = std::env::temp_dir().join(format!("highwater-records-{}", std::process::id()));
+    let engine = builder(&folder).start().expect("the node starts");
+    engine.create_topic(Topic::new("orders").partitions(3)).wait().expect("a new topic");
+    let again = engine.create_topic(Topic::new("orders")).wait().unwrap_err();
+    assert_eq!(again.kind(), ErrorKind::Exists, "{again}");
+    assert_eq!(engine.producer("none").open().unwrap_err().kind(), ErrorKind::Unknown);
+    assert!(
+        engine.advice().iter().any(|advice| advice.contains("not pinned") || advice.contains("huge pages"))
+    );
+    let mut events = engine.events();
+    engine.create_topic(Topic::new("seen").partitions(1)).wait().expect("a new topic");
+    assert_eq!(events.next().wait(), Ok(Event::TopicCreated { topic: "seen".into() }));
+
+    let producer = engine.producer("orders").open().expect("a producer");
+    let placed = producer.publish(Record::new("filled").key("o-17").header("by", "desk 4")).wait().unwrap();
+    assert_eq!(placed.offset, 0);
+    let deliveries: Vec<Delivery> = (0..1000)
+        .map(|n| producer.enqueue(Record::new(&format!("record {n}"))).wait().expect("there is room"))
+        .collect();
+    producer.flush().wait().expect("all are written");
+    let all: std::collections::BTreeSet<_> =
+        deliveries.into_iter().map(|each| each.wait().map(|at| (at.partition, at.offset)).unwrap()).collect();
+    assert_eq!(all.len(), 1000, "each has a place of its own");
+    let value = [7; 100];
+    let allocated = allocation_counter::measure(|| {
+        for _ in 0..1000 {
+            producer.try_enqueue(Record::new(&value)).expect("there is room");
+        }
+    });
+    assert!(allocated.count_total < 500, "{allocated:?}: batches need memory, and each record needs none");
+    producer.flush().wait().expect("all are written");
+    let wrong = producer.publish(Record::new("x").partition(3)).wait().unwrap_err();
+    assert_eq!((wrong.kind(), wrong.outcome()), (ErrorKind::Unknown, Outcome::NotWritten));
+
+    let mut consumer = engine.consumer("orders").from(Start::Earliest).open().expect("a consumer");
+    let mut seen = 0;
+    while seen < 2001 {
+        for record in &consumer.next().wait().expect("records") {
+            if record.key() == Some(b"o-17") {
+                assert_eq!(record.value_bytes().as_deref(), Some(&b"filled"[..]));
+                assert_eq!(record.headers().next(), Some((&b"by"[..], Some(&b"desk 4"[..]))));
+                assert_eq!((record.partition(), record.offset()), (placed.partition, placed.offset));
+            }
+            seen += 1;
+        }
+    }
+    assert!(consumer.next().wait_for(std::time::Duration::from_millis(50)).is_none(), "there are no more");
+    let at = producer.publish(Record::new("new")).wait().unwrap();
+    let read = consumer.next().wait().expect("the new record");
+    let new = read.iter().next().expect("there is one");
+    assert_eq!((new.partition(), new.offset(), new.value()), (at.partition, at.offset, Some(&b"new"[..])));
+    consumer.seek(at.partition, Start::Offset(at.offset)).unwrap();
+    assert_eq!(consumer.next().wait().unwrap().next_offset(), at.offset + 1);
+
+    let more = MorePartitions { topic: "orders".into(), total: 4, assignment: Vec::new() };
+    let more = Request::CreatePartitions { topics: vec![more], validate_only: false, timeout: CREATE_MAX };
+    let added = engine.client().ask_blocking(more);
+    assert!(matches!(&added, Some(Reply::CreatePartitions(results)) if results[0].is_ok()), "{added:?}");
+    while engine.site.partitions("orders") < 4 {
+        std::thread::yield_now();
+    }
+    let at = producer.publish(Record::new("there").partition(3)).wait().expect("the partition is new");
+    assert_eq!((at.partition, at.offset), (3, 0));
+    assert_eq!(consumer.next().wait().unwrap().partition(), 3);
+
+    engine.stop().expect("a clean end");
+    assert_eq!(producer.publish(Record::new("late")).wait().unwrap_err().kind(), ErrorKind::Stopped);
+    assert_eq!(consumer.next().wait().unwrap_err().kind(), ErrorKind::Stopped);
+    std::fs::remove_dir_all(&folder).expect("the folder is free");
+}
+
+#[test]
+fn an_engine_works_inside_of_an_async_runtime() {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+    runtime.block_on(async {
+        let folder = std::env::temp_dir().join(format!("highwater-async-{}", std::process::id()));
+        let engine = builder(&folder).start().expect("the node starts");
+        engine.create_topic(Topic::new("t").partitions(1)).await.expect("a new topic");
+        let producer = engine.producer("t").open().expect("a producer");
+        let mut consumer = engine.consumer("t").from(Start::Earliest).open().expect("a consumer");
+        assert_eq!(producer.publish(Record::new("a")).await.unwrap().offset, 0);
+        assert_eq!(consumer.next().await.unwrap().iter().count(), 1);
+        engine.stop().expect("a clean end");
+        std::fs::remove_dir_all(&folder).expect("the folder is free");
+    });
+}
+
+#[test]
+fn partitions_that_other_nodes_lead_are_written_and_read_too() {
+    let folder = std::env::temp_dir().join(format!("highwater-three-{}", std::process::id()));
+    let peers: Vec<String> = (0..3).map(|_| free_address()).collect();
+    let node = |id: usize| {
+        let settings = [
+            ("cluster.mode", "cluster".to_owned()),
+            ("cluster.node_id", (id + 1).to_string()),
+            ("cluster.cluster_addr", peers[id].clone()),
+            ("cluster.seeds", format!("[{}]", peers.join(","))),
+            ("security.cluster_secret", "a secret of the unit tests".into()),
+            ("cores.shard_count", "1".into()),
+        ];
+        let builder = builder(&folder.join(id.to_string()));
+        let builder = settings.iter().fold(builder, |mut builder, (key, value)| {
+            builder.settings.push(setting(key, value.clone()));
+            builder
+        });
+        Engine::launch(&builder.load().expect("valid settings")).expect("the node starts")
+    };
+    let mut nodes: Vec<Engine> = (0..3).map(node).collect();
+    assert!(nodes.iter().all(|node| block_on(node.ready())), "all serve");
+    nodes[0].create_topic(Topic::new("spread").partitions(6).replicas(3)).wait().expect("a new topic");
+    block_on(nodes[1].site.topic_is_ready("spread")).expect("the other node hears of it");
+    let image = nodes[0].site.image();
+    let leaders = image.topic("spread").expect("it was created").partitions.iter().map(|p| p.leader);
+    assert!(leaders.collect::<std::collections::BTreeSet<_>>().len() > 1, "several nodes lead");
+
+    let producer = nodes[0].producer("spread").open().expect("a producer");
+    for partition in 0..6 {
+        for n in 0..20 {
+            let record = Record::new(b"x").partition(partition);
+            assert_eq!(producer.publish(record).wait().expect("it is written").offset, n);
+        }
+    }
+    let mut consumer = nodes[1].consumer("spread").from(Start::Earliest).open().expect("a consumer");
+    let (mut next, mut seen) = ([0; 6], 0);
+    while seen < 120 {
+        for record in &consumer.next().wait().expect("records") {
+            let next = &mut next[record.partition() as usize];
+            assert_eq!(record.offset(), *next, "each once and in order");
+            (*next, seen) = (*next + 1, seen + 1);
+        }
+    }
+
+    // Members of a group find its coordinator, and go on when a node ends with its member.
+    let join = |node: &Engine| node.group("readers", "spread").join().expect("a member");
+    let mut members: Vec<Group> = nodes.iter().map(join).collect();
+    let read = |members: &mut [Group], want: usize| {
+        let mut seen = 0;
+        while seen < want {
+            for member in &mut *members {
+                let Some(event) = member.next().wait_for(Duration::from_millis(5)) else { continue };
+                if let GroupEvent::Records(records) = event.expect("the group goes on") {
+                    member.commit(&records).wait().expect("it has the partition");
+                    seen += records.iter().count();
+                }
+            }
+        }
+        seen
+    };
+    assert_eq!(read(&mut members, 120), 120, "each once");
+    drop((members.remove(0), nodes.remove(0)));
+    let producer = nodes[0].producer("spread").open().expect("a producer");
+    for partition in 0..6 {
+        producer.publish(Record::new(b"x").partition(partition)).wait().expect("it is written");
+    }
+    assert_eq!(read(&mut members, 6), 6);
+    drop(nodes);
+    std::fs::remove_dir_all(&folder).expect("the folder is free");
+}
+
+#[test]
+fn threads_that_share_a_small_buffer_all_get_their_turn() {
+    let folder = std::env::temp_dir().join(format!("highwater-threads-{}", std::process::id()));
+    let engine = builder(&folder).start().expect("the node starts");
+    let topic = Topic::new("t").partitions(3).setting("highwater.durability", "replicated");
+    engine.create_topic(topic).wait().expect("a new topic");
+    let producer = engine.producer("t").buffer_bytes(2000).open().expect("a producer");
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                for _ in 0..2000 {
+                    producer.enqueue(Record::new(&[1; 100])).wait().expect("there will be room");
+                }
+            });
+        }
+    });
+    // An answer may come while another thread only looks at the buffer.
+    let is_done = std::sync::atomic::AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(std::sync::atomic::Ordering::Relaxed) {
+                drop(producer.flush());
+            }
+        });
+        let publish = |_| producer.publish(Record::new(b"x")).wait_for(Duration::from_secs(60));
+        let answered = (0..20_000).map(publish).all(|placed| placed.is_some_and(|placed| placed.is_ok()));
+        is_done.store(true, std::sync::atomic::Ordering::Relaxed);
+        assert!(answered, "each record is acknowledged");
+    });
+    // What was enqueued is delivered without the producer, too.
+    drop(producer);
+    let mut consumer = engine.consumer("t").from(Start::Earliest).open().expect("a consumer");
+    let mut seen = 0;
+    while seen < 36_000 {
+        seen += consumer.next().wait().expect("records").iter().count();
+    }
+    engine.stop().expect("a clean end");
+    std::fs::remove_dir_all(&folder).expect("the folder is free");
+}
+
+/// Runs `test` with a node that has the topic "t" of one partition.
+fn with_topic(name: &str, test: impl FnOnce(&Engine)) {
+    let folder = std::env::temp_dir().join(format!("highwater-{name}-{}", std::process::id()));
+    let engine = builder(&folder).start().expect("the node starts");
+    engine.create_topic(Topic::new("t").partitions(1)).wait().expect("a new topic");
+    test(&engine);
+    engine.shutdown().wait().expect("a clean end");
+    std::fs::remove_dir_all(&folder).expect("the folder is free");
+}
+
+#[test]
+fn a_consumer_begins_where_the_log_ended_when_it_was_opened() {
+    with_topic("latest", |engine| {
+        let producer = engine.producer("t").open().unwrap();
+        producer.publish(Record::new("old")).wait().unwrap();
+        let mut consumer = engine.consumer("t").open().unwrap();
+        producer.publish(Record::new("new")).wait().unwrap();
+        let records = consumer.next().wait_for(CREATE_MAX).expect("the new record").unwrap();
+        assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [1]);
+    });
+}
+
+#[test]
+fn a_seek_before_the_first_read_reads_once() {
+    with_topic("seek", |engine| {
+        engine.producer("t").open().unwrap().publish(Record::new("only")).wait().unwrap();
+        let mut consumer = engine.consumer("t").open().unwrap();
+        consumer.seek(0, Start::Offset(0)).unwrap();
+        assert_eq!(consumer.next().wait().unwrap().iter().count(), 1);
+        assert!(consumer.next().wait_for(Duration::from_millis(100)).is_none());
+    });
+}
+
+#[test]
+fn handles_of_a_deleted_topic_say_so_even_if_its_name_is_used_again() {
+    with_topic("deleted", |engine| {
+        let (producer, mut consumer) =
+            (engine.producer("t").open().unwrap(), engine.consumer("t").open().unwrap());
+        let topics = vec![crate::metadata::request::TopicRef::Name("t".into())];
+        engine.client().ask_blocking(Request::DeleteTopics { topics, timeout: CREATE_MAX }).unwrap();
+        assert_eq!(consumer.next().wait_for(CREATE_MAX).unwrap().unwrap_err(), Error::deleted("t"));
+        engine.create_topic(Topic::new("t")).wait().expect("a new topic");
+        assert_eq!(producer.publish(Record::new("x")).wait().unwrap_err().kind(), ErrorKind::Unknown);
+    });
+}
+
+#[test]
+fn a_topic_is_created_although_nobody_waits_for_it() {
+    with_topic("unawaited", |engine| {
+        drop(engine.create_topic(Topic::new("u")));
+        assert_eq!(engine.create_topic(Topic::new("u")).wait().unwrap_err().kind(), ErrorKind::Exists);
+        assert!(engine.metrics().wait().unwrap().contains("\nhighwater_partitions_without_leader 0"));
+    });
+}
+
+#[cfg(feature = "glommio")]
+#[test]
+fn a_node_whose_hosted_shard_is_dropped_ends_with_words_and_can_start_again() {
+    use crate::glommio::{Relay, runtime};
+
+    let folder = std::env::temp_dir().join(format!("highwater-hosted-{}", std::process::id()));
+    let config = builder(&folder).load().unwrap().config;
+    let refused = Engine::start(config.clone().hosted(drop)).unwrap_err();
+    assert!(refused.message.contains("shard 0 was dropped before it ran"), "{refused}");
+
+    let ((shards, hosted), (cancel, cancelled)) =
+        (std::sync::mpsc::channel(), tokio::sync::oneshot::channel());
+    let executor = runtime::LocalExecutorBuilder::default().spawn(async move || {
+        let run = |_| runtime::spawn_local(crate::glommio::HostedShard::run(hosted.recv().unwrap()));
+        let [first, second] = [0, 1].map(run);
+        Relay::new().unwrap().wait(cancelled).await.unwrap();
+        first.cancel().await;
+        second.await;
+    });
+    let engine = Engine::start(config.clone().hosted(move |shard| shards.send(shard).unwrap())).unwrap();
+    engine.create_topic(Topic::new("t").partitions(2)).wait().expect("two shards share one executor");
+    engine.producer("t").open().unwrap().publish(Record::new("kept")).wait().unwrap();
+    cancel.send(()).unwrap();
+    block_on(engine.ended());
+    let ended = engine.stop().unwrap_err().to_string();
+    assert!(ended.contains("cancelled the shard's task"), "{ended}");
+    executor.unwrap().join().expect("the other shard stops with its node");
+
+    let engine = Engine::start(config).expect("ports and files are free");
+    let mut consumer = engine.consumer("t").from(Start::Earliest).open().unwrap();
+    assert_eq!(consumer.next().wait().unwrap().iter().next().unwrap().value(), Some(&b"kept"[..]));
+    drop(engine);
+    std::fs::remove_dir_all(&folder).expect("the folder is free");
+}

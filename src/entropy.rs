@@ -1,0 +1,14 @@
+//! Random bytes from the operating system, for the seeds and ids that drivers give to pure code.
+
+use std::io;
+
+use rustix::rand::{GetRandomFlags, getrandom};
+
+pub(crate) fn entropy<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    match getrandom(&mut bytes[..], GetRandomFlags::empty()) {
+        Ok(drawn) if drawn == N => Ok(bytes),
+        Ok(_) => Err(io::Error::other("too little entropy")),
+        Err(error) => Err(io::Error::other(format!("no entropy: {error}"))),
+    }
+}

@@ -1,0 +1,11 @@
+//! What the handles of an engine and of a Raft store return: outcomes that any thread can wait for, and their errors.
+
+#![cfg_attr(not(feature = "node"), expect(dead_code, reason = "a Raft store alone needs only a part"))]
+
+mod error;
+mod pending;
+
+pub use error::{Error, ErrorKind, Outcome, Result};
+pub use pending::Pending;
+#[cfg(feature = "node")]
+pub(crate) use pending::{block_on, block_on_for};

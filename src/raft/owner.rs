@@ -1,0 +1,171 @@
+//! The owner of the replicated state: the control loop with its metadata image, or a [`Store`](super::Store) with the
+//! state machine of a program. The rest of the Raft driver treats entries and states as opaque.
+
+use std::io;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
+use highwater_shards::ids::{NodeId, Revision};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{Event, RaftError};
+use crate::control::{Input, ProposalId};
+use crate::metadata::command::Entry;
+use crate::metadata::envelope::{self, EnvelopeError, Schema};
+use crate::metadata::image::Image;
+use crate::metadata::snapshot;
+
+const PROGRAM: Schema = Schema { name: "state of a Raft store", kind: 21, schema: 1 };
+
+/// The replicated state, as a snapshot has it.
+#[derive(Clone, PartialEq, Debug)]
+pub(super) enum State {
+    Metadata(Box<Image>),
+    Program(Bytes),
+}
+
+impl State {
+    pub fn encode(&self) -> Vec<u8> {
+        match self {
+            Self::Metadata(image) => snapshot::encode(image),
+            Self::Program(bytes) => envelope::seal(PROGRAM, bytes),
+        }
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
+        match snapshot::decode(bytes) {
+            Err(EnvelopeError::Kind { .. }) => envelope::open(PROGRAM, bytes).map(Self::Program),
+            image => image.map(|image| Self::Metadata(Box::new(image))),
+        }
+    }
+
+    /// Checks that a metadata image has the revision of the log that it was built from.
+    pub fn check(&self, revision: Revision) -> Result<(), String> {
+        match self {
+            Self::Metadata(image) if image.revision != revision => {
+                Err(format!("its image has revision {}, but its log has {revision}", image.revision))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub fn into_image(self) -> Result<Box<Image>, String> {
+        match self {
+            Self::Metadata(image) => Ok(image),
+            Self::Program(_) => Err("the snapshot belongs to a Raft store, not to a node".into()),
+        }
+    }
+}
+
+/// A replicated state that is rebuilt from a Raft folder. An error says why the folder's content does not fit.
+pub(super) trait Replica {
+    fn restore(&mut self, revision: Revision, state: State) -> Result<(), String>;
+    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), String>;
+}
+
+impl Replica for Image {
+    fn restore(&mut self, _: Revision, state: State) -> Result<(), String> {
+        *self = *state.into_image()?;
+        Ok(())
+    }
+
+    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), String> {
+        self.apply(revision, &Entry::decode(entry).map_err(|error| error.to_string())?);
+        Ok(())
+    }
+}
+
+/// What the Raft group tells its owner, in order.
+pub(super) enum Report {
+    /// `proposal` is set if this node proposed the entry.
+    Committed {
+        revision: Revision,
+        proposal: Option<ProposalId>,
+        entry: Bytes,
+    },
+    ProposalFailed {
+        proposal: ProposalId,
+        reason: String,
+    },
+    /// A snapshot from the leader replaces the state.
+    Installed {
+        revision: Revision,
+        state: State,
+    },
+    Leadership {
+        term: u64,
+        leader: Option<NodeId>,
+    },
+    Failed(RaftError),
+}
+
+pub(super) enum ToStore {
+    Report(Report),
+    /// Asks for the state after all entries that were reported before.
+    WantState(oneshot::Sender<Bytes>),
+}
+
+#[derive(Clone)]
+pub(super) enum Owner {
+    Control(mpsc::Sender<Event>),
+    Store(mpsc::Sender<ToStore>),
+}
+
+impl Owner {
+    /// Passes a report on, as soon as the owner has room for it.
+    ///
+    /// # Errors
+    /// When the owner has ended, or the metadata cannot be decoded. Skipping an entry would let replicas diverge.
+    pub async fn tell(&self, report: Report) -> io::Result<()> {
+        match self {
+            Self::Control(events) => events.send(event_of(report)?).await.map_err(ended),
+            Self::Store(store) => store.send(ToStore::Report(report)).await.map_err(ended),
+        }
+    }
+
+    /// Asks for the state at `revision`, which is that of the last reported entry. The returned future waits for it.
+    pub async fn want_state(&self, revision: Revision) -> LocalBoxFuture<'static, io::Result<State>> {
+        // If the owner has ended, `reply` is dropped and the future fails.
+        match self {
+            Self::Control(events) => {
+                let (reply, image) = oneshot::channel();
+                let _ = events.send(Event::WantImage { revision, reply }).await;
+                image.map(|image| image.map(State::Metadata).map_err(ended)).boxed_local()
+            }
+            Self::Store(store) => {
+                let (reply, bytes) = oneshot::channel();
+                let _ = store.send(ToStore::WantState(reply)).await;
+                bytes.map(|bytes| bytes.map(State::Program).map_err(ended)).boxed_local()
+            }
+        }
+    }
+}
+
+fn ended<E>(_: E) -> io::Error {
+    io::Error::other("the owner of the replicated state has ended")
+}
+
+fn event_of(report: Report) -> io::Result<Event> {
+    Ok(Event::Input(match report {
+        Report::Committed { revision, proposal, entry } => {
+            Input::Committed { revision, proposal, entry: Entry::decode(&entry).map_err(io::Error::other)? }
+        }
+        Report::ProposalFailed { proposal, reason } => Input::ProposalFailed { proposal, reason },
+        Report::Installed { state, .. } => Input::Image(state.into_image().map_err(io::Error::other)?),
+        Report::Leadership { term, leader } => Input::Leadership { term, leader },
+        Report::Failed(error) => return Ok(Event::Failed(error)),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_be_read_is_not_skipped() {
+        let (revision, entry) = (Revision(1), Bytes::from_static(b"something newer"));
+        assert!(Image::default().replay(revision, &entry).is_err());
+        assert!(event_of(Report::Committed { revision, proposal: None, entry }).is_err());
+    }
+}

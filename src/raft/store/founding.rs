@@ -1,0 +1,80 @@
+//! Decides whether a founder with an empty folder founds its group, joins it, or is refused.
+//!
+//! A founder that lost its disk has forgotten its votes, so it must not vote again under its id. Before it takes part in
+//! Raft, an empty founder therefore asks the other founders for the group's members. It founds the group only if all of
+//! them answer and none knows any members.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::ids::NodeId;
+
+use crate::config::HostPort;
+use crate::handle::{Error, ErrorKind, Result};
+use crate::metadata::envelope::{self, Schema};
+use crate::net::auth::Refusal;
+use crate::net::peers::Peers;
+use crate::net::{CallError, Class, Incoming};
+use crate::raft::Member;
+
+/// The call that asks for the members of the group, and its answer.
+pub(super) const MEMBERS: Schema = Schema { name: "members of a Raft store", kind: 0x02f0, schema: 1 };
+pub(super) const CALL_MAX: Duration = Duration::from_secs(5);
+pub(super) const RETRY: Duration = Duration::from_millis(50);
+
+pub(super) type Members = BTreeMap<NodeId, Member>;
+
+pub(super) fn answer(call: Incoming, members: &Members) {
+    call.answer(envelope::seal(MEMBERS, members).into());
+}
+
+/// Returns the members to found the group with, or `None` if it was founded with this member already.
+pub(super) async fn agree(peers: &Peers, founders: &BTreeMap<NodeId, HostPort>) -> Result<Option<Members>> {
+    let (me, mut logged) = (peers.me(), Vec::new());
+    let lost = || {
+        let why = format!(
+            "the Raft store exists, but the folder of its member {} is empty: remove that member, and add one with a new id",
+            me.node
+        );
+        Error::new(ErrorKind::Invalid, why)
+    };
+    loop {
+        let (mut empty, mut missing) = (Members::new(), Vec::new());
+        for (&node, at) in founders {
+            let answer = match node == me.node {
+                true => Ok((me, Ok(Members::new()))),
+                false => {
+                    let answer = peers
+                        .call_endpoint(&at.into(), Class::Urgent, MEMBERS.kind, Bytes::new(), CALL_MAX)
+                        .await;
+                    answer.map(|(peer, body)| (peer, envelope::open::<Members>(MEMBERS, &body)))
+                }
+            };
+            match answer {
+                Ok((peer, _)) if peer.node != node => {
+                    missing.push(format!("{at} is member {}, not {node}", peer.node))
+                }
+                Ok((peer, Ok(known))) if known.is_empty() => {
+                    empty.insert(node, Member { disk: peer.disk, cluster_addr: at.to_string() });
+                }
+                Ok((_, Ok(known))) if known.get(&me.node).is_some_and(|own| own.disk == me.disk) => {
+                    return Ok(None);
+                }
+                Ok((_, Ok(_))) | Err(CallError::Rejected { refusal: Refusal::OtherDisk, .. }) => {
+                    return Err(lost());
+                }
+                Ok((_, Err(error))) => missing.push(format!("member {node}: {error}")),
+                Err(error) => missing.push(format!("member {node}: {error}")),
+            }
+        }
+        if missing.is_empty() {
+            return Ok(Some(empty));
+        }
+        if missing != logged {
+            tracing::warn!("the Raft store waits for its founders: {}", missing.join("; "));
+            logged = missing;
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}

@@ -1,0 +1,386 @@
+//! The thread of a store's member: it batches proposals, applies committed entries, and serves the other members.
+
+use std::any::Any;
+use std::fmt::Display;
+use std::fs::File;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::ids::NodeId;
+use openraft::async_runtime::WatchReceiver as _;
+use tokio::sync::{mpsc, watch};
+
+use super::founding::{self, CALL_MAX, MEMBERS, Members, RETRY};
+use super::replica::{COMMANDS, Done, Erased, Versioned};
+use super::{COMMAND_BYTES_MAX, StoreConfig};
+use crate::config::HostPort;
+use crate::control::ProposalId;
+use crate::entropy::entropy;
+use crate::handle::{Error, ErrorKind, Result};
+use crate::metadata::envelope::{self, Schema};
+use crate::metadata::image::Incarnation;
+use crate::net::Incoming;
+use crate::net::auth::{ClusterId, PeerIdentity, VERSION};
+use crate::net::peers::{self, Peers};
+use crate::raft::host::Threads;
+use crate::raft::owner::{Owner, Replica as _, Report, ToStore};
+use crate::raft::types::node_id;
+use crate::raft::{
+    self, AdminError, DiskId, EVENTS_MAX, REPLACED_BY_SNAPSHOT, Raft, RaftConfig, RaftError, Storage,
+};
+use crate::store::StoreError;
+use crate::store::folder::{Directory, Folder as _};
+
+/// Maximum number of proposals that wait for a member, and of other operations. Further ones fail.
+const WAITING_MAX: usize = 65_536;
+/// How long a new member may take to catch up.
+const CATCH_UP_MAX: Duration = Duration::from_secs(600);
+/// The cluster id of all stores. It keeps them apart from nodes that have the same secret.
+const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
+/// The content of the file `member`: the member's id and its last incarnation.
+const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
+
+/// An encoded command, or without one a read that goes through the log.
+pub(super) struct Proposal {
+    pub command: Option<Bytes>,
+    pub done: Done,
+}
+
+pub(super) enum Order {
+    Read(Done),
+    Status(Done),
+    Add(NodeId, HostPort, Done),
+    Remove(NodeId, Done),
+    Stop,
+}
+
+/// What handles see of their member. The channel closes when the member has ended and its folder is free.
+pub(super) struct Progress {
+    pub version: u64,
+    pub failure: Option<Error>,
+}
+
+impl Progress {
+    /// Returns the error for operations on a member that has ended.
+    pub fn error(&self) -> Error {
+        self.failure.clone().unwrap_or_else(|| Error::new(ErrorKind::Stopped, "the Raft store has stopped"))
+    }
+}
+
+type Handle = (mpsc::Sender<Proposal>, mpsc::Sender<Order>, watch::Receiver<Progress>);
+
+pub(super) fn start(config: StoreConfig, machine: Box<dyn Erased>) -> Result<Handle> {
+    let mut state = Versioned { machine, version: 0 };
+    let (lock, storage, incarnation) = open(&config, &mut state)?;
+    let raft = RaftConfig {
+        heartbeat: config.election_timeout / 3,
+        election_min: config.election_timeout,
+        election_max: config.election_timeout.saturating_mul(2),
+        snapshot_every: config.snapshot_every.clamp(1, u32::MAX.into()),
+        keep_entries: config.snapshot_every / 2,
+        seed: u64::from_ne_bytes(entropy().map_err(environment)?),
+        ..RaftConfig::new(config.node, incarnation)
+    };
+    raft.openraft().map_err(|error| {
+        Error::new(ErrorKind::Invalid, format!("`election_timeout` cannot work: {error}"))
+    })?;
+    let ((propose, proposals), (order, orders)) = (mpsc::channel(WAITING_MAX), mpsc::channel(WAITING_MAX));
+    let (progress, watched) = watch::channel(Progress { version: state.version, failure: None });
+    let member =
+        Member { state, proposals, orders, progress: progress.clone(), flight: None, overflow: None };
+    let run = move || {
+        let _lock = lock;
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(environment)?;
+        let tasks = tokio::task::LocalSet::new();
+        tasks.block_on(&runtime, member.run(config, raft, storage))
+    };
+    let thread = std::thread::Builder::new().name("raft-store".into()).spawn(move || {
+        if let Err(error) = run() {
+            tracing::error!(%error, "the Raft store has ended");
+            progress.send_modify(|progress| progress.failure = Some(error));
+        }
+    });
+    thread.map(|_| (propose, order, watched)).map_err(environment)
+}
+
+/// Locks and opens the member's folder, rebuilds `state` from it, and begins a new incarnation.
+fn open(config: &StoreConfig, state: &mut Versioned) -> Result<(File, Storage, Incarnation)> {
+    let path = config.data_dir.display();
+    let failed = |error| environment(format!("{path}: {error}"));
+    let folder =
+        Arc::new(Directory::make(&std::path::absolute(&config.data_dir).map_err(failed)?).map_err(failed)?);
+    let disk = DiskId(u128::from_ne_bytes(entropy().map_err(environment)?));
+    // Opening the log writes to it, so the lock comes first.
+    let lock = File::create(folder.path().join("lock")).map_err(failed)?;
+    lock.try_lock()
+        .map_err(|error| environment(format!("{path} is in use by a running member ({error})")))?;
+    let storage = raft::recover(Arc::clone(&folder) as _, disk, state).map_err(|error| match error {
+        StoreError::Damaged { .. } => damaged(error),
+        _ => environment(error),
+    })?;
+    let (node, last): (NodeId, u64) = match std::fs::read(folder.path().join("member")) {
+        Ok(bytes) => envelope::open(IDENTITY, &bytes).map_err(|error| damaged(format!("{path}: {error}")))?,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && storage.is_new() => (config.node, 0),
+        Err(error) => return Err(damaged(format!("{path}/member: {error}"))),
+    };
+    if node != config.node {
+        return Err(Error::new(
+            ErrorKind::Invalid,
+            format!("{path} belongs to member {node}, not to {}", config.node),
+        ));
+    }
+    folder.replace("member", &envelope::seal(IDENTITY, &(node, last + 1))).map_err(failed)?;
+    folder.sync_parent().map_err(failed)?;
+    Ok((lock, storage, Incarnation(last + 1)))
+}
+
+/// The callbacks of the log entry that this member has proposed.
+#[derive(Default)]
+struct Flight {
+    commands: Vec<Done>,
+    reads: Vec<Done>,
+}
+
+struct Member {
+    state: Versioned,
+    proposals: mpsc::Receiver<Proposal>,
+    orders: mpsc::Receiver<Order>,
+    progress: watch::Sender<Progress>,
+    flight: Option<Flight>,
+    /// The proposal that did not fit into the last entry.
+    overflow: Option<Proposal>,
+}
+
+impl Member {
+    async fn run(mut self, config: StoreConfig, raft: RaftConfig, storage: Storage) -> Result<()> {
+        let StoreConfig { node, listener, founders, secret, .. } = config;
+        listener.set_nonblocking(true).map_err(environment)?;
+        let listener = tokio::net::TcpListener::from_std(listener).map_err(environment)?;
+        let me = PeerIdentity {
+            node,
+            disk: storage.disk(),
+            cluster: Some(STORES),
+            incarnation: raft.incarnation,
+            version: VERSION,
+        };
+        let links = peers::Config { seed: raft.seed, ..peers::Config::default() };
+        let (peers, mut calls) = Peers::start(links, secret, me, Some(listener));
+        let (mut found_with, mut early) = (None, Vec::new());
+        if storage.is_new() && founders.contains_key(&node) {
+            let mut agreed = std::pin::pin!(founding::agree(&peers, &founders));
+            found_with = loop {
+                tokio::select! {
+                    members = &mut agreed => break members?,
+                    Some(call) = calls.recv() => match call.kind == MEMBERS.kind {
+                        true => founding::answer(call, &Members::new()),
+                        false => call.refuse("this member has not reached the other founders yet"),
+                    },
+                    order = self.orders.recv(), if early.len() < WAITING_MAX => match order {
+                        None | Some(Order::Stop) => return Ok(()),
+                        Some(order) => early.push(order),
+                    },
+                }
+            };
+        }
+        founders.iter().for_each(|(node, at)| peers.set_peer(*node, at.into()));
+        let (owner, mut reports) = mpsc::channel(EVENTS_MAX);
+        let raft = Raft::start_for(Owner::Store(owner), raft, storage, peers.clone(), Rc::new(Threads));
+        let raft = raft.await.map_err(ended)?;
+        if let Some(members) = found_with {
+            raft.initialize(&members).await.map_err(refused)?;
+        }
+        tokio::task::spawn_local(follow_members(raft.clone(), peers.clone()));
+        early.into_iter().for_each(|order| self.on_order(&raft, &peers, order));
+        let served = self.serve(&raft, &peers, &mut calls, &mut reports).await;
+        tokio::task::spawn_local(async move { while reports.recv().await.is_some() {} });
+        raft.shutdown().await;
+        peers.close();
+        served
+    }
+
+    async fn serve(
+        &mut self,
+        raft: &Raft,
+        peers: &Peers,
+        calls: &mut mpsc::Receiver<Incoming>,
+        reports: &mut mpsc::Receiver<ToStore>,
+    ) -> Result<()> {
+        loop {
+            if let Some(first) = self.overflow.take_if(|_| self.flight.is_none()) {
+                self.propose(raft, first);
+            }
+            tokio::select! {
+                Some(first) = self.proposals.recv(), if self.flight.is_none() => self.propose(raft, first),
+                Some(message) = reports.recv() => match message {
+                    ToStore::Report(report) => self.on_report(report)?,
+                    // A group that has ended no longer waits for the state.
+                    ToStore::WantState(reply) => drop(reply.send(self.state.save().map_err(damaged)?)),
+                },
+                Some(call) = calls.recv() => match call.kind == MEMBERS.kind {
+                    true => drop(tokio::task::spawn_local(tell_members(raft.clone(), call))),
+                    false => raft.on_call(call),
+                },
+                order = self.orders.recv() => match order {
+                    None | Some(Order::Stop) => return Ok(()),
+                    Some(order) => self.on_order(raft, peers, order),
+                },
+            }
+        }
+    }
+
+    /// Proposes one entry with `first` and as many of the waiting proposals as fit.
+    fn propose(&mut self, raft: &Raft, first: Proposal) {
+        let (mut flight, mut commands, mut bytes) = (Flight::default(), Vec::new(), 0);
+        for proposal in std::iter::once(first)
+            .chain(std::iter::from_fn(|| self.proposals.try_recv().ok()))
+            .take(WAITING_MAX)
+        {
+            // The length of a command takes up to 3 bytes.
+            bytes += proposal.command.as_ref().map_or(0, |command| command.len() + 3);
+            match proposal.command {
+                Some(_) if bytes > COMMAND_BYTES_MAX + 3 => {
+                    self.overflow = Some(proposal);
+                    break;
+                }
+                Some(command) => {
+                    commands.push(command);
+                    flight.commands.push(proposal.done);
+                }
+                None => flight.reads.push(proposal.done),
+            }
+        }
+        self.flight = Some(flight);
+        // One entry is in flight at a time, so its id says nothing.
+        raft.propose_bytes(ProposalId(0), envelope::seal(COMMANDS, &commands).into(), false);
+    }
+
+    fn on_report(&mut self, report: Report) -> Result<()> {
+        match report {
+            Report::Committed { revision, proposal, entry } => {
+                let flight = self.flight.take_if(|_| proposal.is_some()).unwrap_or_default();
+                self.state.apply(revision, &entry, flight.commands).map_err(damaged)?;
+                flight.reads.into_iter().for_each(|done| self.read(done));
+            }
+            Report::ProposalFailed { reason, .. } => {
+                let Flight { commands, reads } = self.flight.take().expect("only a proposal in flight fails");
+                let was_applied = reason == REPLACED_BY_SNAPSHOT;
+                let error = Error::new(ErrorKind::NotAvailable, reason);
+                let error = if was_applied { error.unknown() } else { error };
+                commands.into_iter().for_each(|done| done(Err(error.clone())));
+                reads
+                    .into_iter()
+                    .for_each(|done| if was_applied { self.read(done) } else { done(Err(error.clone())) });
+            }
+            Report::Installed { revision, state } => self.state.restore(revision, state).map_err(damaged)?,
+            Report::Leadership { .. } => {}
+            Report::Failed(error) => return Err(ended(error)),
+        }
+        let version = self.state.version;
+        self.progress
+            .send_if_modified(|progress| std::mem::replace(&mut progress.version, version) != version);
+        Ok(())
+    }
+
+    fn read(&mut self, done: Done) {
+        done(Ok(&mut *self.state.machine));
+    }
+
+    fn on_order(&mut self, raft: &Raft, peers: &Peers, order: Order) {
+        let (raft, peers) = (raft.clone(), peers.clone());
+        match order {
+            Order::Read(done) => self.read(done),
+            Order::Status(done) => done(Ok(&mut raft.status())),
+            Order::Add(node, at, done) => spawn(done, async move { add(&raft, &peers, node, &at).await }),
+            Order::Remove(node, done) => spawn(done, async move { raft.remove(node).await.map_err(refused) }),
+            Order::Stop => unreachable!("it ends the loop that receives it"),
+        }
+    }
+}
+
+fn spawn(done: Done, change: impl Future<Output = Result<()>> + 'static) {
+    tokio::task::spawn_local(async move {
+        done(change.await.as_mut().map(|unit| unit as &mut dyn Any).map_err(|error| error.clone()));
+    });
+}
+
+async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<()> {
+    let invalid = |why| Err(Error::new(ErrorKind::Invalid, why));
+    if raft.has_applied_of(node) && !raft.status().members.contains_key(&node) {
+        return invalid(format!("member {node} was removed: give the new member another id"));
+    }
+    let peer = peers.probe(&at.into(), CALL_MAX).await;
+    let peer =
+        peer.map_err(|error| Error::new(ErrorKind::NotAvailable, format!("member {node}: {error}")))?;
+    if peer.node != node {
+        return invalid(format!("{at} is member {}, not {node}", peer.node));
+    }
+    raft.add_learner(node, raft::Member { disk: peer.disk, cluster_addr: at.to_string() })
+        .await
+        .map_err(refused)?;
+    let until = tokio::time::Instant::now() + CATCH_UP_MAX;
+    loop {
+        match raft.promote(node).await {
+            Err(AdminError::Lags(_)) if tokio::time::Instant::now() < until => {
+                tokio::time::sleep(RETRY).await
+            }
+            promoted => return promoted.map_err(refused),
+        }
+    }
+}
+
+/// Answers a founder from the state of Raft itself. Its metrics have no members for a moment after a start.
+async fn tell_members(raft: Raft, call: Incoming) {
+    let members = raft.0.group.with_raft_state(|state| {
+        let nodes = state.membership_state.effective().nodes();
+        nodes.filter_map(|(id, member)| Some((node_id(*id)?, member.clone()))).collect::<Members>()
+    });
+    match members.await {
+        Ok(members) if !members.is_empty() => founding::answer(call, &members),
+        _ => call.refuse("this member has not heard the leader yet"),
+    }
+}
+
+/// Tells the connections the address and the disk of each member, whenever the members change.
+async fn follow_members(raft: Raft, peers: Peers) {
+    let mut metrics = raft.0.group.server_metrics();
+    loop {
+        for (id, member) in metrics.borrow_and_update().membership_config.nodes() {
+            if let (Some(node), Some(at)) = (node_id(*id), HostPort::parse(&member.cluster_addr)) {
+                peers.set_peer(node, (&at).into());
+                peers.set_disk(node, member.disk);
+            }
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn environment(error: impl Display) -> Error {
+    Error::new(ErrorKind::Environment, error.to_string())
+}
+
+fn damaged(error: impl Display) -> Error {
+    Error::new(ErrorKind::Damaged, error.to_string())
+}
+
+fn ended(error: RaftError) -> Error {
+    match error {
+        RaftError::OlderCopy { node, evidence } => damaged(format!(
+            "the folder of member {node} is an older copy ({evidence}): remove that member, and add one with a new id"
+        )),
+        error => damaged(error),
+    }
+}
+
+fn refused(error: AdminError) -> Error {
+    let kind = match error {
+        AdminError::NotLeader { .. } | AdminError::Lags(_) => ErrorKind::NotAvailable,
+        AdminError::Ended(_) => ErrorKind::Stopped,
+        _ => ErrorKind::Invalid,
+    };
+    Error::new(kind, error.to_string())
+}

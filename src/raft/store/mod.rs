@@ -1,0 +1,261 @@
+//! A Raft group for a state machine of the program, with the log, the snapshots and the connections that a node uses.
+//!
+//! This file is the handle that any thread uses. Each member has a thread, which runs `founding` and then `member`.
+//! `replica` is the state machine on that thread.
+
+mod founding;
+mod member;
+mod replica;
+#[cfg(test)]
+mod tests;
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use highwater_shards::ids::NodeId;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{mpsc, watch};
+
+use self::member::{Order, Progress, Proposal};
+use super::{ENTRY_BYTES_MAX, Status};
+use crate::config::HostPort;
+use crate::handle::{Error, ErrorKind, Pending, Result};
+use crate::net::auth::Secret;
+
+/// Maximum size of an encoded command in bytes. It leaves room for the framing of a log entry.
+const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
+
+/// A deterministic state machine: the same commands lead to the same state on every member.
+///
+/// Commands and snapshots of the state are stored in postcard's encoding, which has no field names. So a newer program
+/// may add variants at the end of an enum, and must leave everything else as it is.
+pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
+    /// A change of the state. Encoded, it may have up to 1,023 KiB.
+    type Command: Serialize + DeserializeOwned;
+    /// What the proposer of a command learns.
+    type Answer: Send + 'static;
+
+    /// Applies a committed command. This runs on the member's thread, so heartbeats wait until it returns.
+    fn apply(&mut self, command: Self::Command) -> Self::Answer;
+}
+
+/// The settings of one member of a [`Store`].
+#[non_exhaustive]
+pub struct StoreConfig {
+    /// The id of this member. The id of a removed member must not be used again.
+    pub node: NodeId,
+    /// The folder for the log and the snapshot. It is created if it is missing.
+    pub data_dir: PathBuf,
+    /// The socket on which other members reach this one.
+    pub listener: TcpListener,
+    /// The first members, the same on all of them. They found the group once each has reached all others.
+    /// Any other member waits for [`Store::add_member`].
+    pub founders: BTreeMap<NodeId, HostPort>,
+    /// Authenticates the members to each other. Each group needs a secret of its own.
+    pub secret: Secret,
+    /// The shortest election timeout, 300 ms by default. Heartbeats are sent three times as often.
+    pub election_timeout: Duration,
+    /// Number of log entries after which a snapshot replaces the older part of the log, 10,000 by default.
+    pub snapshot_every: u64,
+}
+
+impl StoreConfig {
+    /// Returns the settings of a member with the default times and sizes.
+    pub fn new(
+        node: NodeId,
+        data_dir: impl Into<PathBuf>,
+        listener: TcpListener,
+        founders: BTreeMap<NodeId, HostPort>,
+        secret: Secret,
+    ) -> Self {
+        let (data_dir, election_timeout) = (data_dir.into(), Duration::from_millis(300));
+        Self { node, data_dir, listener, founders, secret, election_timeout, snapshot_every: 10_000 }
+    }
+}
+
+/// One member of a Raft group that replicates the state machine `M`. It needs no node and no async runtime.
+///
+/// Clones are handles to the same member, which stops when the last one is dropped.
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use std::net::TcpListener;
+///
+/// use highwater::config::NodeId;
+/// use highwater::net::auth::Secret;
+/// use highwater::raft::{StateMachine, Store, StoreConfig};
+///
+/// #[derive(Default, serde::Serialize, serde::Deserialize)]
+/// struct Counter(u64);
+///
+/// impl StateMachine for Counter {
+///     type Command = u64;
+///     type Answer = u64;
+///
+///     fn apply(&mut self, amount: u64) -> u64 {
+///         self.0 += amount;
+///         self.0
+///     }
+/// }
+///
+/// // Three members, here in one process.
+/// # let data = std::env::temp_dir().join(format!("highwater-doc-store-{}", std::process::id()));
+/// let (mut listeners, mut founders, mut members) = (Vec::new(), BTreeMap::new(), Vec::new());
+/// for node in [1, 2, 3].map(NodeId) {
+///     let listener = TcpListener::bind("127.0.0.1:0")?;
+///     founders.insert(node, listener.local_addr()?.into());
+///     listeners.push((node, listener));
+/// }
+/// for (node, listener) in listeners {
+///     let (folder, secret) = (data.join(node.to_string()), Secret::new(b"16 bytes or more of secret")?);
+///     members.push(Store::<Counter>::start(StoreConfig::new(node, folder, listener, founders.clone(), secret))?);
+/// }
+///
+/// // Any member takes commands and reads.
+/// assert_eq!(members[0].propose(&5).wait()?, 5);
+/// assert_eq!(members[1].propose(&2).wait()?, 7);
+/// assert_eq!(members[2].read(|counter| counter.0).wait()?, 7);
+/// # members.into_iter().try_for_each(|member| member.shutdown().wait())?;
+/// # std::fs::remove_dir_all(data)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Store<M> {
+    proposals: mpsc::Sender<Proposal>,
+    orders: mpsc::Sender<Order>,
+    progress: watch::Receiver<Progress>,
+    machine: PhantomData<fn() -> M>,
+}
+
+impl<M> Clone for Store<M> {
+    fn clone(&self) -> Self {
+        let Self { proposals, orders, progress, machine } = self;
+        Self {
+            proposals: proposals.clone(),
+            orders: orders.clone(),
+            progress: progress.clone(),
+            machine: *machine,
+        }
+    }
+}
+
+impl<M> fmt::Debug for Store<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").finish_non_exhaustive()
+    }
+}
+
+impl<M: StateMachine> Store<M> {
+    /// Rebuilds the state from the member's folder and starts its thread. Operations wait until the group is founded.
+    ///
+    /// # Errors
+    /// When the folder is damaged, in use or of another member, or the settings cannot work.
+    pub fn start(config: StoreConfig) -> Result<Self> {
+        let (proposals, orders, progress) = member::start(config, Box::new(M::default()))?;
+        Ok(Self { proposals, orders, progress, machine: PhantomData })
+    }
+
+    /// Replicates a command, and returns its answer once this member has applied it. Commands of one thread are applied
+    /// in order and at most once, whatever happens to the leader. Commands that wait together share one log entry.
+    ///
+    /// A command fails if no leader takes it for 10 s, or if 65,536 are waiting. One that a leader may have taken waits
+    /// until a majority is there again.
+    pub fn propose(&self, command: &M::Command) -> Pending<M::Answer> {
+        let invalid = |why| Pending::ready(Err(Error::new(ErrorKind::Invalid, why)));
+        // A committed command that cannot be decoded would stop every member.
+        let decodes = |bytes: Vec<u8>| postcard::from_bytes::<M::Command>(&bytes).map(|_| bytes);
+        let command = match postcard::to_stdvec(command).and_then(decodes) {
+            Ok(bytes) if bytes.len() <= COMMAND_BYTES_MAX => Some(bytes.into()),
+            Ok(bytes) => {
+                return invalid(format!(
+                    "a command has {} bytes, above the limit of {COMMAND_BYTES_MAX}: split it",
+                    bytes.len()
+                ));
+            }
+            Err(error) => return invalid(format!("postcard cannot encode and decode this command: {error}")),
+        };
+        let take = |answer: &mut Option<M::Answer>| answer.take().expect("a command is answered once");
+        self.send(&self.proposals, take, |done| Proposal { command, done })
+    }
+
+    /// Reads the state after every command that any member has answered before this call. This takes one round through
+    /// the log, which it shares with other reads and commands.
+    pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&M) -> T + Send + 'static) -> Pending<T> {
+        self.send(&self.proposals, |state: &mut M| read(state), |done| Proposal { command: None, done })
+    }
+
+    /// Reads this member's state without asking the others, so it may lack recent commands.
+    pub fn read_local<T: Send + 'static>(&self, read: impl FnOnce(&M) -> T + Send + 'static) -> Pending<T> {
+        self.send(&self.orders, |state: &mut M| read(state), Order::Read)
+    }
+
+    /// Waits until this member's state has a version above `seen`, and returns it. The empty state has version 0.
+    pub fn watch(&self, seen: u64) -> Pending<u64> {
+        let mut progress = self.progress.clone();
+        Pending::new(async move {
+            let version = progress.wait_for(|now| now.version > seen).await.map(|now| now.version);
+            version.map_err(|_| progress.borrow().error())
+        })
+    }
+
+    /// Returns the leader, the voters and the positions in the log, as this member sees them.
+    pub fn status(&self) -> Pending<Status> {
+        self.send(&self.orders, |status: &mut Status| status.clone(), Order::Status)
+    }
+
+    /// Adds a running member, and gives it a vote once it has caught up. Only the leader can do this.
+    pub fn add_member(&self, node: NodeId, at: HostPort) -> Pending<()> {
+        self.send(&self.orders, |(): &mut ()| (), |done| Order::Add(node, at, done))
+    }
+
+    /// Removes a member for good. Only the leader can do this.
+    pub fn remove_member(&self, node: NodeId) -> Pending<()> {
+        self.send(&self.orders, |(): &mut ()| (), |done| Order::Remove(node, done))
+    }
+
+    /// Stops the member and frees its folder. The error says why the member had ended before, if it had.
+    pub fn shutdown(self) -> Pending<()> {
+        let Self { orders, mut progress, .. } = self;
+        Pending::begun(async move {
+            // A member that has ended takes no orders.
+            let _ = orders.send(Order::Stop).await;
+            while progress.changed().await.is_ok() {}
+            progress.borrow().failure.clone().map_or(Ok(()), Err)
+        })
+    }
+
+    /// Queues a message whose callback gets a value of the type `V` on the member's thread. `finish` makes the outcome of it.
+    fn send<Q, V: 'static, T: Send + 'static>(
+        &self,
+        queue: &mpsc::Sender<Q>,
+        finish: impl FnOnce(&mut V) -> T + Send + 'static,
+        message: impl FnOnce(replica::Done) -> Q,
+    ) -> Pending<T> {
+        let (sender, outcome) = tokio::sync::oneshot::channel();
+        let done = Box::new(move |value: Result<&mut dyn Any>| {
+            // The caller may have stopped waiting.
+            let _ = sender
+                .send(value.map(|value| finish(value.downcast_mut().expect("each message has its type"))));
+        });
+        if let Err(mpsc::error::TrySendError::Full(_)) = queue.try_send(message(done)) {
+            let why = format!(
+                "{} operations wait for the Raft store already: try again later",
+                queue.max_capacity()
+            );
+            return Pending::ready(Err(Error::new(ErrorKind::Overloaded, why)));
+        }
+        let mut progress = self.progress.clone();
+        Pending::new(async move {
+            if let Ok(outcome) = outcome.await {
+                return outcome;
+            }
+            while progress.changed().await.is_ok() {}
+            Err(progress.borrow().error().unknown())
+        })
+    }
+}

@@ -1,0 +1,91 @@
+//! The state machine of a store on its member's thread. Its type is erased, so the driver is compiled only once.
+
+use std::any::Any;
+
+use bytes::Bytes;
+use highwater_shards::ids::Revision;
+
+use super::StateMachine;
+use crate::handle::Result;
+use crate::metadata::envelope::{self, Schema};
+use crate::raft::owner::{Replica, State};
+
+/// A log entry of a store: a list of encoded commands. An entry that only serves reads has none.
+pub(super) const COMMANDS: Schema = Schema { name: "commands of a Raft store", kind: 22, schema: 1 };
+/// Maximum size of an encoded state in bytes.
+const STATE_BYTES_MAX: usize = 1 << 31;
+
+/// Completes an operation with a value whose type the handle knows.
+pub(super) type Done = Box<dyn FnOnce(Result<&mut dyn Any>) + Send>;
+
+pub(super) trait Erased: Any + Send {
+    /// Applies a command, and passes its answer to `done` as an `Option`.
+    fn apply_encoded(&mut self, command: &[u8], done: Option<Done>) -> postcard::Result<()>;
+    fn save(&self) -> postcard::Result<Vec<u8>>;
+    fn load(&mut self, saved: &[u8]) -> postcard::Result<()>;
+}
+
+impl<M: StateMachine> Erased for M {
+    fn apply_encoded(&mut self, command: &[u8], done: Option<Done>) -> postcard::Result<()> {
+        let answer = self.apply(postcard::from_bytes(command)?);
+        if let Some(done) = done {
+            done(Ok(&mut Some(answer)));
+        }
+        Ok(())
+    }
+
+    fn save(&self) -> postcard::Result<Vec<u8>> {
+        postcard::to_stdvec(self)
+    }
+
+    fn load(&mut self, saved: &[u8]) -> postcard::Result<()> {
+        postcard::from_bytes(saved).map(|state| *self = state)
+    }
+}
+
+pub(super) struct Versioned {
+    pub machine: Box<dyn Erased>,
+    /// The revision of the last entry with commands, or of the last snapshot if that is later.
+    pub version: u64,
+}
+
+impl Versioned {
+    /// Applies an entry. If this member proposed it, `waiting` has a callback for each of its commands.
+    pub fn apply(&mut self, revision: Revision, entry: &[u8], waiting: Vec<Done>) -> Result<(), String> {
+        let commands: Vec<Bytes> = envelope::open(COMMANDS, entry).map_err(|error| error.to_string())?;
+        let mut waiting = waiting.into_iter();
+        for command in commands {
+            self.machine
+                .apply_encoded(&command, waiting.next())
+                .map_err(|error| foreign("a command", &error))?;
+            self.version = revision.0;
+        }
+        Ok(())
+    }
+
+    pub fn save(&self) -> Result<Bytes, String> {
+        match self.machine.save() {
+            Ok(bytes) if bytes.len() <= STATE_BYTES_MAX => Ok(bytes.into()),
+            Ok(_) => Err("the state is larger than the 2 GiB that a snapshot holds".into()),
+            Err(error) => Err(format!("postcard cannot encode the state: {error}")),
+        }
+    }
+}
+
+impl Replica for Versioned {
+    fn restore(&mut self, revision: Revision, state: State) -> Result<(), String> {
+        let State::Program(saved) = state else {
+            return Err("the snapshot belongs to a node, not to a Raft store".into());
+        };
+        self.version = revision.0;
+        self.machine.load(&saved).map_err(|error| foreign("the snapshot", &error))
+    }
+
+    fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), String> {
+        self.apply(revision, entry, Vec::new())
+    }
+}
+
+fn foreign(what: &str, error: &postcard::Error) -> String {
+    format!("this program's state machine cannot decode {what} ({error}): run the version that wrote it")
+}
