@@ -47,10 +47,17 @@ pub fn foreign_protocol(announced: u32) -> Option<&'static str> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
+    /// A frame's length field exceeds the limit.
     #[error(
         "a frame announced {announced} bytes, and {max} are allowed; raise the limit or send smaller requests"
     )]
-    TooLarge { announced: u32, max: u32 },
+    TooLarge {
+        /// The value of the length field, in bytes.
+        announced: u32,
+        /// Largest frame length allowed, in bytes.
+        max: u32,
+    },
+    /// A frame's length field has the given negative value.
     #[error("a frame announced the negative length {0}: the peer does not speak this protocol")]
     Negative(i32),
 }
@@ -148,6 +155,7 @@ pub struct FrameAssembler {
 }
 
 impl FrameAssembler {
+    /// Creates an assembler that accepts frames of up to `frame_bytes_max` bytes, not counting the length field.
     pub fn new(frame_bytes_max: u32) -> Self {
         Self { frame_bytes_max, state: BETWEEN }
     }

@@ -15,6 +15,7 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
+    /// Creates a builder for an uncompressed batch with no records and no producer id.
     pub fn new() -> Self {
         Self::default()
     }
@@ -39,6 +40,7 @@ impl BatchBuilder {
         self.record_with_headers(timestamp_ms, key, value, &[])
     }
 
+    /// Adds a record with `headers`, each a key and an optional value.
     #[must_use]
     pub fn record_with_headers(
         mut self,

@@ -9,7 +9,9 @@ use crate::ids::Offset;
 /// The record that a search has found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Found {
+    /// The record's offset in the partition.
     pub offset: Offset,
+    /// The record's timestamp, in ms since the Unix epoch.
     pub timestamp_ms: i64,
 }
 

@@ -72,13 +72,19 @@ const MAGIC: u8 = 2;
 /// How the records of a batch are compressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Compression {
+    /// Codec 0: the records are not compressed.
     None,
+    /// Codec 1: gzip.
     Gzip,
+    /// Codec 2: Snappy, as a bare block or with xerial framing.
     Snappy,
+    /// Codec 3: the LZ4 frame format.
     Lz4,
+    /// Codec 4: Zstandard.
     Zstd,
 }
 
+/// The attribute bits of a batch: codec, timestamp type, and the transactional, control and delete horizon flags.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Attributes(pub u16);
 
@@ -103,14 +109,17 @@ impl Attributes {
         })
     }
 
+    /// Returns whether the producer or the broker set the timestamps (bit 3).
     pub fn timestamp_type(self) -> TimestampType {
         if self.0 & Self::LOG_APPEND_TIME == 0 { TimestampType::Create } else { TimestampType::LogAppend }
     }
 
+    /// Whether the batch is part of a transaction (bit 4).
     pub fn is_transactional(self) -> bool {
         self.0 & Self::TRANSACTIONAL != 0
     }
 
+    /// Whether the batch holds control records, such as transaction markers (bit 5).
     pub fn is_control(self) -> bool {
         self.0 & Self::CONTROL != 0
     }
@@ -120,6 +129,7 @@ impl Attributes {
         self.0 & Self::DELETE_HORIZON != 0
     }
 
+    /// Returns the attributes with bit 6 set, which marks the base timestamp as the delete horizon.
     #[must_use]
     pub fn with_delete_horizon(self) -> Self {
         Self(self.0 | Self::DELETE_HORIZON)
@@ -136,15 +146,20 @@ impl Attributes {
 /// Whether the producer or the broker has set the timestamps of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimestampType {
+    /// The producer set the timestamps (Kafka's `CreateTime`).
     Create,
+    /// The broker set the timestamps when it appended the batch (Kafka's `LogAppendTime`).
     LogAppend,
 }
 
 /// The fields that an idempotent producer sets in a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchProducer {
+    /// The id that the producer received from InitProducerId.
     pub id: ProducerId,
+    /// The producer epoch, which fences batches of the producer's older epochs.
     pub epoch: ProducerEpoch,
+    /// Sequence number of the batch's first record.
     pub base_sequence: Sequence,
 }
 
@@ -157,14 +172,18 @@ pub struct BatchHeader {
     pub len: u32,
     /// The leader epoch field. It is -1 in a batch from a producer, and the real leader epoch in a stored batch.
     pub leader_epoch: i32,
+    /// The batch's codec, timestamp type and flags.
     pub attributes: Attributes,
+    /// The batch's last offset minus its base offset. Compaction does not change it.
     pub last_offset_delta: u32,
     /// The base timestamp field, in ms since the epoch; -1 means that there is no timestamp.
     pub base_timestamp_ms: i64,
     /// The largest timestamp of the records, in ms since the epoch. It is -1 if there is
     /// no timestamp, or if the producer left the field out; see [`max_timestamp_ms`].
     pub max_timestamp_ms: i64,
+    /// Producer id, epoch and base sequence; `None` if the producer is not idempotent.
     pub producer: Option<BatchProducer>,
+    /// Number of records in the batch, which may be 0 after compaction.
     pub records: u32,
 }
 
@@ -200,17 +219,28 @@ impl BatchHeader {
     }
 }
 
+/// Why a batch failed parsing or validation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BatchError {
+    /// The batch is incomplete, or its length, magic byte or CRC is wrong.
     #[error("the batch is incomplete, or its length or CRC is wrong")]
     Corrupt,
+    /// The batch uses the given legacy message format, 0 or 1.
     #[error("record format {0} is not accepted, only format 2")]
     UnsupportedFormat(u8),
+    /// The batch exceeds the topic's size limit.
     #[error("the batch has {len} bytes, more than the {limit} that the topic allows")]
-    TooLarge { len: u32, limit: u32 },
+    TooLarge {
+        /// Size of the whole batch, in bytes.
+        len: u32,
+        /// Largest batch size that the topic allows, in bytes.
+        limit: u32,
+    },
+    /// A header field or a record breaks the rule that the text names.
     #[error("invalid batch: {0}")]
     Invalid(&'static str),
+    /// A record produced to a compacted topic has no key.
     #[error("a record has no key, but the topic is compacted and requires one")]
     KeyMissing,
 }
@@ -288,6 +318,7 @@ pub fn check_crc(bytes: &[u8]) -> bool {
 /// Limits that a topic sets for produced batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
+    /// Largest size of one batch as it was sent, in bytes, including its header.
     pub batch_bytes_max: u32,
     /// Whether every record must have a key, as in a compacted topic. Compressed batches are decompressed to check it.
     pub keys_required: bool,
@@ -313,6 +344,7 @@ impl<'a> Batches<'a> {
         })
     }
 
+    /// Returns the header of the first batch.
     pub fn first(&self) -> &BatchHeader {
         &self.first
     }

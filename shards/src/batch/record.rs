@@ -147,13 +147,16 @@ pub(super) fn timestamps(records: &[u8], header: &BatchHeader) -> impl Iterator<
     })
 }
 
+/// One record, borrowed from the decompressed bytes of its batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Record<'a> {
     /// The record's offset, counted from the batch's base offset.
     pub offset_delta: u32,
     /// The record's timestamp in ms, counted from the batch's base timestamp. The sum of both wraps as it does in Java.
     pub timestamp_delta_ms: i64,
+    /// The record's key; `None` for a null key.
     pub key: Option<&'a [u8]>,
+    /// The record's value; `None` for a null value, which is a tombstone in a compacted topic.
     pub value: Option<&'a [u8]>,
     /// The bytes of the whole record, including its length.
     pub bytes: &'a [u8],

@@ -30,6 +30,7 @@ impl BatchWriter {
         Self { bytes: all, timestamps_ms: None, records: 0 }
     }
 
+    /// Returns the number of records in the batch so far.
     pub fn records(&self) -> u32 {
         self.records
     }

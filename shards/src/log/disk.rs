@@ -50,6 +50,7 @@ impl FileNo {
 /// Identifies a segment by its partition, its base offset and how often it was compacted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SegmentName {
+    /// The partition whose log contains the segment.
     pub partition: PartitionId,
     /// The segment's base offset: the segment holds no record before it.
     pub base: Offset,
@@ -75,6 +76,7 @@ impl fmt::Display for SegmentName {
     }
 }
 
+/// The name of a partition's folder, displayed as `<topic id>-<partition index>`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct FolderName(pub PartitionId);
 
@@ -103,10 +105,13 @@ impl fmt::Display for FolderName {
 /// Identifies any file of a shard's log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum FileName {
+    /// A preallocated file of the shard's journal.
     Journal(FileNo),
     /// The shard's checkpoint, which is only ever replaced as a whole.
     Checkpoint,
+    /// A segment's `.log` file, which holds its batches.
     Segment(SegmentName),
+    /// A segment's `.index` file, which holds its sparse offset and timestamp index.
     Index(SegmentName),
 }
 
@@ -130,55 +135,148 @@ pub struct OpNo(pub u64);
 pub enum DiskOp {
     /// Lists the numbers and sizes of the journal files. Deletes files whose creation was interrupted;
     /// they have another suffix.
-    List { op: OpNo },
+    List {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+    },
     /// Creates a journal file of `size` zero bytes, with its blocks allocated and written once. When
     /// [`DiskEvent::Prepared`] arrives, the file and its name are durable. An existing file of that number is replaced
     /// atomically. The zeros are written piece by piece, so that other operations can run in between.
-    Prepare { op: OpNo, file: FileNo, size: u64 },
+    Prepare {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The journal file to create.
+        file: FileNo,
+        /// Size of the new file, in bytes.
+        size: u64,
+    },
     /// Renames a journal file that is no longer needed, so that it can be reused under a new number. Its bytes
     /// stay as they are. When [`DiskEvent::Prepared`] arrives, the new name is durable. No file with the
     /// number `to` may exist before.
-    Recycle { op: OpNo, from: FileNo, to: FileNo },
+    Recycle {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The file's current number.
+        from: FileNo,
+        /// The file's new number.
+        to: FileNo,
+    },
     /// Writes `parts` one after the other into a journal file, beginning at `position`. The parts are also contiguous
     /// in memory. Their first address and their total length are multiples of [`SECTOR`].
     ///
     /// With `sync`, the bytes of this write are durable when [`DiskEvent::Written`] arrives, but those of earlier
     /// writes may not be. On a copy-on-write file system, even overwriting needs free space. If there is none, the
     /// event is [`DiskEvent::Unwritten`].
-    Write { op: OpNo, file: FileNo, position: u64, parts: Vec<Bytes>, sync: bool },
+    Write {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The journal file to write to.
+        file: FileNo,
+        /// Byte position in the file, a multiple of [`SECTOR`].
+        position: u64,
+        /// The buffers to write, in order.
+        parts: Vec<Bytes>,
+        /// Whether the write must be durable before it completes.
+        sync: bool,
+    },
     /// Writes `parts` one after the other into a segment or an index, beginning at `position`, through the page cache.
     /// There are at most [`PUT_PARTS_MAX`] parts, of any address and length. A missing file is created, and so is its
     /// folder. When [`DiskEvent::Written`] arrives, neither the bytes nor the file's name are durable yet. If
     /// `position` lies past the end of the file, zeros fill the gap.
-    Put { op: OpNo, file: FileName, position: u64, parts: Vec<Bytes> },
+    Put {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The segment or index to write to.
+        file: FileName,
+        /// Byte position in the file at which the write begins.
+        position: u64,
+        /// The buffers to write, in order.
+        parts: Vec<Bytes>,
+    },
     /// Makes durable all writes to `file` that had completed when this operation
     /// was issued. The file's length becomes durable too, but not its name.
-    Sync { op: OpNo, file: FileName },
+    Sync {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The file to make durable.
+        file: FileName,
+    },
     /// Makes the partition's folder durable, with the names of the files in it.
-    SyncFolder { op: OpNo, partition: PartitionId },
+    SyncFolder {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The partition whose folder is made durable.
+        partition: PartitionId,
+    },
     /// Reads `len` bytes starting at `position`, or fewer if the file
     /// ends earlier. Neither `position` nor `len` needs to be aligned.
-    Read { op: OpNo, file: FileName, position: u64, len: u32 },
+    Read {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The file to read from.
+        file: FileName,
+        /// Byte position in the file at which the read begins.
+        position: u64,
+        /// Maximum number of bytes to read.
+        len: u32,
+    },
     /// Atomically replaces the checkpoint with a file that consists of `parts`. The new file is durable when
     /// [`DiskEvent::Done`] arrives.
-    Replace { op: OpNo, file: FileName, parts: Vec<Bytes> },
+    Replace {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The checkpoint file to replace.
+        file: FileName,
+        /// The whole new content of the file, as consecutive buffers.
+        parts: Vec<Bytes>,
+    },
     /// Reads a whole file that was written by [`DiskOp::Replace`]. [`DiskEvent::Loaded`] has `None` if
     /// the file does not exist.
-    Load { op: OpNo, file: FileName },
+    Load {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The file to read.
+        file: FileName,
+    },
     /// Truncates a segment or an index to `len` bytes. A missing or shorter file is left as it is. The
     /// answer is [`DiskEvent::Done`].
-    Cut { op: OpNo, file: FileName, len: u64 },
+    Cut {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The segment or index to truncate.
+        file: FileName,
+        /// Number of bytes to keep.
+        len: u64,
+    },
     /// Deletes a file; a missing file is no error. Until the folder is synced, the file may reappear after a crash.
     /// Operations in progress on the file continue. The answer is [`DiskEvent::Done`].
-    Remove { op: OpNo, file: FileName },
+    Remove {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The file to delete.
+        file: FileName,
+    },
     /// Deletes a partition's folder with everything in it. The rules of [`DiskOp::Remove`] apply to
     /// the folder and its files.
-    RemoveFolder { op: OpNo, partition: PartitionId },
+    RemoveFolder {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The partition whose folder is deleted.
+        partition: PartitionId,
+    },
     /// Lists the segments and indexes in the partition's folder, with their sizes. Deletes files with any other name.
     /// The list is empty if the folder does not exist.
-    ListFolder { op: OpNo, partition: PartitionId },
+    ListFolder {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+        /// The partition whose folder is listed.
+        partition: PartitionId,
+    },
     /// Lists the partitions that have a folder on this node, whichever shard owns them.
-    ListFolders { op: OpNo },
+    ListFolders {
+        /// Identifies the operation in the event that answers it.
+        op: OpNo,
+    },
 }
 
 /// Maximum number of parts in one [`DiskOp::Put`]: the limit of one vectored write.
@@ -187,51 +285,81 @@ pub const PUT_PARTS_MAX: usize = 1024;
 /// The result of a [`DiskOp`].
 #[derive(Clone, Debug)]
 pub enum DiskEvent {
+    /// Answers [`DiskOp::List`].
     Listed {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// Each journal file with its size in bytes, in any order.
         result: Result<Vec<(FileNo, u64)>, DiskError>,
     },
+    /// Answers [`DiskOp::Prepare`] or [`DiskOp::Recycle`].
     Prepared {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// `Ok` means that the journal file is durable under its new name.
         result: Result<(), DiskError>,
     },
+    /// Answers [`DiskOp::Write`] or [`DiskOp::Put`].
     Written {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// `Ok` means that all bytes were written. Only a write with `sync` is also known to be durable.
         result: Result<(), DiskError>,
     },
     /// The disk had no space for a [`DiskOp::Write`]. As after a crash, any bytes of this write may be in the
     /// file, durable or not. The event returns the write's `parts`, so that the same write can be repeated.
     Unwritten {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// The buffers of the failed write, returned for a retry.
         parts: Vec<Bytes>,
     },
+    /// Answers [`DiskOp::Sync`] or [`DiskOp::SyncFolder`].
     Synced {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// `Ok` means that the file's completed writes, or the folder's entries, are durable.
         result: Result<(), DiskError>,
     },
+    /// Answers [`DiskOp::Read`].
     Read {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// The bytes that were read: fewer than requested if the file ends earlier.
         result: Result<Bytes, DiskError>,
     },
+    /// Answers [`DiskOp::Load`].
     Loaded {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// The file's whole content, or `None` if the file does not exist.
         result: Result<Option<Bytes>, DiskError>,
     },
+    /// Answers [`DiskOp::Replace`], [`DiskOp::Cut`], [`DiskOp::Remove`] or [`DiskOp::RemoveFolder`].
     Done {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// `Ok` means that the change was made. Only a replacement is also known to be durable.
         result: Result<(), DiskError>,
     },
+    /// Answers [`DiskOp::ListFolder`].
     FolderListed {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// Each segment and index in the folder, with its size in bytes.
         result: Result<Vec<(FileName, u64)>, DiskError>,
     },
+    /// Answers [`DiskOp::ListFolders`].
     FoldersListed {
+        /// The number of the operation that this event answers.
         op: OpNo,
+        /// The partitions that have a folder on this node.
         result: Result<Vec<PartitionId>, DiskError>,
     },
 }
 
 impl DiskEvent {
+    /// Returns the number of the operation that this event answers.
     pub fn op(&self) -> OpNo {
         match self {
             Self::Listed { op, .. }
@@ -253,10 +381,13 @@ impl DiskEvent {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiskError {
+    /// The device is full, or a disk quota is exceeded.
     #[error("no space left on the device, or over quota")]
     NoSpace,
+    /// The file does not exist.
     #[error("there is no such file")]
     Missing,
+    /// Any other I/O error, with its `errno`.
     #[error("I/O error (errno {0})")]
     Io(i32),
 }

@@ -39,11 +39,14 @@ pub struct Slot(pub u32);
 /// from 0. [`Lsn::ZERO`] precedes every entry, since the first chunk has number 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Lsn {
+    /// Sequence number of the chunk that holds the entry, counted from 1.
     pub chunk: u64,
+    /// Index of the entry in its chunk, counted from 0.
     pub entry: u32,
 }
 
 impl Lsn {
+    /// The position before every journal entry.
     pub const ZERO: Self = Self { chunk: 0, entry: 0 };
 }
 
@@ -51,9 +54,15 @@ impl Lsn {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Note {
     /// The log was truncated to this end offset.
-    Truncated { end: Offset },
+    Truncated {
+        /// The new log end offset.
+        end: Offset,
+    },
     /// The log start offset was advanced to `start`, which deletes all earlier records.
-    Started { start: Offset },
+    Started {
+        /// The new log start offset.
+        start: Offset,
+    },
     /// The log was deleted with all its records.
     Dropped,
 }
@@ -62,66 +71,137 @@ pub enum Note {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FatalReason {
+    /// The embedding program cancelled the shard's task while the node was running.
     #[error(
         "the program cancelled the shard's task while the node was running; stop the node before its executors"
     )]
     Cancelled,
+    /// A write or sync of the journal failed.
     #[error(
         "journal {file}: write or flush failed: {error}. Later writes to this disk could be lost; records \
          acknowledged before are safe. Check the disk, then restart"
     )]
-    FlushFailed { file: FileNo, error: DiskError },
+    FlushFailed {
+        /// The journal file that could not be written or synced.
+        file: FileNo,
+        /// The error that the disk operation returned.
+        error: DiskError,
+    },
+    /// A disk operation on the journal files failed during recovery.
     #[error(
         "journal: the files could not be listed or read at start: {error}. Check the disk and its permissions"
     )]
-    RecoveryFailed { error: DiskError },
+    RecoveryFailed {
+        /// The error that the disk operation returned.
+        error: DiskError,
+    },
+    /// Recovery found that a flushed part of the journal is corrupt or missing.
     #[error(
         "journal {file}: damaged at byte {position}, which had been flushed (chunk {sequence}): acknowledged \
          records would be lost. Restore the file from a copy, or start with `storage.recovery: truncate` to \
          accept the loss of what follows"
     )]
-    JournalDamaged { file: FileNo, position: u64, sequence: u64 },
+    JournalDamaged {
+        /// The corrupt or missing journal file.
+        file: FileNo,
+        /// Byte position in the file at which a valid chunk was expected.
+        position: u64,
+        /// Sequence number of the expected chunk; 0 if the first file to replay is missing.
+        sequence: u64,
+    },
+    /// A journal file has a format version that this release cannot read.
     #[error(
         "journal {file}: written in format {version}, which this release does not read. Start the release that \
          wrote it, or a newer one"
     )]
-    JournalFormat { file: FileNo, version: u32 },
+    JournalFormat {
+        /// The unreadable journal file.
+        file: FileNo,
+        /// The format version in the file's header.
+        version: u32,
+    },
+    /// A disk operation on a segment or its index failed.
     #[error(
         "{file}: {error}. Its latest writes may be lost on this disk; the journal still has them. Check the disk, \
          then restart: recovery writes them again"
     )]
-    SegmentFailed { file: FileName, error: DiskError },
+    SegmentFailed {
+        /// The file on which the operation failed.
+        file: FileName,
+        /// The error that the disk operation returned.
+        error: DiskError,
+    },
+    /// A partition's folder could not be listed or synced.
     #[error(
         "partition {partition}: its folder could not be listed or synced: {error}. The journal still has its latest \
          writes. Check the disk and its permissions, then restart"
     )]
-    FolderFailed { partition: PartitionId, error: DiskError },
+    FolderFailed {
+        /// The partition that the folder belongs to.
+        partition: PartitionId,
+        /// The error that the disk operation returned.
+        error: DiskError,
+    },
+    /// A segment lacks records that the checkpoint refers to.
     #[error(
         "{file}: damaged at byte {position}: {what}. Records that the checkpoint refers to are missing. Restore the \
          file from a copy, or delete the partition's folder and the shard's checkpoint to rebuild from what is left"
     )]
-    SegmentDamaged { file: FileName, position: u64, what: &'static str },
+    SegmentDamaged {
+        /// The damaged segment file.
+        file: FileName,
+        /// Byte position of the damage in the file.
+        position: u64,
+        /// A description of the damage.
+        what: &'static str,
+    },
+    /// Recovery found a gap in the offsets of a partition's log.
     #[error(
         "partition {partition}: records from offset {end} up to {found} are missing, so acknowledged records would \
          be lost. Restore the partition's folder from a copy, or start with `storage.recovery: truncate` to accept \
          the loss of what follows"
     )]
-    LogDamaged { partition: PartitionId, end: Offset, found: Offset },
+    LogDamaged {
+        /// The partition whose records are missing.
+        partition: PartitionId,
+        /// The first missing offset.
+        end: Offset,
+        /// The offset at which the log continues after the gap.
+        found: Offset,
+    },
+    /// A new checkpoint could not be written.
     #[error(
         "checkpoint: could not be replaced: {error}. The previous checkpoint and the journal still have everything. \
          Check the disk, then restart"
     )]
-    CheckpointFailed { error: DiskError },
+    CheckpointFailed {
+        /// The error that the disk operation returned.
+        error: DiskError,
+    },
+    /// The checkpoint could not be read during recovery.
     #[error("checkpoint: could not be read: {error}. Check the disk and its permissions")]
-    CheckpointUnread { error: DiskError },
+    CheckpointUnread {
+        /// The error that the disk operation returned.
+        error: DiskError,
+    },
+    /// The checkpoint has a format version that this release cannot read.
     #[error(
         "checkpoint: written in format {version}, which this release does not read. Start the release that wrote it, \
          or a newer one"
     )]
-    CheckpointFormat { version: u32 },
+    CheckpointFormat {
+        /// The format version in the file's header.
+        version: u32,
+    },
+    /// A segment has a format version that this release cannot read.
     #[error(
         "{file}: written in format {version}, which this release does not read. Start the release that wrote it, or \
          a newer one"
     )]
-    SegmentFormat { file: FileName, version: u32 },
+    SegmentFormat {
+        /// The unreadable segment file.
+        file: FileName,
+        /// The format version in the file's header.
+        version: u32,
+    },
 }

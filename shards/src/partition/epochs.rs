@@ -62,10 +62,12 @@ impl EpochCache {
         }
     }
 
+    /// Returns the newest leader epoch, or `None` if the cache is empty.
     pub fn latest(&self) -> Option<LeaderEpoch> {
         self.entries.last().map(|e| e.epoch)
     }
 
+    /// Returns the last leader epoch that begins at or before `offset`, or `None` if there is no such epoch.
     pub fn epoch_of(&self, offset: Offset) -> Option<LeaderEpoch> {
         let after = self.entries.partition_point(|e| e.start <= offset);
         after.checked_sub(1).map(|i| self.entries[i].epoch)

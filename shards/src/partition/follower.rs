@@ -13,7 +13,9 @@ use crate::time::Instant;
 /// The leader that a replica follows, and the epoch of that leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Follower {
+    /// The node that leads the partition, according to the committed metadata.
     pub leader: NodeId,
+    /// The leader epoch that this replica follows. Records sent under any other epoch are rejected.
     pub epoch: LeaderEpoch,
     /// Whether the committed ISR contains this replica.
     pub in_sync: bool,
@@ -23,21 +25,42 @@ pub struct Follower {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Misfit {
+    /// The replica is not a follower in the leader epoch under which the batch was sent.
     #[error("they belong to another leader epoch than the one this replica follows")]
     OtherEpoch,
+    /// The batch does not begin at the follower's log end offset.
     #[error("a batch begins at offset {found}, but the log ends at {end}")]
-    Offset { found: i64, end: Offset },
+    Offset {
+        /// The base offset field of the batch.
+        found: i64,
+        /// The follower's log end offset.
+        end: Offset,
+    },
+    /// The leader epoch in the batch's header lies outside `last..=followed`.
     #[error("a batch has leader epoch {found}, but only {last} to {followed} are valid")]
-    BatchEpoch { found: i32, last: LeaderEpoch, followed: LeaderEpoch },
+    BatchEpoch {
+        /// The leader epoch field of the batch.
+        found: i32,
+        /// The newest leader epoch in the follower's log, or 0 if it has none.
+        last: LeaderEpoch,
+        /// The leader epoch that the replica follows.
+        followed: LeaderEpoch,
+    },
 }
 
 /// How a follower changes its log so that it agrees with the leader's.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Truncation {
     /// Truncate the log to `end`.
-    To { end: Offset },
+    To {
+        /// The new log end offset.
+        end: Offset,
+    },
     /// Empty the log and begin it at `start`.
-    Restart { start: Offset },
+    Restart {
+        /// The new log start offset, which is also the new log end offset.
+        start: Offset,
+    },
 }
 
 /// What changed in a follower's state when its leader announced a high watermark and a log start.
@@ -50,6 +73,7 @@ pub struct AppliedEnds {
 }
 
 impl Partition {
+    /// Returns the replica's follower state, or `None` if it is not a follower.
     pub fn follower(&self) -> Option<&Follower> {
         match &self.role {
             Role::Follower(follower) => Some(follower),

@@ -25,13 +25,17 @@ pub(super) struct Leader {
 pub enum Followed {
     /// The subscription is accepted. The leader sends records, beginning at the requested offset.
     Accepted {
+        /// The leader's current epoch.
         epoch: LeaderEpoch,
     },
     /// The logs diverge at or before `end`, where `epoch` ends in the leader's log (R19).
     Diverging {
+        /// The largest epoch in the leader's log that does not exceed the follower's last epoch.
         epoch: LeaderEpoch,
+        /// The end offset of `epoch` in the leader's log.
         end: Offset,
     },
+    /// The subscription is refused for a reason other than divergence.
     Refused(Refusal),
 }
 
@@ -220,6 +224,7 @@ impl Partition {
         }
     }
 
+    /// Whether the latest assignment makes this replica the leader. The leadership lease is not checked.
     pub fn is_leader(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }

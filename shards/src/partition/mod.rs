@@ -38,6 +38,7 @@ enum Role {
 /// hold. Under `Durability::Fsync` the high watermark of an in-sync replica is also at most `flushed_end`.
 #[derive(Debug)]
 pub struct Partition {
+    /// The topic id and index of the partition.
     pub id: PartitionId,
     node: NodeId,
     role: Role,
@@ -50,6 +51,7 @@ pub struct Partition {
     log_start: Offset,
     ends: Ends,
     high_watermark: Offset,
+    /// The produce and fetch requests that wait for the high watermark to advance.
     pub waiters: Waiters,
 }
 
@@ -75,10 +77,18 @@ pub enum Assigned {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Admission {
     /// The batches are new. They must be appended at the log's end, in leader epoch `epoch`.
-    New { epoch: LeaderEpoch },
+    New {
+        /// The current leader epoch, to be written into each batch.
+        epoch: LeaderEpoch,
+    },
     /// The producer sent a batch again that the log already holds, from
     /// `base_offset` to `end`. It must not be appended a second time.
-    Duplicate { base_offset: Offset, end: Offset },
+    Duplicate {
+        /// The base offset that the batch got when it was first appended.
+        base_offset: Offset,
+        /// The offset after the batch's last record.
+        end: Offset,
+    },
 }
 
 impl Partition {
@@ -100,10 +110,12 @@ impl Partition {
         }
     }
 
+    /// Returns the log start offset, before which all records are deleted.
     pub fn log_start(&self) -> Offset {
         self.log_start
     }
 
+    /// Returns the log end offset, including records that are not yet flushed or committed.
     pub fn log_end(&self) -> Offset {
         self.ends.log
     }
@@ -116,14 +128,17 @@ impl Partition {
         }
     }
 
+    /// Returns the offset before which this replica knows all records to be committed.
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
     }
 
+    /// Returns whether the in-sync replicas must flush a record, or only receive it, before it is committed.
     pub fn durability(&self) -> Durability {
         self.config.durability
     }
 
+    /// Returns the settings of the latest assignment, or the defaults before the first assignment.
     pub fn config(&self) -> &PartitionConfig {
         &self.config
     }
@@ -357,10 +372,12 @@ impl Partition {
         Ok(self.high_watermark)
     }
 
+    /// Returns the high watermark and the log start offset, as reported to consumers and followers.
     pub fn read_ends(&self) -> ReadEnds {
         ReadEnds { high_watermark: self.high_watermark, log_start: self.log_start() }
     }
 
+    /// Returns this replica's log end offset and flushed end offset.
     pub fn ends(&self) -> Ends {
         self.ends
     }
@@ -370,10 +387,12 @@ impl Partition {
         compare_epochs(current, self.leader()?.epoch)
     }
 
+    /// Returns the last leader epoch that begins at or before `offset`, or `None` if there is no such epoch.
     pub fn epoch_of(&self, offset: Offset) -> Option<LeaderEpoch> {
         self.epochs.epoch_of(offset)
     }
 
+    /// Returns the largest known leader epoch up to `asked` with its end offset, or `None` if there is no such epoch.
     pub fn end_of_epoch(&self, asked: LeaderEpoch) -> Option<EpochEnd> {
         self.epochs.end_of(asked, self.ends.log)
     }

@@ -40,9 +40,13 @@ pub enum Check {
     New,
     /// The log already holds the batch, at `base_offset`. The batch must not be
     /// appended again, but its producer gets the same answer as the first time.
-    Duplicate { base_offset: Offset },
+    Duplicate {
+        /// The base offset that the batch got when it was first appended.
+        base_offset: Offset,
+    },
 }
 
+/// The epochs and recent sequence numbers of one partition's idempotent producers.
 #[derive(Debug)]
 pub struct Producers {
     // This map is ordered and not hashed, because clients choose the ids that they send.
@@ -265,10 +269,12 @@ impl Producers {
         self.by_idleness.first().map(|&(noted, _)| noted + EXPIRY)
     }
 
+    /// Returns the number of producers that the partition remembers.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
+    /// Whether the partition remembers no producer.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }

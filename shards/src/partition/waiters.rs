@@ -10,10 +10,15 @@ use crate::time::Instant;
 /// A produce request with `Acks::All`, which is answered when the high watermark reaches `end`.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiter {
+    /// The offset after the request's last record.
     pub end: Offset,
+    /// When the request times out if its records are not yet committed.
     pub deadline: Instant,
+    /// When the request began to wait. Append latency is measured from this time.
     pub since: Instant,
+    /// Where the answer is sent.
     pub reply_to: ReplyTo,
+    /// The answer to send once the records are committed.
     pub appended: Appended,
 }
 
@@ -24,6 +29,7 @@ struct Watch {
     reply_to: ReplyTo,
 }
 
+/// The produce and fetch requests that wait for one partition's high watermark, like Kafka's purgatory.
 #[derive(Debug, Default)]
 pub struct Waiters {
     /// The produce requests that wait, ordered by `end`. New appends come in that order.
@@ -76,10 +82,12 @@ impl Waiters {
         std::mem::take(&mut self.produces).into_iter()
     }
 
+    /// Registers a fetch request to be notified once, when the high watermark passes `offset`.
     pub fn watch(&mut self, offset: Offset, reply_to: ReplyTo) {
         self.watches.push(Watch { offset, reply_to });
     }
 
+    /// Removes the fetch requests registered for `reply_to`, without notifying them.
     pub fn unwatch(&mut self, reply_to: ReplyTo) {
         self.watches.retain(|w| w.reply_to != reply_to);
     }

@@ -21,6 +21,7 @@ pub struct Encoder {
 }
 
 impl Encoder {
+    /// Whether no message was added since the last frame was taken.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -87,6 +88,7 @@ impl Encoder {
         });
     }
 
+    /// Adds a follower's message to the frame.
     pub fn from_follower(&mut self, message: FromFollower) {
         match message {
             FromFollower::Hello(hello) => self.hello(hello),
@@ -111,6 +113,7 @@ impl Encoder {
         }
     }
 
+    /// Adds a leader's message to the frame, without copying record bytes.
     pub fn from_leader(&mut self, message: FromLeader) {
         match message {
             FromLeader::Hello(hello) => self.hello(hello),

@@ -57,6 +57,7 @@ pub struct Handle(pub u32);
 /// The first message that each side of a stream sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hello {
+    /// The sender's protocol version, which must equal the receiver's [`VERSION`].
     pub version: u16,
     /// Size of the largest batch that the node stores, in bytes. It must be the same on all nodes
     /// of a cluster, because a follower must be able to store what its leader has accepted.
@@ -66,8 +67,11 @@ pub struct Hello {
 /// A follower's request for the records that follow the end of its log. It corresponds to Kafka's fetch (R19).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Subscribe {
+    /// Identifies the subscription in later messages. The follower never reuses a handle on a stream.
     pub handle: Handle,
+    /// The partition to replicate.
     pub partition: PartitionId,
+    /// The current leader epoch as the follower knows it. The leader refuses any epoch but its own.
     pub leader_epoch: LeaderEpoch,
     /// The follower's log end offset, which is the first offset that it needs.
     pub offset: Offset,
@@ -78,9 +82,11 @@ pub struct Subscribe {
 /// A follower's acknowledgement, which reports its progress in one subscription.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Ack {
+    /// The subscription whose progress is reported.
     pub handle: Handle,
     /// The follower's log start offset. `log_start <= log_end` and `flushed_end <= log_end`.
     pub log_start: Offset,
+    /// The follower's log end offset, including records that are not flushed yet.
     pub log_end: Offset,
     /// The follower's log is durable up to this offset.
     pub flushed_end: Offset,
@@ -89,14 +95,20 @@ pub struct Ack {
 /// Messages from a follower to a leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FromFollower {
+    /// The handshake, which is the follower's first message on a stream.
     Hello(Hello),
+    /// Asks the leader to start sending a partition's records.
     Subscribe(Subscribe),
+    /// Asks the leader to stop sending a partition's records.
     Unsubscribe {
+        /// The subscription to end.
         handle: Handle,
     },
+    /// Reports the follower's progress, from which the leader advances the high watermark.
     Ack(Ack),
     /// Allows the leader to send this many more record bytes.
     Credit {
+        /// Number of bytes added to the flow-control credit, which all subscriptions of the stream share.
         bytes: u32,
     },
 }
@@ -116,43 +128,66 @@ pub enum Refusal {
     /// The refusal is temporary: the node is stopping, has no leadership lease, or could not read its log.
     Unavailable,
     /// The partition belongs to `shard`, which is another shard of the same node.
-    Moved { shard: ShardId },
+    Moved {
+        /// The shard at which the follower should subscribe instead.
+        shard: ShardId,
+    },
     /// The follower's log does not end within the leader's log, which reaches
     /// from `start` to `end`, or the two logs have no leader epoch in common.
-    OutOfRange { start: Offset, end: Offset },
+    OutOfRange {
+        /// The leader's log start offset.
+        start: Offset,
+        /// The leader's log end offset.
+        end: Offset,
+    },
 }
 
 /// Messages from a leader to a follower.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FromLeader {
+    /// The handshake, which is the leader's first message on a stream.
     Hello(Hello),
     /// The subscription is accepted. Records follow, beginning at the requested offset.
     Accepted {
+        /// The handle from the follower's [`Subscribe`].
         handle: Handle,
+        /// The leader's current epoch.
         leader_epoch: LeaderEpoch,
+        /// The leader's high watermark and log start offset.
         ends: ReadEnds,
     },
-    /// The subscription is refused because the two logs diverge at or before `end` (R19-R21). `end` is where `epoch`
-    /// ends in the leader's log, and `epoch` is the largest one in it that does not exceed the follower's last epoch.
+    /// The subscription is refused because the two logs diverge at or before `end` (R19-R21).
     Diverging {
+        /// The handle from the follower's [`Subscribe`].
         handle: Handle,
+        /// The largest epoch in the leader's log that does not exceed the follower's last epoch.
         epoch: LeaderEpoch,
+        /// The end offset of `epoch` in the leader's log.
         end: Offset,
     },
     /// The subscription is refused or has ended.
     Refused {
+        /// The subscription that is refused or ended.
         handle: Handle,
+        /// Why the leader does not serve the subscription.
         reason: Refusal,
     },
+    /// Carries the next batches for the follower to append.
     Records {
+        /// The subscription that the batches belong to.
         handle: Handle,
+        /// The leader's current epoch. The batches themselves may have older epochs.
         leader_epoch: LeaderEpoch,
+        /// The leader's high watermark and log start offset.
         ends: ReadEnds,
         /// Complete batches as the leader stores them, in order and without gaps.
         batches: Bytes,
     },
+    /// Announces the leader's high watermark and log start offset without sending records.
     Watermark {
+        /// The subscription that the offsets belong to.
         handle: Handle,
+        /// The leader's high watermark and log start offset.
         ends: ReadEnds,
     },
 }
@@ -161,18 +196,24 @@ pub enum FromLeader {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StreamError {
+    /// The frame ends in the middle of a message.
     #[error("the frame ends within a message")]
     CutShort,
+    /// The given message kind is undefined, or not valid in this direction of the stream.
     #[error("message kind {0} is unknown, or not valid from this peer")]
     UnknownKind(u8),
+    /// A `Refused` message has the given undefined reason code.
     #[error("refusal code {0} is unknown")]
     UnknownRefusal(u8),
+    /// The stream does not begin with the magic number of the replication protocol.
     #[error("the stream does not begin with the magic number of the replication protocol")]
     NotAStream,
+    /// The peer speaks the given protocol version, which differs from [`VERSION`].
     #[error(
         "the peer speaks version {0} of this protocol, and this node {VERSION}; run the same release on all nodes"
     )]
     Version(u16),
+    /// A message has an invalid value, which the text describes.
     #[error("the message has an invalid value: {0}")]
     Impossible(&'static str),
 }

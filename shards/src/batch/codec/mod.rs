@@ -24,15 +24,23 @@ use super::Compression;
 /// window of its highest ordinary level. The window takes up memory only as far as the content fills it.
 pub const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
+/// Why records could not be compressed or decompressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
+    /// The input is not valid data for the codec.
     #[error("the compressed records are malformed")]
     Malformed,
+    /// The decompressed records exceed the caller's limit.
     #[error("the records are larger than {bytes_max} bytes when decompressed")]
-    TooLarge { bytes_max: usize },
+    TooLarge {
+        /// The limit on the decompressed size, in bytes.
+        bytes_max: usize,
+    },
+    /// The codec failed while compressing.
     #[error("the records could not be compressed")]
     Pack,
+    /// The crate was built without the `compression` feature.
     #[error("this program was built without the feature `compression`")]
     Missing,
 }

@@ -218,21 +218,32 @@ fn put_signed(out: &mut BytesMut, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)).cast_unsigned());
 }
 
+/// Why a file could not be parsed as a checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadCheckpoint {
+    /// The file is too short to hold a header and a trailer.
     #[error("the file is too short to be a checkpoint")]
     Short,
+    /// The file does not begin with `CHECKPOINT_MAGIC`.
     #[error("the file does not begin with the magic number of a checkpoint")]
     Magic,
+    /// The file has the given format version, which this release cannot read.
     #[error(
         "written in format {0}, which this release does not read; use the release that wrote it or a newer one"
     )]
     Version(u32),
+    /// The header, record or trailer at the given byte position is incomplete or fails its CRC.
     #[error("damaged or cut short at byte {0}: a CRC is wrong")]
     Crc(u64),
+    /// A field has an invalid value although its CRC is correct.
     #[error("invalid value at byte {position}: {what}")]
-    Value { position: u64, what: &'static str },
+    Value {
+        /// Byte position in the file at which the error was detected.
+        position: u64,
+        /// A description of the invalid value.
+        what: &'static str,
+    },
 }
 
 impl Checkpoint {

@@ -16,18 +16,22 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerEpoch, ProducerId, Se
 /// The content of a checkpoint file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Checkpoint {
+    /// The shard that wrote the checkpoint.
     pub shard: ShardId,
     /// Id of the journal that the checkpoint belongs to.
     pub journal: u64,
     /// Incarnation of the journal that wrote the checkpoint.
     pub incarnation: u64,
+    /// Where recovery starts replaying the journal.
     pub resume: Resume,
     /// The state of each log, ordered by partition.
     pub logs: Vec<LogState>,
 }
 
+/// The checkpointed state of one partition's log: its offsets, segments, leader epochs and producers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LogState {
+    /// The partition that the log belongs to.
     pub partition: PartitionId,
     /// The log's segments reflect its journal entries up to and including this position, and none after it.
     pub moved: Lsn,
@@ -38,6 +42,7 @@ pub struct LogState {
     pub start: Offset,
     /// Offset after the last record in the segments.
     pub end: Offset,
+    /// The replica's high watermark as of `noted`. It may exceed `end`, which covers only the segments.
     pub high_watermark: Offset,
     /// Compaction has processed every record before this offset.
     pub cleaned: Offset,
@@ -45,32 +50,42 @@ pub struct LogState {
     pub segments: Vec<SegmentMeta>,
     /// Leader epochs with their start offsets, ascending.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
+    /// The idempotent producers that the partition remembers, ordered by id.
     pub producers: Vec<ProducerState>,
     /// Producer states to restore if the batches that replaced them are truncated, ordered by the
     /// offsets of these batches.
     pub superseded: Vec<Superseded>,
 }
 
+/// The state that a partition keeps of one idempotent producer, to detect duplicate and out-of-order batches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProducerState {
+    /// The id that the producer sets in its batches.
     pub id: ProducerId,
+    /// The producer epoch of `batches`. Batches of older epochs are fenced.
     pub epoch: ProducerEpoch,
     /// The producer's last batches, oldest first.
     pub batches: Vec<ProducedBatch>,
 }
 
-/// The state that a producer had before its batch at offset `by`. `before` is `None` if the
-/// producer was unknown until then.
+/// An undo record: the state that a producer had before one of its batches was appended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Superseded {
+    /// The producer whose state was replaced.
     pub id: ProducerId,
+    /// Base offset of the batch that replaced the state.
     pub by: Offset,
+    /// The state to restore if the batch is truncated; `None` if the producer was unknown before the batch.
     pub before: Option<ProducerState>,
 }
 
+/// The sequence numbers and the offset of a batch from an idempotent producer, kept to recognise a retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProducedBatch {
+    /// Sequence number of the batch's first record.
     pub first: Sequence,
+    /// Sequence number of the batch's last record.
     pub last: Sequence,
+    /// The batch's base offset in the log.
     pub base: Offset,
 }

@@ -20,6 +20,7 @@ pub struct Sealed<'a> {
 pub struct Due {
     /// Number of segments to compact, beginning with the first one of the log.
     pub segments: usize,
+    /// First offset that no compaction has processed yet.
     pub dirty_from: Offset,
     /// End offset of the last segment to compact.
     pub upto: Offset,

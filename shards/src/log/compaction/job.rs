@@ -115,6 +115,10 @@ enum Next {
 }
 
 impl Cleaning {
+    /// Creates a compaction with no credit yet. If no eligible segment is dirty, it ends with `Outcome::Nothing`.
+    ///
+    /// # Panics
+    /// If the job's segments overlap or are out of order.
     pub fn new(job: Job) -> Self {
         let Job { partition, mut segments, dirty_from, upto, limits, .. } = job;
         assert!(segments.is_sorted_by(|a, b| a.end <= b.base), "the segments come in order");

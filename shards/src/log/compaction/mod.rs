@@ -96,6 +96,7 @@ impl Default for CleanerLimits {
 /// Describes one compaction of one log.
 #[derive(Clone, Debug)]
 pub struct Job {
+    /// The partition whose log is compacted.
     pub partition: PartitionId,
     /// The closed segments of the log, oldest first. None may be missing between them.
     pub segments: Vec<SegmentMeta>,
@@ -106,6 +107,7 @@ pub struct Job {
     /// The idempotent producers that the partition remembers. The newest
     /// batch of each producer before `upto` is kept, at least its header.
     pub producers: Vec<ProducerState>,
+    /// How long a tombstone is kept once its delete horizon is set, in ms (Kafka's `delete.retention.ms`).
     pub tombstone_ms: i64,
     /// The current time on the wall clock, in ms since the epoch.
     pub now_ms: i64,
@@ -113,6 +115,7 @@ pub struct Job {
     pub segment_bytes: u64,
     /// A number that clients do not know. It is the seed of the hash, so that clients cannot make keys that collide.
     pub seed: u64,
+    /// Limits on the job's memory, read size and batch sizes.
     pub limits: CleanerLimits,
 }
 
@@ -122,11 +125,13 @@ pub enum Outcome {
     /// The new segments, their indexes and their names are durable.
     /// The owner must now replace the old segments with them.
     Done(Done),
+    /// No eligible segment was dirty, so the job wrote nothing.
     Nothing,
     /// The job has failed. The log is as it was before, and the files of the job are removed.
     Failed(Failure),
 }
 
+/// The result of a successful compaction: the segments to swap, and statistics.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Done {
     /// The replaced segments, ordered by base offset. They begin with the first segment of the log.
@@ -139,7 +144,9 @@ pub struct Done {
     pub bytes_in: u64,
     /// Size of the new segments, in bytes.
     pub bytes_out: u64,
+    /// Number of records in the replaced segments.
     pub records_in: u64,
+    /// Number of records in the new segments.
     pub records_out: u64,
     /// Number of batches that were kept whole because their records could not be read, or because they
     /// would have become too large. Their content comes from clients, and is served as it was sent.
@@ -150,13 +157,28 @@ pub struct Done {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Failure {
+    /// A segment that the job read is corrupt.
     #[error(
         "{file}: damaged at byte {position}: {what}. The log is not compacted until this is repaired: rebuild this \
          replica from another one, or delete the records up to the damage"
     )]
-    Damaged { file: FileName, position: u64, what: Damage },
+    Damaged {
+        /// The corrupt segment file.
+        file: FileName,
+        /// Byte position of the damage in the file.
+        position: u64,
+        /// The check that failed.
+        what: Damage,
+    },
+    /// A disk operation of the job failed.
     #[error("{file}: {error}; the log is unchanged")]
-    Disk { file: FileName, error: DiskError },
+    Disk {
+        /// The file that the job was working on.
+        file: FileName,
+        /// The error that the disk operation returned.
+        error: DiskError,
+    },
+    /// The log's owner called `Cleaning::cancel`.
     #[error("cancelled by the log's owner")]
     Cancelled,
 }
@@ -165,12 +187,16 @@ pub enum Failure {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Damage {
+    /// The segment's header is invalid.
     #[error(transparent)]
     Header(#[from] BadHeader),
+    /// A frame, or the batch in it, is invalid.
     #[error(transparent)]
     Frame(#[from] BadFrame),
+    /// The file ends before the segment's recorded size.
     #[error("the file is shorter than expected")]
     Short,
+    /// A batch overlaps the previous batch or lies outside the segment's offset range.
     #[error("a batch overlaps the previous one or exceeds the segment's offsets")]
     Order,
 }

@@ -17,8 +17,10 @@ pub enum OnDamage {
     Truncate,
 }
 
+/// Identity, size limits and flush settings of one shard's journal.
 #[derive(Clone, Copy, Debug)]
 pub struct JournalConfig {
+    /// The shard that owns the journal.
     pub shard: ShardId,
     /// The id that the journal gets if it is created now. The driver draws a number that clients cannot guess.
     /// Because of the id, recovery accepts neither files of another journal nor record bytes that imitate a chunk.
@@ -32,6 +34,7 @@ pub struct JournalConfig {
     /// An entry that was appended with [`Urgency::Lazy`](super::Urgency::Lazy) waits at most this
     /// long until its flush begins.
     pub flush_interval: Duration,
+    /// Maximum number of concurrent journal writes; at least 1.
     pub writes_in_flight_max: usize,
     /// Limit on the appended bytes that are not durable yet. Above it, the journal
     /// flushes without delay, and [`over_backlog`](super::Journal::over_backlog)
@@ -39,6 +42,7 @@ pub struct JournalConfig {
     pub backlog_bytes_max: usize,
     /// Maximum number of files that are kept for recycling once they are no longer needed.
     pub spare_files_max: usize,
+    /// Whether recovery fails or truncates the journal when flushed bytes are damaged.
     pub on_damage: OnDamage,
 }
 
@@ -47,6 +51,7 @@ pub struct JournalConfig {
 pub const OVERLOAD_FACTOR: usize = 2;
 
 impl JournalConfig {
+    /// Returns the default settings for `shard`. `new_journal` is the id to use if no journal exists yet.
     pub fn new(shard: ShardId, new_journal: u64) -> Self {
         Self {
             shard,

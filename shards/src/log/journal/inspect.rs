@@ -13,6 +13,7 @@ pub const JOURNAL_MAGIC: [u8; 4] = FILE_MAGIC.to_be_bytes();
 /// Header of a journal file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct JournalFile {
+    /// The shard that wrote the file.
     pub shard: ShardId,
     /// Journal id, drawn once when the journal was created.
     pub journal: u64,
@@ -29,10 +30,13 @@ pub struct JournalFile {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadJournalFile {
+    /// The sector is all zeros, as in a preallocated file that was never written to.
     #[error("nothing was written to the file yet")]
     Empty,
+    /// The header is corrupt, or the file is not a journal file.
     #[error("the header is damaged, or this is not a journal file")]
     Damaged,
+    /// The file has the given format version, which this release cannot read.
     #[error(
         "written in format {0}, which this release does not read; use the release that wrote it or a newer one"
     )]

@@ -13,9 +13,15 @@ use crate::log::{FatalReason, Lsn, Note};
 pub enum JournalStart {
     /// There is no checkpoint, so recovery replays all files that were still needed.
     Begin,
-    /// A checkpoint says where recovery begins. `journal` is the id of the journal that the
-    /// checkpoint belongs to, and `incarnation` is the incarnation that wrote the checkpoint.
-    At { resume: Resume, journal: u64, incarnation: u64 },
+    /// Recovery begins at the position that a checkpoint recorded.
+    At {
+        /// The position from which the journal is replayed.
+        resume: Resume,
+        /// Id of the journal that the checkpoint belongs to.
+        journal: u64,
+        /// Incarnation of the journal that wrote the checkpoint.
+        incarnation: u64,
+    },
 }
 
 /// How soon an appended entry must be durable.
@@ -34,6 +40,7 @@ pub struct Placed {
     pub bytes: Bytes,
     /// The batch is durable once [`JournalEvent::Flushed`] reports this marker or a higher one.
     pub marker: Marker,
+    /// The batch's position in the journal.
     pub lsn: Lsn,
 }
 
@@ -42,32 +49,59 @@ pub struct Placed {
 pub struct Noted {
     /// The note is durable once [`JournalEvent::Flushed`] reports this marker or a higher one.
     pub marker: Marker,
+    /// The note's position in the journal.
     pub lsn: Lsn,
 }
 
+/// Why a batch or a note was not appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AppendRefused {
+    /// The disk is full.
     #[error("disk full: no space for the next journal file")]
     Full,
+    /// Too many appended bytes are waiting for the disk. A later attempt may succeed.
     #[error("too many bytes are waiting to be flushed")]
     Overloaded,
+    /// The journal is recovering, stopping or failed, or the partition's log was dropped.
     #[error("the journal is not recovered yet, or stopping, or failed")]
     NotReady,
 }
 
+/// An event that the journal reports to its owner through `Journal::poll_event`.
 #[derive(Clone, Debug)]
 pub enum JournalEvent {
     /// Recovery has read a batch from the journal. Batches and notes are replayed in the order in
     /// which they were appended.
-    Replayed { partition: PartitionId, header: BatchHeader, base: Offset, lsn: Lsn, bytes: Bytes },
+    Replayed {
+        /// The partition that the batch was appended to.
+        partition: PartitionId,
+        /// The batch's parsed header.
+        header: BatchHeader,
+        /// The batch's base offset.
+        base: Offset,
+        /// The batch's position in the journal.
+        lsn: Lsn,
+        /// The whole batch as it is stored, including its header.
+        bytes: Bytes,
+    },
     /// Recovery has read a [`Note`] from the journal. Notes and batches are replayed in the order in
     /// which they were appended.
-    ReplayedNote { partition: PartitionId, note: Note, lsn: Lsn },
+    ReplayedNote {
+        /// The partition whose log the note changes.
+        partition: PartitionId,
+        /// The truncation, new log start or deletion to apply.
+        note: Note,
+        /// The note's position in the journal.
+        lsn: Lsn,
+    },
     /// Recovery has ended. All replayed entries are durable, and new ones can be appended.
     Recovered(RecoveryReport),
     /// Every chunk up to `upto` is durable.
-    Flushed { upto: Marker },
+    Flushed {
+        /// The end of the last durable chunk.
+        upto: Marker,
+    },
     /// [`over_backlog`](super::Journal::over_backlog) has changed from `true` to `false`.
     BacklogCleared,
     /// The disk has space again after appends were refused with [`AppendRefused::Full`].
@@ -81,12 +115,17 @@ pub enum JournalEvent {
 /// What recovery found in the journal files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct RecoveryReport {
+    /// Number of journal files found, including those that needed no replay.
     pub files: u64,
+    /// Number of chunks replayed.
     pub chunks: u64,
+    /// Number of record batches replayed.
     pub batches: u64,
     /// Total size of the replayed batches, in bytes.
     pub bytes: u64,
+    /// Number of notes replayed: truncations, log start changes and log deletions.
     pub notes: u64,
+    /// Where recovery truncated the journal; `None` if it found no torn write or damage.
     pub cut: Option<Cut>,
 }
 
@@ -95,8 +134,11 @@ pub struct RecoveryReport {
 /// flushed, or old content of a recycled file. Damage to the last chunk looks the same.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cut {
+    /// The file in which the valid part of the journal ends.
     pub file: FileNo,
+    /// Byte position in `file` at which the valid part ends.
     pub position: u64,
+    /// Why the bytes at `position` were rejected.
     pub reason: CutReason,
     /// Total size of the chunks after the cut that have readable
     /// headers, in bytes. Old content of recycled files does not count.

@@ -266,6 +266,7 @@ impl Journal {
         self.writer.as_ref().map_or(0, |writer| writer.incarnation())
     }
 
+    /// Returns the journal's statistics, which are all zero until it is recovered.
     pub fn stats(&self) -> JournalStats {
         self.writer.as_ref().map_or_else(JournalStats::default, |writer| writer.stats())
     }

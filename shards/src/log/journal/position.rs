@@ -5,7 +5,9 @@ use crate::log::disk::FileNo;
 /// A byte position in a journal file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LogPosition {
+    /// The journal file that contains the position.
     pub file: FileNo,
+    /// Distance from the start of the file, in bytes.
     pub position: u64,
 }
 
@@ -16,9 +18,18 @@ pub struct Marker(pub u64);
 /// Where recovery starts reading the journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resume {
-    /// Recovery starts at the first chunk of `file`, which has the sequence `sequence`.
-    From { file: FileNo, sequence: u64 },
-    /// Recovery starts at `end`, since the segments hold everything before it, as after a clean stop. The next chunk
-    /// goes to `end` and has the sequence `sequence`.
-    Clean { end: LogPosition, sequence: u64 },
+    /// Recovery starts at the first chunk of a journal file.
+    From {
+        /// The first file to replay.
+        file: FileNo,
+        /// Sequence number of the file's first chunk.
+        sequence: u64,
+    },
+    /// Recovery starts at `end`, since the segments hold everything before it, as after a clean stop.
+    Clean {
+        /// The position at which the next chunk is written.
+        end: LogPosition,
+        /// Sequence number of the next chunk.
+        sequence: u64,
+    },
 }

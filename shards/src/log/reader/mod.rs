@@ -89,13 +89,16 @@ impl Default for ReaderConfig {
 pub struct SegmentRead<'a> {
     /// Identifies the read in its result ([`Done`]).
     pub ticket: u64,
+    /// The log's slot in the shard. Waiting requests are queued per slot.
     pub slot: Slot,
+    /// The partition whose segments are read.
     pub partition: PartitionId,
     /// Offset at which the read begins. The first returned batch holds this offset or, if compaction left a
     /// gap there, is the next one.
     pub from: Offset,
     /// Only batches that end at or before this offset are returned.
     pub below: Offset,
+    /// Maximum total size of the returned batches, in bytes, except as `first_whole` allows.
     pub bytes_max: usize,
     /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
     pub first_whole: bool,
@@ -110,8 +113,11 @@ pub struct SegmentRead<'a> {
 pub struct TimestampRead<'a> {
     /// Identifies the search in its result ([`Done`]).
     pub ticket: u64,
+    /// The log's slot in the shard. Waiting requests are queued per slot.
     pub slot: Slot,
+    /// The partition whose segments are searched.
     pub partition: PartitionId,
+    /// The earliest timestamp that matches, in ms since the Unix epoch.
     pub timestamp_ms: i64,
     /// The log start offset: batches that end at or before it are skipped.
     pub from: Offset,
@@ -143,21 +149,40 @@ pub enum ReadFault {
     /// with the current segments.
     #[error("a segment was removed, truncated or replaced during the read")]
     Gone,
+    /// The queue of waiting reads has reached [`ReaderConfig::waiting_max`].
     #[error("too many reads wait for the disk")]
     Overloaded,
+    /// The read reached a corrupt batch.
     #[error(
         "{partition}: damaged batch at or after offset {offset}, in {file}.log at byte {position}. If another \
          replica has a good copy, delete this replica's log so that it is copied again; otherwise restore the file"
     )]
-    Damaged { partition: PartitionId, offset: Offset, file: SegmentName, position: u64 },
+    Damaged {
+        /// The partition whose log is damaged.
+        partition: PartitionId,
+        /// A lower bound on the base offset of the corrupt batch.
+        offset: Offset,
+        /// The segment that holds the corrupt batch.
+        file: SegmentName,
+        /// Byte position of the damage in the segment.
+        position: u64,
+    },
+    /// A disk read failed.
     #[error("{}: {file}.log could not be read: {error}. Check the disk", .file.partition)]
-    Failed { file: SegmentName, error: DiskError },
+    Failed {
+        /// The segment that could not be read.
+        file: SegmentName,
+        /// The error that the disk operation returned.
+        error: DiskError,
+    },
 }
 
 /// The result of a read or search that has ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Done {
+    /// The ticket that the caller set in the request.
     pub ticket: u64,
+    /// The batches that were found, or why the request failed.
     pub result: Result<ReadOutput, ReadFault>,
 }
 
@@ -170,6 +195,7 @@ pub struct ReaderStats {
     pub urgent_reads: u64,
     /// Bytes of the batches that were returned.
     pub bytes: u64,
+    /// Disk reads that were issued for segments and indexes, including read-ahead.
     pub disk_reads: u64,
     /// Bytes that disk reads returned.
     pub disk_bytes: u64,
@@ -181,9 +207,11 @@ pub struct ReaderStats {
     pub ahead_hits: u64,
     /// Reads that continued where an earlier one had ended.
     pub cursor_hits: u64,
+    /// Completed attempts to load an index file, successful or not.
     pub index_loads: u64,
     /// Indexes that were rebuilt because they were missing or at least partly wrong.
     pub index_rebuilds: u64,
+    /// Reads and searches that ended with [`ReadFault::Damaged`].
     pub damaged_batches: u64,
 }
 
@@ -378,6 +406,7 @@ impl Reader {
         self.done.pop_front()
     }
 
+    /// Returns the reader's counters since its creation.
     pub fn stats(&self) -> ReaderStats {
         ReaderStats { ahead_hits: self.known.windows.ahead_hits, ..self.known.stats }
     }

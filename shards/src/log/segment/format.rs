@@ -56,6 +56,7 @@ const NAME_AT: std::ops::Range<usize> = 12..44;
 pub struct Seed(u32);
 
 impl Seed {
+    /// Derives the CRC seed of a segment's frames from the segment's name.
     pub fn of_segment(name: &SegmentName) -> Self {
         Self::of(SEGMENT_MAGIC, name)
     }
@@ -73,8 +74,10 @@ impl Seed {
     }
 }
 
+/// The header at the start of a segment file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
+    /// The segment's partition, base offset and generation, which must match the file's path.
     pub name: SegmentName,
     /// When the first batch was appended, in ms since the Unix epoch.
     pub begun_ms: i64,
@@ -84,23 +87,30 @@ pub struct SegmentHeader {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadHeader {
+    /// The file is shorter than [`SEGMENT_HEADER_BYTES`].
     #[error("the file is shorter than its header")]
     Short,
+    /// The file does not begin with the magic number of its file type.
     #[error("the file does not begin with the magic number of its type")]
     Magic,
+    /// The header fails its CRC.
     #[error("the header is damaged: its CRC is wrong")]
     Crc,
+    /// The file has the given format version, which this release cannot read.
     #[error(
         "written in format {0}, which this release does not read; use the release that wrote it or a newer one"
     )]
     Version(u32),
+    /// The base offset is negative, or a reserved field is not zero.
     #[error("the header has an invalid value")]
     Value,
+    /// The header is valid but names a different segment.
     #[error("the header is that of another file")]
     OtherFile,
 }
 
 impl SegmentHeader {
+    /// Encodes the header, including its CRC.
     pub fn to_bytes(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         put(SEGMENT_MAGIC, &self.name, self.begun_ms)
     }

@@ -25,6 +25,7 @@ use crate::log::disk::SegmentName;
 
 /// Length of the header of an index file, in bytes. The first entry follows it.
 pub const INDEX_HEADER_BYTES: usize = SEGMENT_HEADER_BYTES;
+/// Length of one entry in an index file, in bytes, including its CRC.
 pub const INDEX_ENTRY_BYTES: usize = 28;
 /// Minimum distance between two indexed batches, in bytes. The first batch that is at least this far from the last
 /// indexed one gets an entry.
@@ -34,6 +35,7 @@ pub const INDEX_MAGIC: [u8; 4] = *b"HWIX";
 /// Value that stands for a missing timestamp.
 pub const NO_TIMESTAMP: i64 = -1;
 
+/// An entry of the sparse index, which locates one batch in its segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexEntry {
     /// Base offset of the batch.
@@ -45,6 +47,7 @@ pub struct IndexEntry {
     pub timestamp_before_ms: i64,
 }
 
+/// Encodes the header of the index file for the segment `name`.
 pub fn index_header(name: &SegmentName) -> [u8; INDEX_HEADER_BYTES] {
     format::put(INDEX_MAGIC, name, 0)
 }
@@ -60,12 +63,14 @@ pub fn parse_index_header(bytes: &[u8]) -> Result<SegmentName, BadHeader> {
 pub struct IndexSeed(Seed);
 
 impl IndexSeed {
+    /// Derives the CRC seed of an index file from the name of its segment.
     pub fn of(name: &SegmentName) -> Self {
         Self(Seed::of(INDEX_MAGIC, name))
     }
 }
 
 impl IndexEntry {
+    /// Encodes the entry, with a CRC that starts from `seed`.
     pub fn to_bytes(&self, seed: IndexSeed) -> [u8; INDEX_ENTRY_BYTES] {
         let mut e = [0; INDEX_ENTRY_BYTES];
         e[..4].copy_from_slice(&seed.0.to_bytes());
@@ -109,6 +114,7 @@ impl Default for IndexBuilder {
 }
 
 impl IndexBuilder {
+    /// Creates a builder for an empty segment.
     pub fn new() -> Self {
         Self { indexed_at: FIRST_FRAME, max_timestamp_ms: NO_TIMESTAMP }
     }
@@ -153,6 +159,7 @@ pub struct Index {
 /// The valid part of an index file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LoadedIndex {
+    /// The entries before the first invalid entry; empty if the header is invalid.
     pub index: Index,
     /// Length of the file's valid part in bytes, with the header. The file must be truncated to this length before
     /// the next entry is written.
@@ -165,14 +172,19 @@ pub struct LoadedIndex {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadIndex {
+    /// The file's header is invalid or names a different segment.
     #[error(transparent)]
     Header(#[from] BadHeader),
+    /// The file ends in the middle of an entry.
     #[error("the file ends within an entry")]
     CutShort,
+    /// An entry fails its CRC: it is corrupt or belongs to another index.
     #[error("an entry is damaged or belongs to another index: its CRC is wrong")]
     Crc,
+    /// An entry's offset, position or timestamp is out of order.
     #[error("the entries are not in ascending order")]
     Order,
+    /// An entry points at or past the end of the segment.
     #[error("an entry points beyond the end of the segment")]
     Beyond,
 }
@@ -232,6 +244,7 @@ impl Index {
         self.entries.push(entry);
     }
 
+    /// Returns the entries, strictly ascending by offset and by position.
     pub fn entries(&self) -> &[IndexEntry] {
         &self.entries
     }

@@ -30,8 +30,11 @@ pub enum Check {
 pub struct Frame {
     /// Position of the frame in its segment.
     pub position: u64,
+    /// The batch's header, verified by the frame's CRC.
     pub header: BatchHeader,
+    /// The batch's base offset.
     pub base: Offset,
+    /// The leader epoch in which the batch was appended.
     pub epoch: LeaderEpoch,
     /// Range of the scanner's window that holds the batch. With [`Check::Headers`], it may reach past the window's end.
     pub batch: Range<usize>,
@@ -70,7 +73,10 @@ pub enum Scanned {
     End,
     /// The scanner's window ends too early. Continue with a window that begins at [`Scanner::position`] and
     /// holds at least `need` bytes.
-    Incomplete { need: usize },
+    Incomplete {
+        /// Minimum size of the next window, in bytes.
+        need: usize,
+    },
     /// The bytes at the scanner's position are not a valid frame. The scanner has not moved.
     Bad(BadFrame),
 }
@@ -79,20 +85,37 @@ pub enum Scanned {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadFrame {
+    /// The segment ends in the middle of a frame.
     #[error("the segment ends within a frame")]
     CutShort,
+    /// The frame header and the batch header are all zeros, as in an unwritten part of a file.
     #[error("nothing but zeros where a frame should be")]
     Zeros,
+    /// The frame fails its CRC: its headers are corrupt, or it belongs to another segment.
     #[error("the frame header is damaged or belongs to another segment: its CRC is wrong")]
     Crc,
+    /// The frame's CRC is correct, but the batch header is invalid or disagrees with the frame's length.
     #[error("the frame does not hold a valid batch")]
     Batch,
+    /// The batch fails its own CRC, which covers the records.
     #[error("the records are damaged: the batch's CRC is wrong")]
     Records,
+    /// The batch begins too early, or leaves an offset gap in a segment that was never compacted.
     #[error("a batch at offset {found} where {expected} should be")]
-    Offset { expected: Offset, found: Offset },
+    Offset {
+        /// End offset of the previous batch, or the segment's base offset for the first batch.
+        expected: Offset,
+        /// Base offset of the rejected batch.
+        found: Offset,
+    },
+    /// The batch has an older leader epoch than the previous batch.
     #[error("a batch of leader epoch {found} after one of the newer epoch {last}")]
-    Epoch { last: LeaderEpoch, found: LeaderEpoch },
+    Epoch {
+        /// Leader epoch of the previous batch.
+        last: LeaderEpoch,
+        /// Leader epoch of the rejected batch.
+        found: LeaderEpoch,
+    },
 }
 
 /// Steps through the frames in a *window*, which is a part of a segment that was read into memory.
@@ -203,6 +226,7 @@ pub struct Order {
 }
 
 impl Order {
+    /// Creates a checker that starts at the segment's base offset and allows gaps only in a compacted segment.
     pub fn new(name: &SegmentName) -> Self {
         Self { gaps: name.generation > 0, end: name.base, epoch: LeaderEpoch(0) }
     }

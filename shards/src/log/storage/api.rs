@@ -16,6 +16,7 @@ use crate::log::{FatalReason, Note, Slot};
 /// Configuration and limits of one shard's log.
 #[derive(Clone, Debug)]
 pub struct StorageConfig {
+    /// Settings of the journal, the write-ahead log that all partitions of the shard share.
     pub journal: JournalConfig,
     /// Memory budget for recent batches, in bytes, including the journal's headers around them. While
     /// it is exceeded, the oldest batches leave memory as soon as they are written to a segment.
@@ -39,10 +40,13 @@ pub struct StorageConfig {
     /// Limit on the number of logs whose files are written at the same time. It applies during
     /// recovery and while segments are far behind the journal. Otherwise a lower limit applies.
     pub moves_in_flight_max: usize,
+    /// Maximum number of concurrent syncs for a checkpoint; at least 1. A lower limit
+    /// may apply unless the journal is filling up or the shard is stopping.
     pub syncs_in_flight_max: usize,
     /// Wall-clock time at [`crate::time::Instant::ZERO`], in ms since the epoch.
     /// [`super::Storage::set_wall_clock`] corrects it later.
     pub wall_ms_at_zero: i64,
+    /// Limits for reads from segment files.
     pub reader: ReaderConfig,
     /// Limits of a single compaction.
     pub cleaner: CleanerLimits,
@@ -53,6 +57,7 @@ pub struct StorageConfig {
 }
 
 impl StorageConfig {
+    /// Returns the default limits for a shard that owns all partitions and uses the given journal settings.
     pub fn new(journal: JournalConfig) -> Self {
         const MIB: u64 = 1024 * 1024;
         let cleaner = CleanerLimits { batch_bytes_max: journal.batch_bytes_max, ..CleanerLimits::default() };
@@ -78,11 +83,14 @@ impl StorageConfig {
 /// The partitions of the node that belong to this shard.
 #[derive(Clone, Debug)]
 pub enum Owned {
+    /// The shard owns every partition on the node.
     All,
+    /// The shard owns only the listed partitions.
     Listed(Arc<BTreeSet<PartitionId>>),
 }
 
 impl Owned {
+    /// Whether `partition` belongs to this shard.
     pub fn owns(&self, partition: PartitionId) -> bool {
         match self {
             Self::All => true,
@@ -101,12 +109,14 @@ pub trait Noted {
     fn high_watermark(&self, slot: Slot) -> Offset;
 }
 
+/// The offset range, size limit and priority of a read from one log.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadRequest {
     /// Offset at which the read begins. The first batch returned is the one that holds it.
     pub from: Offset,
     /// Offset at which the read ends. Only batches that end at or before it are returned.
     pub below: Offset,
+    /// Maximum total size of the returned batches, in bytes, except as `first_whole` allows.
     pub bytes_max: usize,
     /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
     pub first_whole: bool,
@@ -121,15 +131,18 @@ pub enum Found {
     Memory(Vec<Bytes>),
     /// The batches must be read from disk. [`StorageEvent::Read`] follows, with the same ticket.
     Later,
+    /// No batch fits the requested range and size, or the log does not exist. No event follows.
     Nothing,
 }
 
 /// The immediate result of [`super::Storage::find_timestamp`].
 #[derive(Debug)]
 pub enum FoundBatch {
+    /// The first matching batch, which was in memory.
     Memory(Bytes),
     /// The batch must be searched for on disk. [`StorageEvent::FoundBatch`] follows, with the same ticket.
     Later,
+    /// No batch matches, or the log does not exist. No event follows.
     Nothing,
 }
 
@@ -138,28 +151,65 @@ pub enum FoundBatch {
 pub enum StorageEvent {
     /// A log of an earlier incarnation was restored to the state of its segments. Its later entries follow as
     /// [`Self::ReplayedBatch`] and [`Self::ReplayedNote`]. [`Self::Recovered`] follows after the entries of all logs.
-    Restored { slot: Slot, state: Box<LogState> },
-    /// Recovery has read a batch from the journal and added it to its log. If `is_noted`, the
-    /// epochs, producers and high watermark of [`Self::Restored`] already include the batch.
-    ReplayedBatch { slot: Slot, header: BatchHeader, base: Offset, is_noted: bool },
-    /// Recovery has truncated a log, advanced its start or dropped it. If `is_noted`, the state
-    /// of [`Self::Restored`] already includes that. After [`Note::Dropped`] the slot is invalid.
-    ReplayedNote { slot: Slot, note: Note, is_noted: bool },
+    Restored {
+        /// The slot assigned to the restored log.
+        slot: Slot,
+        /// The log's state, from the checkpoint or from a scan of its segments.
+        state: Box<LogState>,
+    },
+    /// Recovery has read a batch from the journal and added it to its log.
+    ReplayedBatch {
+        /// The log that the batch was added to.
+        slot: Slot,
+        /// The batch's parsed header.
+        header: BatchHeader,
+        /// The batch's base offset.
+        base: Offset,
+        /// Whether the restored leader epochs, producers and high watermark already include the batch.
+        is_noted: bool,
+    },
+    /// Recovery has truncated a log, advanced its start or dropped it.
+    ReplayedNote {
+        /// The log that was changed. After [`Note::Dropped`] the slot is invalid.
+        slot: Slot,
+        /// The change that was applied.
+        note: Note,
+        /// Whether the restored leader epochs, producers and high watermark already reflect the change.
+        is_noted: bool,
+    },
     /// Recovery is complete: logs can be opened and appended to.
     Recovered(Box<StorageReport>),
     /// Every entry up to this marker is durable.
-    Flushed { upto: Marker },
+    Flushed {
+        /// The end of the last durable journal chunk.
+        upto: Marker,
+    },
     /// [`super::Storage::over_backlog`] has become false, so answers to appends
     /// with [`crate::log::journal::Urgency::Lazy`] need not wait any more.
     BacklogCleared,
     /// The disk has space again, after the journal refused appends as [`crate::log::journal::AppendRefused::Full`].
     Room,
     /// Retention has advanced the log start offset.
-    Started { slot: Slot, start: Offset },
+    Started {
+        /// The log whose oldest records were deleted.
+        slot: Slot,
+        /// The new log start offset.
+        start: Offset,
+    },
     /// The result of [`super::Storage::read`]: complete batches in order, or none if there is nothing to read.
-    Read { ticket: u64, result: Result<Vec<Bytes>, ReadFault> },
+    Read {
+        /// The ticket that the caller passed with the read.
+        ticket: u64,
+        /// The batches, or why the read failed.
+        result: Result<Vec<Bytes>, ReadFault>,
+    },
     /// The result of [`super::Storage::find_timestamp`]: the first matching batch, or `None` if no batch matches.
-    FoundBatch { ticket: u64, result: Result<Option<Bytes>, ReadFault> },
+    FoundBatch {
+        /// The ticket that the caller passed with the search.
+        ticket: u64,
+        /// The matching batch if there is one, or why the search failed.
+        result: Result<Option<Bytes>, ReadFault>,
+    },
     /// [`super::Storage::stop`] is complete and everything is durable.
     Stopped,
     /// The log has failed. No other event follows.
@@ -183,12 +233,16 @@ pub enum Start {
 /// Summary of a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StorageReport {
+    /// The source from which the logs were recovered.
     pub start: Start,
+    /// Number of partition logs after recovery.
     pub logs: u64,
+    /// Number of segments in all recovered logs.
     pub segments: u64,
     /// Journal entries that were replayed into logs.
     pub entries: u64,
     /// Logs that lost acknowledged records, which is possible only with [`crate::log::journal::OnDamage::Truncate`].
     pub damaged_logs: u64,
+    /// Summary of the journal's replay.
     pub journal: RecoveryReport,
 }

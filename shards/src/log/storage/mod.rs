@@ -241,6 +241,7 @@ impl Storage {
         }
     }
 
+    /// Returns the slot of the partition's log, or `None` if the shard has no log for the partition.
     pub fn slot(&self, partition: PartitionId) -> Option<Slot> {
         self.by_id.get(&partition).copied()
     }
@@ -263,6 +264,7 @@ impl Storage {
         slot
     }
 
+    /// Returns the partition of the log in `slot`, or `None` if the log is unknown or dropped.
     pub fn partition(&self, slot: Slot) -> Option<PartitionId> {
         self.live(slot).map(|log| log.partition)
     }
@@ -286,6 +288,7 @@ impl Storage {
         self.logs.get_mut(slot.0 as usize)?.as_deref_mut()
     }
 
+    /// Applies segment, retention and compaction settings to a log. Does nothing if the log is unknown or dropped.
     pub fn configure(&mut self, slot: Slot, config: &LogConfig) {
         if self.live(slot).is_none() {
             return;
@@ -465,10 +468,12 @@ impl Storage {
         self.evict();
     }
 
+    /// Returns the log start offset, or `None` if the log is unknown or dropped.
     pub fn start(&self, slot: Slot) -> Option<Offset> {
         self.live(slot).map(|log| log.start)
     }
 
+    /// Returns the log end offset, including unflushed batches, or `None` if the log is unknown or dropped.
     pub fn end(&self, slot: Slot) -> Option<Offset> {
         self.live(slot).map(|log| log.end)
     }
@@ -510,11 +515,13 @@ impl Storage {
         self.journal.as_ref().is_some_and(|journal| journal.over_backlog())
     }
 
+    /// Returns the journal's statistics, including the size of the recent batches kept in memory.
     pub fn journal_stats(&self) -> JournalStats {
         let Some(journal) = &self.journal else { return JournalStats::default() };
         JournalStats { tail_bytes: self.memory.bytes(), live_bytes: journal.live_bytes(), ..journal.stats() }
     }
 
+    /// Returns a snapshot of the storage statistics, including counters of the segment reader.
     pub fn stats(&self) -> StorageStats {
         let reader = self.reader.stats();
         StorageStats {

@@ -79,6 +79,7 @@ impl Ends {
 /// The state of a node in the cluster's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeStatus {
+    /// The epoch of the node's current registration (Kafka's broker epoch).
     pub epoch: RegistrationEpoch,
     /// Whether the node is neither fenced nor stopping, so that it may enter an ISR.
     pub eligible: bool,
@@ -87,10 +88,13 @@ pub struct NodeStatus {
 /// The offsets that a replica must have reached to enter the ISR, and the log end from which lag is measured.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryThreshold {
+    /// The leader's high watermark, which a replica must reach to enter the ISR.
     pub high_watermark: Offset,
     /// The offset at which the present leader epoch began.
     pub epoch_start: Offset,
+    /// The leader's log end offset, from which lag is measured.
     pub log_end: Offset,
+    /// Selects whether a replica's flushed end or its log end must reach the threshold.
     pub durability: Durability,
 }
 
@@ -140,6 +144,7 @@ impl Replica {
 /// How far one follower is behind its leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FollowerLag {
+    /// The node that hosts the follower.
     pub node: NodeId,
     /// Whether the committed ISR contains the follower.
     pub in_sync: bool,
@@ -196,10 +201,12 @@ impl InSync {
         ended
     }
 
+    /// Returns the last known log end and flushed end of `node`, or `None` if it is not a replica.
     pub fn ends(&self, node: NodeId) -> Option<Ends> {
         self.replicas.iter().find(|r| r.node == node).map(|r| r.ends)
     }
 
+    /// Whether `node` is an assigned replica of the partition, in sync or not.
     pub fn is_replica(&self, node: NodeId) -> bool {
         self.replicas.iter().any(|r| r.node == node)
     }
@@ -300,6 +307,7 @@ impl InSync {
         self.len() == 0
     }
 
+    /// Returns the number of assigned replicas, including the leader and replicas outside the ISR.
     pub fn replicas(&self) -> usize {
         self.replicas.len()
     }
