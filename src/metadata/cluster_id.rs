@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterId(pub u128);
 
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+/// Length of a cluster id's text form, in base64 characters.
 pub const DIGITS: usize = 22;
 /// 22 digits of 6 bits hold 132 bits, so the last digit ends with four zero bits.
 const SPARE_BITS: u32 = 4;
@@ -24,7 +25,7 @@ impl ClusterId {
         })
     }
 
-    /// Returns the id with this text. Each id has only one: the spare bits must be zero.
+    /// Parses an id. Returns `None` unless `text` is 22 URL-safe base64 characters whose last four bits are zero.
     pub fn from_text(text: &[u8]) -> Option<Self> {
         let mut bits: u128 = 0;
         for (at, byte) in text.iter().enumerate() {

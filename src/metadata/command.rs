@@ -17,6 +17,7 @@ pub const PRODUCER_ID_BLOCK: u32 = 1000;
 /// One entry of the metadata log: commands that become visible together.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Entry {
+    /// The commands, applied in order. A refused command does not undo the others.
     pub commands: Vec<Command>,
 }
 
@@ -28,6 +29,7 @@ impl Entry {
         envelope::seal(ENTRY, self)
     }
 
+    /// Decodes a stored entry. Fails if the bytes are damaged or have another kind or schema version.
     pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
         envelope::open(ENTRY, bytes)
     }
@@ -37,15 +39,21 @@ impl Entry {
 /// item succeeds or fails on its own unless the variant says otherwise.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
+    /// Creates topics whose ids and replicas the proposing node has chosen.
     CreateTopics(Vec<CreateTopic>),
+    /// Deletes topics with all of their partitions.
     DeleteTopics(Vec<TopicId>),
+    /// Adds partitions to existing topics.
     CreatePartitions(Vec<CreatePartitions>),
+    /// Changes the settings of existing topics.
     SetTopicConfig(Vec<SetTopicConfig>),
     /// Changes cluster-wide defaults of topic settings. If one change is refused, none is made.
     SetClusterConfig(Vec<ConfigChange>),
     /// Reserves the next `count` producer ids for `node`, which gives them to producers.
     ReserveProducerIds {
+        /// The registered node that hands out the ids.
         node: NodeId,
+        /// Number of ids: 1 to [`PRODUCER_ID_BLOCK`].
         count: u32,
     },
     /// Registers a node that has started. The node leaves every ISR and stays fenced until [`Command::UnfenceNode`], so
@@ -54,29 +62,39 @@ pub enum Command {
     /// Fences a node that is considered dead or has stopped. The node leaves every ISR and loses its leaderships, and
     /// new leaders are elected. This is one change for any number of partitions (R32).
     FenceNode {
+        /// The node to fence.
         node: NodeId,
+        /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
     /// Unfences a node that has applied its own registration (R31). Partitions that had no leader may get one.
     UnfenceNode {
+        /// The node to unfence, which must not be stopping.
         node: NodeId,
+        /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
     /// Begins the controlled shutdown of a node. Where another in-sync replica can lead, the node leaves the ISR and
     /// gives up the leadership. Its other partitions stay as they are until it is fenced.
     StopNode {
+        /// The node that is shutting down.
         node: NodeId,
+        /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
     /// Removes a node from the cluster. Without `force`, this is refused while the node holds replicas. With `force`,
     /// its replicas are dropped, and this is refused only if the node holds the only replica of a partition.
     RemoveNode {
+        /// The node to remove.
         node: NodeId,
+        /// Whether to drop the replicas that the node still holds.
         force: bool,
     },
     /// Makes `node`, which leads the metadata log in `term`, the controller.
     TakeControl {
+        /// The new controller, which must be registered.
         node: NodeId,
+        /// The node's Raft term. The command is refused if a later term is already recorded.
         term: u64,
     },
     /// Raises the cluster's feature level, so that nodes may write the formats of that
@@ -84,11 +102,14 @@ pub enum Command {
     SetFeatureLevel(FeatureLevel),
     /// Changes settings of a node. If one change is refused, none is made.
     SetNodeConfig {
+        /// The node whose settings change.
         node: NodeId,
+        /// The changes, at most one per setting.
         changes: Vec<ConfigChange>,
     },
     /// Changes the ISRs of partitions, as their leader proposes.
     AlterIsr(AlterIsr),
+    /// Runs a preferred or unclean leader election for each listed partition.
     ElectLeaders(ElectLeaders),
     /// Begins, changes or cancels the reassignment of replicas (KIP-455).
     Reassign(Vec<ReassignTopic>),
@@ -98,15 +119,21 @@ pub enum Command {
     /// Creates a topic from the replica sets that the node `by` has stored with [`Command::Stage`], followed by those
     /// in `topic`. `staged` is the expected number of stored sets.
     CreateStaged {
+        /// The node that staged the replica sets.
         by: NodeId,
+        /// Expected number of staged replica sets. The command is refused on a mismatch.
         staged: u32,
+        /// The topic to create, with only the replica sets that were not staged.
         topic: CreateTopic,
     },
     /// Adds partitions to a topic from the replica sets that the node `by` has stored with [`Command::Stage`], followed
     /// by those in `more`. `staged` is the expected number of stored sets.
     GrowStaged {
+        /// The node that staged the replica sets.
         by: NodeId,
+        /// Expected number of staged replica sets. The command is refused on a mismatch.
         staged: u32,
+        /// The partitions to add, with only the replica sets that were not staged.
         more: CreatePartitions,
     },
     /// Marks the disk of a node as lost, at an operator's request. With `returns`, the node will come back with another
@@ -115,30 +142,42 @@ pub enum Command {
     /// This is refused unless the node is fenced. With `returns`, it is also refused while no other
     /// node has all records of one of its partitions. It requires [`FeatureLevel::LOST_DISKS`].
     LoseDisk {
+        /// The fenced node whose disk is lost.
         node: NodeId,
+        /// Whether the node may register again with a new disk.
         returns: bool,
     },
     /// Changes consumer groups, as the node that coordinates them proposes. This requires [`FeatureLevel::GROUPS`].
     ChangeGroups {
+        /// The proposing node, which must be the coordinator of each changed group.
         node: NodeId,
+        /// The changes, applied in order.
         changes: Vec<GroupChange>,
     },
 }
 
-/// The registration of a node that has started, for
-/// [`Command::RegisterNode`]. [`super::image::NodeInfo`] explains the fields.
+/// The registration that a node proposes at each start, for [`Command::RegisterNode`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RegisterNode {
+    /// The node that registers.
     pub node: NodeId,
     /// Numbers the starts of the node. It must be higher than at every earlier start.
     pub incarnation: Incarnation,
+    /// Id of the node's data directory. It must match the registered id, unless that is [`DiskId::ANY`].
     pub disk: DiskId,
+    /// Whether the node may vote, lead partitions and hold replicas.
     pub capabilities: Capabilities,
+    /// The node's rack, for replica placement; `None` if no rack is configured.
     pub rack: Option<String>,
+    /// Address at which Kafka clients reach the node.
     pub client: Endpoint,
+    /// Address at which Kafka clients reach each shard with `routing: core`; otherwise empty.
     pub shard_clients: Vec<Endpoint>,
+    /// Address at which other nodes reach the node's control core.
     pub cluster: Endpoint,
+    /// Port at which other nodes reach each shard, on the host of `cluster`.
     pub shard_peers: Vec<u16>,
+    /// The highest feature level that the node supports. It must be at least the cluster's level.
     pub feature_level: FeatureLevel,
     /// The last registration that the node ended with a clean stop, which flushes everything; `None` if there is none.
     /// Unless this is the node's latest registration, records that were not flushed may be lost (R27).
@@ -148,15 +187,20 @@ pub struct RegisterNode {
 /// ISR changes that a node proposes for partitions that it leads.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AlterIsr {
-    /// The leader of the partitions; `epoch` is its registration.
+    /// The leader of the partitions.
     pub node: NodeId,
+    /// The leader's registration epoch. All changes are refused if the leader has registered again since.
     pub epoch: RegistrationEpoch,
+    /// The ISR proposals, grouped by topic.
     pub topics: Vec<IsrOfTopic>,
 }
 
+/// The ISR proposals for the partitions of one topic.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct IsrOfTopic {
+    /// The topic that the partitions belong to.
     pub topic: TopicId,
+    /// One proposal per partition, each accepted or refused independently.
     pub partitions: Vec<NewIsr>,
 }
 
@@ -164,8 +208,11 @@ pub struct IsrOfTopic {
 /// epochs have changed, or if a member is not eligible any more (R9).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NewIsr {
+    /// Index of the partition within its topic.
     pub index: PartitionIndex,
+    /// The leader epoch in which the leader made the proposal.
     pub leader_epoch: LeaderEpoch,
+    /// The partition epoch of the state that the proposal is based on.
     pub partition_epoch: PartitionEpoch,
     /// The members of the ISR, each with the registration epoch that it gave to the leader.
     pub isr: Vec<(NodeId, RegistrationEpoch)>,
@@ -174,10 +221,13 @@ pub struct NewIsr {
 /// The partitions that elect a leader, and the kind of the election.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ElectLeaders {
+    /// The kind of election to run for every listed partition.
     pub kind: ElectionKind,
+    /// The partitions, grouped by topic.
     pub topics: Vec<(TopicId, Vec<PartitionIndex>)>,
 }
 
+/// The election type, as in Kafka's ElectLeaders request (KIP-460).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ElectionKind {
     /// Elects the first replica, if it is in sync.
@@ -187,14 +237,19 @@ pub enum ElectionKind {
     Unclean,
 }
 
+/// The reassignments for the partitions of one topic.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReassignTopic {
+    /// The topic that the partitions belong to.
     pub topic: TopicId,
+    /// One reassignment per partition, each accepted or refused independently.
     pub partitions: Vec<NewReplicas>,
 }
 
+/// The target replicas of one partition in a reassignment.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NewReplicas {
+    /// Index of the partition within its topic.
     pub index: PartitionIndex,
     /// The new replicas in the order of preference as leader; `None` cancels the reassignment.
     pub replicas: Option<Vec<NodeId>>,
@@ -203,49 +258,65 @@ pub struct NewReplicas {
 /// Some of the replica sets of a topic that is too large for one log entry. See [`Command::Stage`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Stage {
+    /// The proposing node, which can stage replica sets for only one topic at a time.
     pub by: NodeId,
+    /// The topic that will be created or given more partitions.
     pub topic: TopicId,
     /// How many replica sets the node `by` has already stored for the
     /// topic. 0 discards whatever the node has stored and starts anew.
     pub at: u32,
+    /// The replica sets to append, one per partition, each with the preferred leader first.
     pub replicas: Vec<Vec<NodeId>>,
 }
 
+/// A topic to create, with its id and replica placement already decided.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct CreateTopic {
     /// Random id, drawn by the node that proposes the topic.
     pub id: TopicId,
+    /// The topic's name, which must differ from every existing name in more than '.' versus '_'.
     pub name: String,
     /// The replicas of each partition; the first of each is the preferred leader.
     pub replicas: Vec<Vec<NodeId>>,
+    /// The topic's own settings as (name, value) pairs. No name may appear twice.
     pub config: Vec<(String, String)>,
     /// Whether an existing topic of this name counts as a success.
     pub automatic: bool,
 }
 
+/// Partitions to add to an existing topic, with their replica placement already decided.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CreatePartitions {
+    /// The topic that gets the partitions.
     pub topic: TopicId,
     /// Index of the first new partition: the number of partitions that the topic has so far.
     pub first: PartitionIndex,
+    /// The replicas of each new partition, the preferred leader first.
     pub replicas: Vec<Vec<NodeId>>,
 }
 
 /// Changes settings of a topic: all of `changes`, or none if one of them is refused.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetTopicConfig {
+    /// The topic whose settings change.
     pub topic: TopicId,
+    /// The changes, at most one per setting.
     pub changes: Vec<ConfigChange>,
 }
 
+/// A change to one setting, as in Kafka's IncrementalAlterConfigs request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConfigChange {
+    /// Name of the setting, such as `retention.ms`.
     pub key: String,
+    /// The operation to apply to the setting's value.
     pub op: ConfigOp,
 }
 
+/// An operation on the value of a setting (KIP-339).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConfigOp {
+    /// Sets the value, replacing any previous value.
     Set(String),
     /// Removes the value, so that the default applies again.
     Delete,
@@ -293,6 +364,7 @@ impl Command {
 }
 
 impl CreateTopic {
+    /// Returns an upper bound of the encoded length, in bytes.
     pub fn weight(&self) -> usize {
         let config: usize = self.config.iter().map(|(k, v)| k.len() + v.len() + 6).sum();
         26 + self.name.len() + replica_sets(&self.replicas) + config
@@ -300,12 +372,14 @@ impl CreateTopic {
 }
 
 impl CreatePartitions {
+    /// Returns an upper bound of the encoded length, in bytes.
     pub fn weight(&self) -> usize {
         27 + replica_sets(&self.replicas)
     }
 }
 
 impl SetTopicConfig {
+    /// Returns an upper bound of the encoded length, in bytes.
     pub fn weight(&self) -> usize {
         22 + changes(&self.changes)
     }
@@ -315,12 +389,14 @@ impl IsrOfTopic {
     /// Upper bound of the encoded length of a topic without its partitions, in bytes.
     pub const WEIGHT: usize = 22;
 
+    /// Returns an upper bound of the encoded length, in bytes.
     pub fn weight(&self) -> usize {
         Self::WEIGHT + self.partitions.iter().map(NewIsr::weight).sum::<usize>()
     }
 }
 
 impl NewIsr {
+    /// Returns an upper bound of the encoded length, in bytes.
     pub fn weight(&self) -> usize {
         let members = self.isr.iter().map(|(node, epoch)| varint(node.0) + long_varint(epoch.0));
         16 + members.sum::<usize>()
@@ -328,6 +404,7 @@ impl NewIsr {
 }
 
 impl ReassignTopic {
+    /// Returns an upper bound of the encoded length, in bytes.
     pub fn weight(&self) -> usize {
         let set = |new: &NewReplicas| 7 + new.replicas.as_ref().map_or(0, |replicas| replica_set(replicas));
         22 + self.partitions.iter().map(set).sum::<usize>()
@@ -351,6 +428,7 @@ fn long_varint(number: u64) -> usize {
     }
 }
 
+/// Returns an upper bound of the encoded length of one partition's replica list, in bytes.
 pub fn replica_set(nodes: &[NodeId]) -> usize {
     1 + nodes.iter().map(|node| varint(node.0)).sum::<usize>()
 }

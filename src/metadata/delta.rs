@@ -10,7 +10,9 @@ use highwater_shards::ids::{NodeId, PartitionId, Revision};
 /// The changes from the image at revision `from` to the image at revision `to`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Delta {
+    /// The image's revision before the entry was applied.
     pub from: Revision,
+    /// The image's revision after the entry was applied; equal to `from` for a command that was only tried out.
     pub to: Revision,
     /// Nodes that registered, were fenced or unfenced, began to stop, changed their settings, or were removed.
     pub nodes: BTreeSet<NodeId>,

@@ -12,9 +12,8 @@
 //! | 12 | 4 | CRC-32C of bytes 0..12 and the body |
 //! | 16 | | body, in postcard's encoding |
 //!
-//! rkyv's encoding, which can be looked into without decoding it, does not pay off here: a node needs the whole image in memory
-//! as its own. An image of 100,000 partitions takes 53 ms to read with postcard and 44 ms with rkyv, but 1.5 MB and 7.5 MB on disk
-//! and on the way to other nodes.
+//! The body uses postcard because rkyv's zero-copy access does not pay off: a node needs an owned copy of the image.
+//! An image of 100,000 partitions takes 1.5 MB and 53 ms to read with postcard, and 7.5 MB and 44 ms with rkyv.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::Serialize;
@@ -28,7 +27,9 @@ const HEADER_LEN: usize = 16;
 pub struct Schema {
     /// Name of the kind in error messages.
     pub name: &'static str,
+    /// The number that identifies the kind of data in the header.
     pub kind: u16,
+    /// Version of the body's format. Adding a field requires a new version.
     pub schema: u16,
 }
 
@@ -36,18 +37,52 @@ pub struct Schema {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EnvelopeError {
+    /// The input is shorter than the 16-byte header.
     #[error("{what}: cut short, with only {len} bytes")]
-    TooShort { what: &'static str, len: usize },
+    TooShort {
+        /// Name of the kind of data that was expected.
+        what: &'static str,
+        /// Length of the input, in bytes.
+        len: usize,
+    },
+    /// The input does not begin with Highwater's magic number.
     #[error("{what}: not written by Highwater")]
-    Magic { what: &'static str },
+    Magic {
+        /// Name of the kind of data that was expected.
+        what: &'static str,
+    },
+    /// The envelope is intact but holds another kind of data.
     #[error("{what}: found another kind of data (kind {found})")]
-    Kind { what: &'static str, found: u16 },
+    Kind {
+        /// Name of the kind of data that was expected.
+        what: &'static str,
+        /// The kind number in the header.
+        found: u16,
+    },
+    /// The body has a schema version that this release cannot read, whether newer or older.
     #[error("{what}: written by another version of Highwater (schema {found}, this one reads {known})")]
-    Newer { what: &'static str, found: u16, known: u16 },
+    Newer {
+        /// Name of the kind of data that was expected.
+        what: &'static str,
+        /// The schema version in the header.
+        found: u16,
+        /// The current schema version of this release.
+        known: u16,
+    },
+    /// The length or the CRC-32C in the header does not match the data.
     #[error("{what}: damaged (the checksum or the length does not match)")]
-    Damaged { what: &'static str },
+    Damaged {
+        /// Name of the kind of data that was expected.
+        what: &'static str,
+    },
+    /// The envelope is intact, but its body fails to decode or has trailing bytes.
     #[error("{what}: the body cannot be read: {error}")]
-    Body { what: &'static str, error: String },
+    Body {
+        /// Name of the kind of data that was expected.
+        what: &'static str,
+        /// Why decoding failed.
+        error: String,
+    },
 }
 
 /// Puts `body` in an envelope.
@@ -74,7 +109,7 @@ pub fn open<T: DeserializeOwned>(schema: Schema, bytes: &[u8]) -> Result<T, Enve
     }
 }
 
-/// Does the same as [`open`], and also reads bodies of the schema `old`, which `upgrade` converts.
+/// Decodes the body of an envelope like [`open`], but also accepts schema version `old`, which `upgrade` converts.
 pub fn open_or_upgrade<T: DeserializeOwned, Old: DeserializeOwned>(
     schema: Schema,
     old: u16,

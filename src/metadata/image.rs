@@ -88,13 +88,17 @@ impl Default for Capabilities {
 /// All metadata that is committed up to `revision`, and the shards that own this node's replicas.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Image {
+    /// Revision of the last applied metadata entry. Each entry raises it by one.
     pub revision: Revision,
+    /// The cluster id in the text form that Kafka clients see.
     pub cluster_id: Arc<str>,
     /// The leader of the metadata log, as it last recorded itself in the log.
     pub controller: Option<NodeId>,
     /// The latest term in which a node became the controller.
     pub controller_term: u64,
+    /// The cluster's active feature level, which limits the formats that nodes may write and never decreases.
     pub feature_level: FeatureLevel,
+    /// All registered nodes, including fenced and stopping nodes.
     pub nodes: OrdMap<NodeId, Arc<NodeInfo>>,
     /// Cluster-wide defaults of topic settings, set at run time. They take precedence over the config file.
     pub cluster_config: Arc<BTreeMap<String, String>>,
@@ -123,11 +127,17 @@ pub struct Image {
 /// A node of the cluster: its latest registration and its current state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NodeInfo {
+    /// The node's id, which is stable across restarts.
     pub id: NodeId,
+    /// The incarnation that registered last. The next registration must have a higher incarnation.
     pub incarnation: Incarnation,
+    /// The revision at which the node last registered, like Kafka's broker epoch.
     pub epoch: RegistrationEpoch,
+    /// Id of the node's data directory; [`DiskId::ANY`] or [`DiskId::NONE`] once the disk is declared lost.
     pub disk: DiskId,
+    /// Whether the node may vote, lead partitions and hold replicas.
     pub capabilities: Capabilities,
+    /// The node's rack, for replica placement; `None` if no rack is configured.
     pub rack: Option<String>,
     /// Address at which Kafka clients reach the node.
     pub client: Endpoint,
@@ -155,6 +165,7 @@ impl NodeInfo {
         self.is_active() && self.capabilities.replica
     }
 
+    /// Whether the node can be elected partition leader: it has the capability and is neither fenced nor stopping.
     pub fn can_lead(&self) -> bool {
         self.is_active() && self.capabilities.leader
     }
@@ -168,19 +179,27 @@ impl NodeInfo {
 /// Replica sets that a node has staged for one topic.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Staged {
+    /// The topic that will be created or given more partitions.
     pub topic: TopicId,
+    /// The replica sets staged so far, in partition order.
     pub replicas: Vector<Vec<NodeId>>,
 }
 
+/// A network address that a node advertises.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Endpoint {
+    /// A host name or an IP address.
     pub host: String,
+    /// The port to connect to on `host`.
     pub port: u16,
 }
 
+/// A topic's committed metadata: its identity, partitions and settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Topic {
+    /// The topic's random id. A topic that is deleted and re-created gets a new id.
     pub id: TopicId,
+    /// The topic's name, unique within the cluster.
     pub name: Arc<str>,
     /// The topic's partitions in the order of their indexes, without gaps.
     pub partitions: Vector<PartitionState>,
@@ -188,10 +207,14 @@ pub struct Topic {
     pub config: Arc<BTreeMap<String, String>>,
 }
 
+/// The committed leader, epochs and replica sets of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PartitionState {
+    /// The leader, which is always in `isr`; `None` while the partition is offline.
     pub leader: Option<NodeId>,
+    /// The leader epoch, which grows when the leader changes or is lost, or a replica is removed.
     pub leader_epoch: LeaderEpoch,
+    /// The partition epoch, which grows with every change to this state and fences stale ISR proposals.
     pub partition_epoch: PartitionEpoch,
     /// The nodes that hold a replica, in the order of preference as leader.
     pub replicas: Vec<NodeId>,
@@ -211,16 +234,19 @@ pub struct PartitionState {
 }
 
 impl PartitionState {
+    /// Whether a reassignment is in progress.
     pub fn is_reassigned(&self) -> bool {
         !(self.adding.is_empty() && self.removing.is_empty())
     }
 }
 
 impl Topic {
+    /// Returns the partition's state, or `None` if `index` is out of range.
     pub fn partition(&self, index: PartitionIndex) -> Option<&PartitionState> {
         self.partitions.get(usize::try_from(index.0).ok()?)
     }
 
+    /// Returns the cluster-wide id of the partition at `index`, without checking that it exists.
     pub fn partition_id(&self, index: PartitionIndex) -> PartitionId {
         PartitionId { topic: self.id, index }
     }
@@ -239,10 +265,12 @@ impl Topic {
 }
 
 impl Image {
+    /// Returns the topic with exactly this name, if it exists.
     pub fn topic(&self, name: &str) -> Option<&Arc<Topic>> {
         self.topics.get(self.names.get(name)?)
     }
 
+    /// Returns the topic with this id, if it exists.
     pub fn topic_by_id(&self, id: TopicId) -> Option<&Arc<Topic>> {
         self.topics.get(&id)
     }
@@ -257,6 +285,7 @@ impl Image {
         self.nodes.get(&node).is_some_and(|info| !info.fenced)
     }
 
+    /// Whether the node is registered and can be elected partition leader.
     pub fn can_lead(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|info| info.can_lead())
     }
@@ -271,6 +300,7 @@ impl Image {
         self.names.values().filter_map(|id| self.topics.get(id))
     }
 
+    /// Returns the number of topics, including internal topics.
     pub fn topic_count(&self) -> usize {
         self.topics.len()
     }
@@ -280,14 +310,17 @@ impl Image {
         self.local_shards.get(&partition).copied()
     }
 
+    /// Returns the number of partitions of all topics, in constant time.
     pub fn partition_count(&self) -> usize {
         self.partitions
     }
 
+    /// Returns the number of replicas on all nodes, in constant time.
     pub fn replica_count(&self) -> usize {
         self.replicas
     }
 
+    /// Returns the number of partitions without a leader, in constant time.
     pub fn leaderless_count(&self) -> usize {
         self.leaderless
     }
@@ -297,14 +330,17 @@ impl Image {
         self.staged.get(&by)
     }
 
+    /// Stores the replica sets that node `by` has staged, replacing any that it staged before.
     pub fn put_staged(&mut self, by: NodeId, staged: Staged) {
         self.staged.insert(by, Arc::new(staged));
     }
 
+    /// Removes and returns the replica sets that node `by` has staged, if any.
     pub fn take_staged(&mut self, by: NodeId) -> Option<Arc<Staged>> {
         self.staged.remove(&by)
     }
 
+    /// Returns the staged replica sets of all nodes, in node id order.
     pub fn all_staged(&self) -> impl Iterator<Item = (NodeId, &Arc<Staged>)> {
         self.staged.iter().map(|(&by, staged)| (by, staged))
     }
@@ -331,6 +367,7 @@ impl Image {
         }
     }
 
+    /// Returns the partition's state, or `None` if the topic or the partition does not exist.
     pub fn partition(&self, id: PartitionId) -> Option<&PartitionState> {
         self.topics.get(&id.topic)?.partition(id.index)
     }
@@ -363,6 +400,7 @@ impl Image {
         self.topics.insert(topic.id, Arc::new(topic));
     }
 
+    /// Removes and returns the topic, if it exists. The local shard assignments of its partitions remain.
     pub fn remove_topic(&mut self, id: TopicId) -> Option<Arc<Topic>> {
         let topic = self.topics.remove(&id)?;
         self.names.remove(&topic.name);
@@ -420,14 +458,17 @@ impl Image {
         }
     }
 
+    /// Records which shard owns this node's replica of the partition.
     pub fn put_local_shard(&mut self, partition: PartitionId, shard: ShardId) {
         self.local_shards.insert(partition, shard);
     }
 
+    /// Removes the partition's local shard assignment, if any.
     pub fn remove_local_shard(&mut self, partition: PartitionId) {
         self.local_shards.remove(&partition);
     }
 
+    /// Removes all local shard assignments, leaving only the replicated metadata.
     pub fn clear_local_shards(&mut self) {
         self.local_shards.clear();
     }

@@ -10,55 +10,81 @@ use highwater_shards::ids::{NodeId, PartitionIndex, ProducerEpoch, ProducerId, T
 pub use super::command::{ConfigChange, ConfigOp, ElectionKind};
 use super::groups::request::{GroupReply, GroupRequest};
 
+/// A request to the control core from a client session, an embedder or the admin HTTP server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request {
+    /// Creates topics, each of which succeeds or fails independently.
     CreateTopics {
+        /// The topics to create.
         topics: Vec<NewTopic>,
+        /// Whether to only validate the request and change nothing.
         validate_only: bool,
+        /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
+    /// Deletes topics with all of their records.
     DeleteTopics {
+        /// The topics to delete, by name or by id.
         topics: Vec<TopicRef>,
+        /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
+    /// Adds partitions to existing topics.
     CreatePartitions {
+        /// The topics to extend, each with its new partition count.
         topics: Vec<MorePartitions>,
+        /// Whether to only validate the request and change nothing.
         validate_only: bool,
+        /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
+    /// Changes settings of topics, nodes or the cluster. Settings that are not named keep their values.
     AlterConfigs {
+        /// The changes, grouped by resource.
         resources: Vec<AlterConfig>,
+        /// Whether to only validate the request and change nothing.
         validate_only: bool,
     },
     /// Asks for an unused producer id, at epoch 0.
     NewProducerId,
     /// An operator's change to a node.
     ChangeNode {
+        /// The node to change.
         node: NodeId,
+        /// The action that the operator requests.
         change: NodeChange,
+        /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
     /// Begins, changes or cancels the reassignment of each of these partitions.
     Reassign {
+        /// The partitions, each with its target replicas.
         partitions: Vec<Reassignment>,
+        /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
+    /// Runs leader elections for partitions (KIP-460).
     ElectLeaders {
+        /// Whether the elections are preferred or unclean.
         kind: ElectionKind,
         /// `None` means all partitions that need an election.
         partitions: Option<Vec<PartitionRef>>,
+        /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
     /// Raises the cluster's feature level to `level`, so that nodes
     /// may write the formats of that level. It is never lowered again.
     SetFeatureLevel {
+        /// The new feature level, which every registered node must support.
         level: u16,
+        /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
     /// A request to the coordinator of a consumer group.
     Group(GroupRequest),
 }
 
+/// An action that an operator can take on a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeChange {
     /// Declares the node dead: it leads no partitions until it unfences itself.
@@ -75,16 +101,22 @@ pub enum NodeChange {
     GiveUpDisk,
 }
 
+/// A partition as clients identify it: by topic name and index.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct PartitionRef {
+    /// Name of the partition's topic.
     pub topic: String,
+    /// Index of the partition within its topic.
     pub index: PartitionIndex,
 }
 
+/// The result of the leader election for each partition.
 pub type Elections = Vec<(PartitionRef, Result<(), Refusal>)>;
 
+/// A request to begin, change or cancel the reassignment of one partition (KIP-455).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reassignment {
+    /// The partition whose replicas move.
     pub partition: PartitionRef,
     /// The new replicas in order of preference; `None` cancels the reassignment.
     pub replicas: Option<Vec<NodeId>>,
@@ -94,22 +126,33 @@ pub struct Reassignment {
 /// request's items. A change is answered only once every shard of this node has applied it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
+    /// For each topic, the created topic or the refusal.
     CreateTopics(Vec<Result<CreatedTopic, Refusal>>),
+    /// For each topic, its id and name or the refusal.
     DeleteTopics(Vec<Result<DeletedTopic, Refusal>>),
+    /// One result per topic.
     CreatePartitions(Vec<Result<(), Refusal>>),
+    /// One result per resource.
     AlterConfigs(Vec<Result<(), Refusal>>),
+    /// An unused producer id with epoch 0, or the refusal.
     NewProducerId(Result<(ProducerId, ProducerEpoch), Refusal>),
+    /// Whether the node was changed.
     ChangeNode(Result<(), Refusal>),
+    /// One result per partition. Success does not mean that the new replicas have caught up.
     Reassign(Vec<Result<(), Refusal>>),
     /// The result of each partition that the request names. If it names none, the results are those of all partitions
     /// that needed an election. Only such a request can be refused as a whole.
     ElectLeaders(Result<Elections, Refusal>),
+    /// Whether the cluster now has the requested feature level.
     SetFeatureLevel(Result<(), Refusal>),
+    /// The group coordinator's reply.
     Group(GroupReply),
 }
 
+/// A topic that a client asks to create, before validation and replica placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NewTopic {
+    /// The topic's name: 1 to 249 ASCII letters, digits, '.', '_' or '-'.
     pub name: String,
     /// Number of partitions. `None` means the length of `assignment` or, if that is empty, the configured default.
     pub partitions: Option<u32>,
@@ -117,34 +160,47 @@ pub struct NewTopic {
     pub replication_factor: Option<u16>,
     /// Replicas of each partition, chosen by the client. When empty, this node places them.
     pub assignment: Vec<(PartitionIndex, Vec<NodeId>)>,
+    /// The topic's own settings as (name, value) pairs. A `None` value (null on the wire) is refused.
     pub config: Vec<(String, Option<String>)>,
     /// Whether a client's metadata request creates the topic automatically; an existing topic then counts as success.
     pub automatic: bool,
 }
 
+/// A topic that was created, or that an automatic creation found to exist already.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CreatedTopic {
+    /// The topic's randomly drawn id.
     pub id: TopicId,
+    /// Number of partitions, with the default resolved.
     pub partitions: u32,
+    /// Number of replicas of the topic's first partition.
     pub replication_factor: u16,
     /// The settings given for this topic (not the defaults).
     pub config: Vec<(String, String)>,
 }
 
+/// A topic, identified by name or by id.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TopicRef {
+    /// The topic that currently has this name.
     Name(String),
+    /// The topic with this id, which never matches a re-created topic.
     Id(TopicId),
 }
 
+/// A deleted topic, with both its id and its name, whichever the request gave.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeletedTopic {
+    /// The id that the topic had.
     pub id: TopicId,
+    /// The name that the topic had, which is now free for reuse.
     pub name: String,
 }
 
+/// A request to raise the partition count of one topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MorePartitions {
+    /// Name of the existing topic.
     pub topic: String,
     /// Number of partitions that the topic has after the change.
     pub total: u32,
@@ -152,17 +208,23 @@ pub struct MorePartitions {
     pub assignment: Vec<Vec<NodeId>>,
 }
 
+/// Changes to the settings of one resource.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AlterConfig {
+    /// The topic, node or cluster whose settings change.
     pub resource: ConfigResource,
+    /// The changes, at most one per setting. If one change is refused, none is made.
     pub changes: Vec<ConfigChange>,
 }
 
+/// The scope that a setting applies to.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ConfigResource {
+    /// The topic with this name.
     Topic(String),
     /// Cluster-wide defaults (Kafka: broker resource with an empty name).
     Cluster,
+    /// One node (Kafka: broker resource named by its id).
     Node(NodeId),
 }
 
@@ -170,7 +232,9 @@ pub enum ConfigResource {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
+    /// The kind of refusal, which determines the Kafka error code.
     pub why: Why,
+    /// The explanation that is shown to the user.
     pub message: String,
 }
 
@@ -178,17 +242,27 @@ pub struct Refusal {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Why {
+    /// A topic with the requested name already exists.
     TopicExists,
+    /// The named topic or partition does not exist.
     UnknownTopic,
+    /// No topic has the requested id.
     UnknownTopicId,
+    /// The topic name is not allowed, or differs from an existing name only in '.' versus '_'.
     InvalidTopicName,
+    /// The partition count is out of range, or does not exceed the topic's current count.
     InvalidPartitions,
+    /// The replication factor is out of range, or too few nodes can take replicas.
     InvalidReplicationFactor,
+    /// A replica assignment is invalid: for example, it is empty, repeats a node or names an unknown node.
     InvalidAssignment,
+    /// A setting is unknown or unsupported, or its value is not allowed.
     InvalidConfig,
+    /// The request is malformed or not allowed for a reason that no other variant covers.
     InvalidRequest,
     /// A limit was reached, such as the number of topics in a cluster. The message says which.
     LimitReached,
+    /// The request timed out, or the node is overloaded or stopping. The change may still take effect.
     TimedOut,
     /// The metadata store refused or failed.
     StorageFailed,
@@ -198,6 +272,7 @@ pub enum Why {
     Conflict,
     /// A replica cannot join the ISR: its node is fenced, stopping, gone or registered anew.
     IneligibleNode,
+    /// The node is not registered in the cluster.
     UnknownNode,
     /// Another process, another disk or another incarnation uses this node id.
     DuplicateNode,
@@ -207,12 +282,16 @@ pub enum Why {
     FencedLeaderEpoch,
     /// There is no reassignment to cancel.
     NoReassignment,
+    /// The partition already has the leader that the election would choose.
     ElectionNotNeeded,
+    /// The preferred leader is not in the ISR or cannot lead now.
     PreferredLeaderNotAvailable,
+    /// An unclean election found no replica that can lead.
     EligibleLeadersNotAvailable,
 }
 
 impl Refusal {
+    /// Creates a refusal. `message` is shown to the user.
     pub fn new(why: Why, message: impl Into<String>) -> Self {
         Self { why, message: message.into() }
     }

@@ -17,7 +17,7 @@ use super::image::{
 };
 
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 4 };
-/// The schema without consumer groups. It is written as long as a node of the cluster may know no other.
+/// The schema without consumer groups, written while the feature level is below [`FeatureLevel::GROUPS`].
 const WITHOUT_GROUPS: Schema = Schema { schema: 3, ..SNAPSHOT };
 
 #[derive(Serialize, Deserialize)]
@@ -88,6 +88,7 @@ struct StoredStage {
     replicas: Vec<Vec<NodeId>>,
 }
 
+/// Encodes the image in an envelope, using the schema version that the cluster's feature level allows.
 pub fn encode(image: &Image) -> Vec<u8> {
     let nodes = image.nodes.values().map(|node| Node {
         id: node.id,

@@ -41,7 +41,9 @@ pub const SEGMENT_BYTES_MIN: u32 = 1024;
 /// Defaults for topics, from the node's config file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TopicDefaults {
+    /// Partition count of a topic whose creation request specifies none.
     pub partitions: u32,
+    /// Replication factor of a topic whose creation request specifies none.
     pub replication_factor: u16,
     /// The largest record batch that this node's journal and its request limit leave room for, in bytes.
     pub batch_bytes_limit: u32,
@@ -71,7 +73,7 @@ impl TopicDefaults {
         Ok(())
     }
 
-    /// Does the same as [`check`], and also refuses record batches that are larger than this node has room for.
+    /// Validates a setting with [`check`], and also refuses a `max.message.bytes` above `batch_bytes_limit`.
     pub fn check(&self, name: &str, value: &str) -> Result<(), InvalidSetting> {
         check(name, value)?;
         let limit = self.batch_bytes_limit;
@@ -87,26 +89,55 @@ impl TopicDefaults {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidSetting {
+    /// No topic setting has the given name.
     #[error("unknown topic setting '{name}'")]
-    Unknown { name: String },
+    Unknown {
+        /// The unknown name, shortened for display.
+        name: String,
+    },
+    /// The setting cannot be changed for a single node at run time.
     #[error(
         "setting '{name}' cannot be changed on a running node: set the default of the cluster (broker resource with an \
          empty name), or use the node's config file"
     )]
-    NotOfNode { name: String },
+    NotOfNode {
+        /// Name of the refused setting.
+        name: String,
+    },
+    /// The setting exists in Kafka, but Highwater does not support it.
     #[error("topic setting '{name}' is known to Kafka but not supported here")]
-    Unsupported { name: String },
+    Unsupported {
+        /// Name of the refused setting.
+        name: String,
+    },
+    /// The setting does not allow the given value.
     #[error("setting '{name}' cannot be '{value}': {rule}")]
-    Value { name: &'static str, value: String, rule: String },
+    Value {
+        /// Name of the refused setting.
+        name: &'static str,
+        /// The refused value, possibly shortened for display.
+        value: String,
+        /// The rule that the value breaks, in words for the user.
+        rule: String,
+    },
+    /// An append or subtract operation names a setting that is not a list.
     #[error("setting '{name}' is not a list: it can be set or deleted, not appended to or subtracted from")]
-    NotAList { name: &'static str },
+    NotAList {
+        /// Name of the refused setting.
+        name: &'static str,
+    },
+    /// One request changes a setting more than once.
     #[error("setting '{name}' is changed more than once in one request")]
-    Twice { name: String },
+    Twice {
+        /// Name of the repeated setting.
+        name: String,
+    },
 }
 
 /// Where the value of a setting comes from. The first variant that has a value wins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigSource {
+    /// The value was set for the topic itself.
     Topic,
     /// The value was set for this node at run time.
     Node,
@@ -114,27 +145,39 @@ pub enum ConfigSource {
     Cluster,
     /// The node's config file.
     File,
+    /// The value is the built-in default.
     Default,
 }
 
 /// The type of a setting's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigKind {
+    /// Either `true` or `false`.
     Boolean,
+    /// Text, which a setting may restrict to certain words.
     String,
+    /// A signed 32-bit integer.
     Int,
+    /// A signed 64-bit integer.
     Long,
+    /// A 64-bit floating-point number.
     Double,
+    /// A comma-separated list, which supports append and subtract operations.
     List,
 }
 
 /// One setting as clients see it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigEntry {
+    /// Name of the setting, such as `retention.ms`.
     pub name: &'static str,
+    /// The effective value, whether set explicitly or inherited.
     pub value: String,
+    /// Where the effective value comes from.
     pub source: ConfigSource,
+    /// The value's type, as DescribeConfigs reports it.
     pub kind: ConfigKind,
+    /// The documentation that DescribeConfigs returns for the setting.
     pub doc: &'static str,
 }
 
@@ -403,8 +446,11 @@ pub fn inherited(name: &'static str, image: &Image, defaults: &TopicDefaults) ->
 /// The values of the [`CLUSTER_WIDE`] settings for one topic, which are the same on every node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Settings {
+    /// The topic's `min.insync.replicas`, not yet capped at a partition's replica count.
     pub isr_min: usize,
+    /// Whether a replica that may lack acknowledged records can be elected (`unclean.leader.election.enable`).
     pub unclean: bool,
+    /// Whether records are flushed or only replicated before they are acknowledged (`highwater.durability`).
     pub durability: Durability,
 }
 

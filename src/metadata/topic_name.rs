@@ -4,8 +4,10 @@
 
 use crate::request::{Refusal, Why};
 
+/// Maximum length of a topic name, in bytes, as in Kafka.
 pub const NAME_LEN_MAX: usize = 249;
 
+/// Checks that `name` has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is neither "." nor "..".
 pub fn check(name: &str) -> Result<(), Refusal> {
     let refuse = |what: String| Err(Refusal::new(Why::InvalidTopicName, what));
     if name.is_empty() {

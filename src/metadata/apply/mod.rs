@@ -27,9 +27,11 @@ use super::topic_config::{self, InvalidSetting, Settings, TopicDefaults};
 use super::topic_name;
 use crate::request::{CreatedTopic, DeletedTopic, Refusal, Why};
 
+/// Maximum number of topics in a cluster.
 pub const TOPICS_MAX: usize = 100_000;
 /// Maximum number of replicas per node, on average over the nodes of the cluster.
 pub const REPLICAS_PER_NODE_MAX: usize = 100_000;
+/// Maximum number of partitions of one topic.
 pub const PARTITIONS_PER_TOPIC_MAX: usize = 10_000;
 /// Maximum number of replicas of one partition.
 pub const REPLICAS_MAX: usize = 32;
@@ -37,28 +39,39 @@ pub const REPLICAS_MAX: usize = 32;
 /// The result of one command. Lists have one result per item, in the order of the command's items.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
+    /// Result of [`Command::RegisterNode`].
     Registered(Result<(), Refusal>),
+    /// One result per topic of [`Command::CreateTopics`] or [`Command::CreateStaged`].
     Created(Vec<Result<CreatedTopic, Refusal>>),
+    /// One result per topic of [`Command::DeleteTopics`].
     Deleted(Vec<Result<DeletedTopic, Refusal>>),
+    /// One result per topic of [`Command::CreatePartitions`] or [`Command::GrowStaged`].
     Grown(Vec<Result<(), Refusal>>),
+    /// One result per topic of [`Command::SetTopicConfig`].
     TopicConfigSet(Vec<Result<(), Refusal>>),
+    /// Result of [`Command::SetClusterConfig`].
     ClusterConfigSet(Result<(), Refusal>),
     /// The first of the reserved producer ids.
     ProducerIds(Result<ProducerId, Refusal>),
     /// Result of [`Command::FenceNode`], [`Command::UnfenceNode`], [`Command::StopNode`] and [`Command::LoseDisk`].
     Fenced(Result<(), Refusal>),
+    /// Result of [`Command::RemoveNode`].
     NodeRemoved(Result<(), Refusal>),
+    /// Result of [`Command::TakeControl`].
     ControlTaken(Result<(), Refusal>),
+    /// Result of [`Command::SetFeatureLevel`].
     FeatureLevelSet(Result<(), Refusal>),
+    /// Result of [`Command::SetNodeConfig`].
     NodeConfigSet(Result<(), Refusal>),
-    /// One result for each partition that the command names, in the same order.
+    /// One result per partition of [`Command::AlterIsr`].
     IsrAltered(Vec<Result<(), Refusal>>),
-    /// One result for each partition that the command names, in the same order.
+    /// One result per partition of [`Command::ElectLeaders`].
     Elected(Vec<Result<(), Refusal>>),
-    /// One result for each partition that the command names, in the same order.
+    /// One result per partition of [`Command::Reassign`].
     Reassigned(Vec<Result<(), Refusal>>),
+    /// Result of [`Command::Stage`].
     Staged(Result<(), Refusal>),
-    /// One result for each group that the command names, in the same order.
+    /// One result per change of [`Command::ChangeGroups`].
     GroupsChanged(Vec<Result<(), Refusal>>),
 }
 

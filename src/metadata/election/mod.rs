@@ -20,8 +20,11 @@ use super::image::{NodeInfo, PartitionState};
 /// The state that a partition is to change to. [`settle`] derives the leader, the ELR and the epochs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Target {
+    /// All replicas, including `adding` and `removing`, in order of preference as leader.
     pub replicas: Vec<NodeId>,
+    /// Replicas that a reassignment adds: a subset of `replicas`.
     pub adding: Vec<NodeId>,
+    /// Replicas that are dropped when the reassignment completes: a subset of `replicas`.
     pub removing: Vec<NodeId>,
     /// The new in-sync replicas. Nodes that are not in `replicas` are ignored.
     pub isr: Vec<NodeId>,
@@ -29,6 +32,7 @@ pub struct Target {
     pub lost: Option<NodeId>,
     /// The last leader of a partition that has none now: see [`PartitionState::last_leader`].
     pub last_leader: Option<NodeId>,
+    /// The rule that decides whether the leader is replaced.
     pub elect: Elect,
 }
 
@@ -69,9 +73,11 @@ pub enum Elect {
 /// The settings and nodes by which leaders are elected, from the image.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules<'a> {
+    /// The topic's `min.insync.replicas`, not yet capped at the partition's replica count.
     pub isr_min: usize,
     /// Whether the topic allows a leader that may lack acknowledged records.
     pub unclean: bool,
+    /// All registered nodes, including fenced and stopping nodes.
     pub nodes: &'a OrdMap<NodeId, Arc<NodeInfo>>,
 }
 

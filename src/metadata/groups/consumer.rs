@@ -1,8 +1,8 @@
 //! Groups with the consumer protocol (KIP-848) as the metadata log holds them.
 //!
-//! Such a group has an epoch, which grows with every change of its members, their subscriptions, or the partitions of
-//! their topics. The target is the assignment that the group wants in that epoch. Each member goes there on its own: it
-//! first gives up what others are to get, and then has the target's epoch.
+//! The group epoch grows with every change to the members, their subscriptions, or the partitions of their topics. The
+//! coordinator then computes a target assignment. Each member reconciles independently: it first revokes the partitions
+//! that move to other members, and then advances to the epoch of the target assignment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,22 +19,29 @@ pub type Assigned = BTreeMap<TopicId, BTreeMap<u32, i32>>;
 /// The epoch of a static member that has left and may come back until its session ends.
 pub const AWAY: i32 = -2;
 
+/// The stored state of a group that uses the consumer protocol (KIP-848).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ConsumerGroup {
+    /// The group epoch, which grows when members, subscriptions or the subscribed topics' partitions change.
     pub epoch: i32,
     /// The epoch for which the members' targets were computed: at most `epoch`.
     pub target_epoch: i32,
-    /// When the group became empty, in ms since the epoch of the clock.
+    /// When the group became empty, in ms since the Unix epoch.
     pub since_ms: i64,
+    /// The members, by member id.
     pub members: BTreeMap<String, Arc<ConsumerMember>>,
 }
 
+/// The stored state of one member of a [`ConsumerGroup`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ConsumerMember {
-    /// The name that a static member keeps when it restarts.
+    /// The `group.instance.id` of a static member (KIP-345); `None` for a dynamic member.
     pub instance: Option<String>,
+    /// The client's `client.rack`; `None` if the client sent no rack.
     pub rack: Option<String>,
+    /// The `client.id` from the member's request header.
     pub client_id: String,
+    /// The client's IP address in Kafka's notation, such as `/10.0.0.1`.
     pub client_host: String,
     /// How long the member may take to give up partitions.
     pub rebalance_timeout_ms: u32,
@@ -42,40 +49,46 @@ pub struct ConsumerMember {
     pub topics: BTreeSet<String>,
     /// A regular expression for the names of further topics. Empty for none.
     pub pattern: String,
+    /// The server-side assignor that the member requests; `None` means no preference.
     pub assignor: Option<Assignor>,
-    /// The epoch that the member has reached: at most the target's, or [`AWAY`].
+    /// The member epoch: at most the group's `target_epoch`, or [`AWAY`].
     pub epoch: i32,
+    /// The member epoch before `epoch`, still accepted from a member that missed a heartbeat response.
     pub previous_epoch: i32,
     /// The partitions that the member may use.
     pub assigned: Assigned,
-    /// The partitions that the member must give up before it goes on. Nobody else has them until then.
+    /// Partitions that the member must revoke before its epoch advances. No other member gets them until then.
     pub revoking: Partitions,
+    /// The member's partitions in the group's target assignment.
     pub target: Partitions,
     /// Present while the member uses the classic protocol.
     pub classic: Option<ClassicProtocols>,
 }
 
-/// What a member with the classic protocol said in its last Join.
+/// The parameters of the last JoinGroup request of a member that uses the classic protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClassicProtocols {
+    /// How long the coordinator waits for a heartbeat before it removes the member.
     pub session_timeout_ms: u32,
     /// The names of the assignors that the member supports, each with its subscription.
     pub protocols: Vec<(String, Bytes)>,
 }
 
-/// Computes the target of a group.
+/// A server-side assignor, which computes the target assignment of a group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum Assignor {
-    /// Gives each member as many partitions as the others, and moves few.
+    /// Balances partition counts across members while moving few partitions.
     #[default]
     Uniform,
-    /// Gives each member neighbouring partitions, the same ones of every topic.
+    /// Gives each member a contiguous range of each topic's partitions, so co-partitioned topics stay aligned.
     Range,
 }
 
 impl Assignor {
+    /// Every supported assignor.
     pub const ALL: [Self; 2] = [Self::Uniform, Self::Range];
 
+    /// Returns the name by which clients select the assignor in `group.remote.assignor`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",
@@ -87,12 +100,15 @@ impl Assignor {
 /// Changes some members of a group with the consumer protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ConsumerUpdate {
-    /// Whether the group has no other members than those of the update.
+    /// Whether `members` replaces the whole membership instead of being merged into it.
     pub is_whole: bool,
+    /// The group epoch after the update.
     pub epoch: i32,
+    /// The epoch of the target assignment after the update: at most `epoch`.
     pub target_epoch: i32,
+    /// When the group became empty, in ms since the Unix epoch.
     pub since_ms: i64,
-    /// New states of members, and `None` for those that are gone.
+    /// The new state of each changed member, by member id; `None` removes the member.
     pub members: Vec<(String, Option<Arc<ConsumerMember>>)>,
 }
 
@@ -121,6 +137,7 @@ impl ConsumerUpdate {
         self.members.iter().map(member).sum::<usize>() + 30
     }
 
+    /// Returns `group` with the update applied.
     pub fn apply(self, mut group: ConsumerGroup) -> ConsumerGroup {
         if self.is_whole {
             group.members.clear();

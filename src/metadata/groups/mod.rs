@@ -22,34 +22,47 @@ pub const CONSUMER: &str = "consumer";
 /// A group in the metadata, of either protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StoredGroup {
+    /// A group that rebalances with JoinGroup and SyncGroup.
     Classic(ClassicGroup),
+    /// A group that rebalances with ConsumerGroupHeartbeat (KIP-848).
     Consumer(ConsumerGroup),
 }
 
 /// The members of a group with the classic protocol and their assignments, as of its last complete rebalance.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClassicGroup {
+    /// The generation id, which grows with each rebalance.
     pub generation: i32,
+    /// The group's protocol type, such as `consumer` or `connect`.
     pub protocol_type: String,
     /// The protocol that the members agreed on. Empty without members.
     pub protocol: String,
     /// The id of the member that computes the assignments. Empty without members.
     pub leader: String,
-    /// When this state began, in ms since the epoch.
+    /// When the group entered the stored state, in ms since the Unix epoch.
     pub since_ms: i64,
+    /// The members of this generation.
     pub members: Vec<ClassicMember>,
 }
 
+/// The stored state of one member of a [`ClassicGroup`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClassicMember {
+    /// The member id, which the coordinator assigned.
     pub id: String,
-    /// The name that a static member keeps when it restarts (KIP-345).
+    /// The `group.instance.id` of a static member (KIP-345); `None` for a dynamic member.
     pub instance: Option<String>,
+    /// The `client.id` from the member's request header.
     pub client_id: String,
+    /// The client's IP address in Kafka's notation, such as `/10.0.0.1`.
     pub client_host: String,
+    /// How long the coordinator waits for a heartbeat before it removes the member.
     pub session_timeout_ms: u32,
+    /// How long the coordinator waits for the member to rejoin during a rebalance.
     pub rebalance_timeout_ms: u32,
+    /// The member's JoinGroup metadata for the selected assignment protocol.
     pub subscription: Bytes,
+    /// The member's assignment, as the group leader encoded it in SyncGroup.
     pub assignment: Bytes,
 }
 
@@ -69,16 +82,22 @@ impl ClassicGroup {
 /// So a coordinator that was replaced changes nothing any more.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupChange {
+    /// The group's name (`group.id`).
     pub group: String,
+    /// The leader epoch of the group's `__consumer_offsets` partition when the change was proposed.
     pub leader_epoch: LeaderEpoch,
+    /// The change to make to the group's stored state.
     pub update: GroupUpdate,
 }
 
+/// A change to the stored state of one group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum GroupUpdate {
+    /// Removes the group from the metadata, if it exists.
     Remove,
     /// The whole state of a group with the classic protocol.
     Classic(ClassicGroup),
+    /// Updates a consumer-protocol group. A missing or classic group is first replaced by an empty consumer group.
     Consumer(ConsumerUpdate),
 }
 

@@ -10,18 +10,49 @@ use super::consumer::{Assignor, ConsumerMember, Partitions};
 /// A request about groups. Each variant is answered by the [`GroupReply`] of the same name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GroupRequest {
+    /// JoinGroup: a classic member joins its group, or rejoins for a rebalance.
     Join(Box<Join>),
+    /// SyncGroup: a classic member fetches its assignment, and the group leader supplies all assignments.
     Sync(Box<Sync>),
+    /// Heartbeat: a classic member keeps its session alive and learns of rebalances.
     Heartbeat(Caller),
+    /// ConsumerGroupHeartbeat: a consumer-protocol member joins, reconciles its assignment or leaves (KIP-848).
     ConsumerHeartbeat(Box<ConsumerHeartbeat>),
-    Leave { group: String, members: Vec<Leaving> },
+    /// LeaveGroup: removes members, at their own or an admin client's request.
+    Leave {
+        /// The group's name (`group.id`).
+        group: String,
+        /// The members to remove.
+        members: Vec<Leaving>,
+    },
+    /// OffsetCommit: stores a group's offsets.
     CommitOffsets(CommitOffsets),
+    /// OffsetFetch: reads a group's committed offsets.
     FetchOffsets(FetchOffsets),
-    DeleteOffsets { group: String, topics: Vec<(String, Vec<i32>)> },
+    /// OffsetDelete: deletes committed offsets of topics that the group is not subscribed to.
+    DeleteOffsets {
+        /// The group's name (`group.id`).
+        group: String,
+        /// The partition indexes, grouped by topic name.
+        topics: Vec<(String, Vec<i32>)>,
+    },
+    /// ListGroups: lists the groups that this node coordinates.
     List(ListFilter),
-    Describe { groups: Vec<String> },
-    DescribeConsumers { groups: Vec<String> },
-    Delete { groups: Vec<String> },
+    /// DescribeGroups: returns the state and members of classic groups.
+    Describe {
+        /// Ids of the groups to describe.
+        groups: Vec<String>,
+    },
+    /// ConsumerGroupDescribe: returns the state and members of consumer-protocol groups.
+    DescribeConsumers {
+        /// Ids of the groups to describe.
+        groups: Vec<String>,
+    },
+    /// DeleteGroups: deletes empty groups with their committed offsets.
+    Delete {
+        /// Ids of the groups to delete.
+        groups: Vec<String>,
+    },
 }
 
 impl GroupRequest {
@@ -46,26 +77,37 @@ impl GroupRequest {
     }
 }
 
-/// A member of a group as it presents itself.
+/// The identity that the sender of a group request claims.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Caller {
+    /// The group's name (`group.id`).
     pub group: String,
-    /// The generation that the member knows; -1 if it names none.
+    /// The sender's generation, or its member epoch in the consumer protocol; -1 if the request has neither.
     pub generation: i32,
-    /// Empty for a client that is not a member.
+    /// The sender's member id; empty for a client that is not a member.
     pub member: String,
+    /// The `group.instance.id` of a static member (KIP-345); `None` for a dynamic member.
     pub instance: Option<String>,
 }
 
+/// A JoinGroup request of the classic protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Join {
+    /// The group's name (`group.id`).
     pub group: String,
+    /// The sender's member id; empty if the coordinator has not assigned an id yet.
     pub member: String,
+    /// The `group.instance.id` of a static member (KIP-345); `None` for a dynamic member.
     pub instance: Option<String>,
+    /// The `client.id` from the member's request header.
     pub client_id: String,
+    /// The client's IP address in Kafka's notation, such as `/10.0.0.1`.
     pub client_host: String,
+    /// How long the coordinator waits for a heartbeat before it removes the member.
     pub session_timeout_ms: i32,
+    /// How long the coordinator waits for the member to rejoin during a rebalance.
     pub rebalance_timeout_ms: i32,
+    /// The group's protocol type, such as `consumer` or `connect`.
     pub protocol_type: String,
     /// The assignment protocols that the member supports, the preferred one first, each with its subscription.
     pub protocols: Vec<(String, Bytes)>,
@@ -75,103 +117,136 @@ pub struct Join {
     pub may_skip_assignment: bool,
 }
 
+/// A SyncGroup request of the classic protocol.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sync {
+    /// The sending member and the generation that it joined.
     pub caller: Caller,
+    /// The protocol type that the member expects (KIP-559); `None` skips the check.
     pub protocol_type: Option<String>,
+    /// The assignment protocol that the member expects (KIP-559); `None` skips the check.
     pub protocol: Option<String>,
     /// The assignment of each member, from the leader.
     pub assignments: Vec<(String, Bytes)>,
 }
 
-/// A heartbeat of a member with the consumer protocol, which does everything: the member joins, tells what it has, and
-/// leaves with it. What is `None` has not changed since the last one.
+/// A ConsumerGroupHeartbeat request (KIP-848), with which a member joins, reports its partitions or leaves.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConsumerHeartbeat {
+    /// The group's name (`group.id`).
     pub group: String,
+    /// The sender's member id.
     pub member: String,
-    /// The epoch that the member has reached. 0 joins, [`LEAVE`] leaves, and [`AWAY`](super::consumer::AWAY) leaves for a
-    /// restart.
+    /// The member epoch: 0 to join, [`LEAVE`] to leave, or [`AWAY`](super::consumer::AWAY) to leave for a restart.
     pub epoch: i32,
+    /// The `group.instance.id` of a static member; `None` if unset or unchanged.
     pub instance: Option<String>,
+    /// The client's `client.rack`; `None` if unset or unchanged.
     pub rack: Option<String>,
+    /// The `client.id` from the member's request header.
     pub client_id: String,
+    /// The client's IP address in Kafka's notation, such as `/10.0.0.1`.
     pub client_host: String,
+    /// How long the member may take to revoke partitions; `None` if unchanged.
     pub rebalance_timeout_ms: Option<u32>,
+    /// Names of the subscribed topics; `None` if unchanged.
     pub topics: Option<BTreeSet<String>>,
+    /// A regular expression for further subscribed topics; empty to clear it, `None` if unchanged.
     pub pattern: Option<String>,
+    /// The server-side assignor that the member requests; `None` if unset or unchanged.
     pub assignor: Option<Assignor>,
-    /// The partitions that the member has at the moment.
+    /// The partitions that the member currently owns; `None` if unchanged.
     pub owned: Option<Partitions>,
 }
 
 /// The epoch with which a member leaves its group.
 pub const LEAVE: i32 = -1;
 
+/// A member that a LeaveGroup request removes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Leaving {
+    /// The member id; may be empty if `instance` identifies the member.
     pub member: String,
+    /// The `group.instance.id` of a static member (KIP-345); `None` for a dynamic member.
     pub instance: Option<String>,
 }
 
+/// An OffsetCommit request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CommitOffsets {
+    /// The group and the committing member. A client that is not a member sends generation -1.
     pub caller: Caller,
+    /// The offsets to commit, by topic name and partition index.
     pub topics: Vec<(String, Vec<(i32, Committed)>)>,
-    /// Whether the client understands that a group does not exist.
+    /// Whether the client understands `GROUP_ID_NOT_FOUND` and member epochs (OffsetCommit version 9 or later).
     pub knows_missing_groups: bool,
 }
 
 /// A committed offset of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Committed {
+    /// Offset of the next record that the group will consume.
     pub offset: i64,
     /// The leader epoch of the last record before the offset; -1 if it is not known.
     pub leader_epoch: i32,
+    /// Opaque text that the client stores with the offset.
     pub metadata: String,
 }
 
+/// An OffsetFetch request for one group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FetchOffsets {
+    /// The group's name (`group.id`).
     pub group: String,
     /// The partitions to look up; `None` means all that have a committed offset.
     pub topics: Option<Vec<(String, Vec<i32>)>>,
-    /// The member that asks, with its epoch, if it says so.
+    /// The sender's member id and member epoch; `None` if the request names no member.
     pub member: Option<(String, i32)>,
 }
 
 /// The committed offset of each partition, if it has one, by topic.
 pub type FetchedOffsets = Vec<(String, Vec<(i32, Option<Committed>)>)>;
 
+/// The filters of a ListGroups request. A group must match both.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ListFilter {
-    /// Names of states in lower case. Empty for all.
+    /// The group states to list, in lower case; empty means all states.
     pub states: Vec<String>,
-    /// Names of types in lower case. Empty for all.
+    /// The group types to list, in lower case; empty means all types.
     pub types: Vec<String>,
 }
 
+/// The coordinator's reply to a [`GroupRequest`], in the variant that is named like the request's.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GroupReply {
+    /// The generation that the member joined, or why it could not join.
     Join(Result<Box<Joined>, JoinRefused>),
+    /// The member's assignment, sent once it is available.
     Sync(Result<Synced, GroupError>),
+    /// Whether the heartbeat was accepted; [`GroupError::Rebalancing`] tells the member to rejoin.
     Heartbeat(Result<(), GroupError>),
+    /// The member's epoch and any change to its assignment.
     ConsumerHeartbeat(Result<MemberState, GroupError>),
     /// One result for each member that the request names, or the error for all.
     Leave(Result<Vec<Result<(), GroupError>>, GroupError>),
     /// One result for all partitions.
     CommitOffsets(Result<(), GroupError>),
+    /// The committed offsets, or an error for the whole group.
     FetchOffsets(Result<FetchedOffsets, GroupError>),
     /// One result for each partition that the request names, or the error for all.
     DeleteOffsets(Result<Vec<Result<(), GroupError>>, GroupError>),
+    /// The groups that this node coordinates and that match the filters.
     List(Result<Vec<Listed>, GroupError>),
+    /// One description or error per group, in request order.
     Describe(Vec<Result<Described, GroupError>>),
+    /// One description or error per group, in request order.
     DescribeConsumers(Vec<Result<DescribedConsumers, GroupError>>),
+    /// One result per group, in request order.
     Delete(Vec<Result<(), GroupError>>),
 }
 
 impl GroupReply {
-    /// Turns the reply to a request of a member into a refusal, because what it tells could not be stored.
+    /// Turns a reply to a member into `error`, for use when the group change that it reports could not be stored.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),
@@ -183,131 +258,192 @@ impl GroupReply {
     }
 }
 
-/// What a member with the consumer protocol is to know.
+/// A successful ConsumerGroupHeartbeat response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberState {
+    /// The member id to use in later requests.
     pub member: String,
+    /// The member epoch to use in later requests; negative once the member has left.
     pub epoch: i32,
-    /// The partitions that the member may use; `None` if they are the same as before.
+    /// The partitions that the member may use; `None` if unchanged.
     pub assigned: Option<Partitions>,
 }
 
+/// A successful JoinGroup response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Joined {
+    /// The generation that the member joined.
     pub generation: i32,
+    /// The group's protocol type, such as `consumer` or `connect`.
     pub protocol_type: String,
+    /// The assignment protocol that the coordinator selected, such as `range`.
     pub protocol: String,
+    /// Member id of the group leader, which computes the assignments.
     pub leader: String,
+    /// The member id to use in later requests.
     pub member: String,
+    /// Whether the group leader must keep the current assignment instead of computing a new one (KIP-814).
     pub skip_assignment: bool,
-    /// For the leader: all members with their subscriptions.
+    /// All members with their subscriptions if the recipient is the group leader; otherwise empty.
     pub members: Vec<JoinedMember>,
 }
 
+/// A member as listed in the group leader's JoinGroup response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct JoinedMember {
+    /// The member id, which the coordinator assigned.
     pub id: String,
+    /// The `group.instance.id` of a static member (KIP-345); `None` for a dynamic member.
     pub instance: Option<String>,
+    /// The member's JoinGroup metadata for the selected assignment protocol.
     pub subscription: Bytes,
 }
 
-/// Why a member cannot join, and the id that it is known by or should join with.
+/// A failed JoinGroup response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JoinRefused {
+    /// Why the member could not join.
     pub error: GroupError,
+    /// The sender's member id or, with [`GroupError::MemberIdRequired`], the new id to rejoin with.
     pub member: String,
 }
 
+/// A successful SyncGroup response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Synced {
+    /// The group's protocol type, such as `consumer` or `connect`.
     pub protocol_type: String,
+    /// The assignment protocol that the coordinator selected, such as `range`.
     pub protocol: String,
+    /// The member's assignment, encoded as the group's protocol type defines.
     pub assignment: Bytes,
 }
 
+/// One group in a ListGroups response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listed {
+    /// The group's name (`group.id`).
     pub group: String,
-    /// `classic` or `consumer`.
+    /// The group type: `classic` or `consumer`.
     pub kind: &'static str,
+    /// The group's protocol type, such as `consumer` or `connect`.
     pub protocol_type: String,
+    /// Kafka's name for the group's state, such as `Stable` or `Empty`.
     pub state: &'static str,
 }
 
+/// One classic group in a DescribeGroups response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Described {
+    /// Kafka's name for the group's state, such as `Stable` or `Empty`.
     pub state: &'static str,
+    /// The group's protocol type, such as `consumer` or `connect`.
     pub protocol_type: String,
+    /// The selected assignment protocol; empty unless the group is stable.
     pub protocol: String,
+    /// The group's current members.
     pub members: Vec<DescribedMember>,
 }
 
+/// One member in a DescribeGroups response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DescribedMember {
+    /// The member id, which the coordinator assigned.
     pub id: String,
+    /// The `group.instance.id` of a static member (KIP-345); `None` for a dynamic member.
     pub instance: Option<String>,
+    /// The `client.id` from the member's request header.
     pub client_id: String,
+    /// The client's IP address in Kafka's notation, such as `/10.0.0.1`.
     pub client_host: String,
+    /// The member's JoinGroup metadata for the selected protocol; empty unless the group is stable.
     pub subscription: Bytes,
+    /// The member's assignment as the group leader encoded it; empty unless the group is stable.
     pub assignment: Bytes,
 }
 
+/// One consumer-protocol group in a ConsumerGroupDescribe response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DescribedConsumers {
+    /// Kafka's name for the group's state, such as `Stable` or `Reconciling`.
     pub state: &'static str,
+    /// The group epoch, which grows when members, subscriptions or the subscribed topics' partitions change.
     pub epoch: i32,
+    /// The group epoch for which the target assignment was computed: at most `epoch`.
     pub target_epoch: i32,
+    /// The assignor that most members request; `Uniform` on a tie.
     pub assignor: Assignor,
+    /// The group's current members, each with its member id.
     pub members: Vec<(String, Arc<ConsumerMember>)>,
 }
 
 /// Why a coordinator refuses a request. The client protocol maps each reason to its own code, in one place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GroupError {
+    /// This node does not coordinate the group; the client must look up the coordinator again.
     #[error("this node does not coordinate the group")]
     NotCoordinator,
+    /// The coordinator is still loading committed offsets; the client should retry.
     #[error("the coordinator is still reading the group's offsets")]
     Loading,
+    /// The group cannot be served now, for example because a write failed or the group is being deleted.
     #[error("the group has no coordinator at the moment")]
     NotAvailable,
+    /// The group id is empty.
     #[error("the name of the group is empty")]
     InvalidGroup,
+    /// The group has no member with the given id.
     #[error("the group has no such member")]
     UnknownMember,
+    /// Another member has taken over the sender's `group.instance.id`.
     #[error("another member has joined with the same instance id")]
     FencedInstance,
+    /// The request's generation is not the group's current generation.
     #[error("the generation is not the group's present one")]
     IllegalGeneration,
+    /// The member's protocol type or assignment protocols do not match the group's.
     #[error("the members of the group have no assignment protocol in common")]
     InconsistentProtocol,
+    /// The session timeout is outside the range that the coordinator allows.
     #[error("the session timeout is out of range")]
     InvalidSessionTimeout,
+    /// The group is rebalancing, so the member must rejoin.
     #[error("the group is rebalancing")]
     Rebalancing,
+    /// A new member must repeat JoinGroup with the member id from the response (KIP-394).
     #[error("a new member must join with the id that it was given")]
     MemberIdRequired,
+    /// The group's stored state would exceed [`GROUP_BYTES_MAX`](super::GROUP_BYTES_MAX).
     #[error("the group has too many members")]
     GroupFull,
+    /// No group of the requested type has the given id.
     #[error("the group does not exist")]
     UnknownGroup,
+    /// The operation requires a group without members.
     #[error("the group still has members")]
     NotEmpty,
+    /// The offsets cannot be deleted while a member is subscribed to their topic.
     #[error("a member of the group is subscribed to the topic")]
     Subscribed,
+    /// The heartbeat has a wrong member epoch; the member must give up all partitions and rejoin.
     #[error("the member is not in this epoch: it must give up all partitions and join again")]
     FencedEpoch,
+    /// Another member still holds the `group.instance.id` that the sender tries to join with.
     #[error("another member uses this instance id and has not left")]
     UnreleasedInstance,
+    /// The member epoch in an OffsetCommit or OffsetFetch request is not valid for the member or its partitions.
     #[error("the member was not assigned the partition in this epoch")]
     StaleEpoch,
+    /// The subscription pattern is not a valid regular expression.
     #[error("the subscription's pattern is not a valid regular expression")]
     InvalidPattern,
+    /// A consumer-protocol member sent an OffsetCommit older than version 9, which has no member epoch.
     #[error("this version of the request cannot name the epoch of a member")]
     UnsupportedVersion,
 }
 
 impl GroupError {
-    /// Whether the node could not judge the request, so that the client asks again, perhaps at another node.
+    /// Whether the coordinator has moved or is unavailable, so that the client should retry, possibly at another node.
     pub fn is_about_coordinator(self) -> bool {
         matches!(self, Self::NotCoordinator | Self::Loading | Self::NotAvailable)
     }

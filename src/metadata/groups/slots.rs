@@ -11,7 +11,7 @@ use crate::request::NewTopic;
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// Number of partitions with which the topic is created.
 pub const SLOTS: u32 = 50;
-/// Number of replicas of the topic, in clusters with as many nodes.
+/// Replication factor of the offsets topic, if the cluster has enough nodes.
 pub const REPLICAS: usize = 3;
 
 /// Returns the topic of committed offsets as it is created when it is first needed.
@@ -35,11 +35,14 @@ pub fn slot_of(group: &str, slots: usize) -> PartitionIndex {
     PartitionIndex(hash.checked_abs().unwrap_or(0).unsigned_abs() % slots)
 }
 
-/// The slot of a group: the partition, and who coordinates its groups in which epoch.
+/// The `__consumer_offsets` partition that a group maps to, with its current leader and leader epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Slot {
+    /// The partition that holds the group's committed offsets.
     pub partition: PartitionId,
+    /// The partition's leader, which coordinates the group; `None` while the partition has no leader.
     pub coordinator: Option<NodeId>,
+    /// The partition's leader epoch, which fences changes from earlier coordinators.
     pub epoch: LeaderEpoch,
 }
 

@@ -60,6 +60,7 @@ pub const VIRTUAL_NODES: u32 = 150;
 /// Maximum number of points that each node has on the hash ring.
 /// More points would take time and not make the load more even.
 pub const VIRTUAL_NODES_MAX: u32 = 4096;
+/// Maximum number of nodes that placement accepts as input.
 pub const NODES_MAX: usize = 4096;
 /// With at least this many replicas per node, [`Strategy::ConsistentHash`] keeps every node within 15 % of the mean,
 /// where capacities and racks allow it. With fewer, a single replica is too large a part of the mean.
@@ -82,6 +83,7 @@ pub enum Strategy {
 /// A strategy with its settings and the rack constraint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Placement {
+    /// How to choose among the nodes that satisfy the capacity and rack constraints.
     pub strategy: Strategy,
     /// Number of points that each node has on the hash ring of
     /// [`Strategy::ConsistentHash`]: 1 to [`VIRTUAL_NODES_MAX`].
@@ -99,7 +101,9 @@ impl Default for Placement {
 /// A node that replicas can be placed on: it is not fenced, not shutting down, and takes replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeView {
+    /// The node's id, which must be unique in the list of nodes.
     pub id: NodeId,
+    /// The node's rack; with `None`, the node counts as a rack of its own.
     pub rack: Option<String>,
     /// Maximum number of replicas that the node may hold; `None` means no bound.
     pub replicas_max: Option<u32>,
@@ -121,6 +125,7 @@ pub struct Load {
 /// Number of replicas and of preferred leaderships on one node: `leaders <= replicas`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeLoad {
+    /// Number of replicas that the node holds, across all topics.
     pub replicas: u32,
     /// Number of partitions of which the node is the preferred leader.
     pub leaders: u32,
@@ -141,6 +146,7 @@ impl Load {
         self.nodes.insert(node, load);
     }
 
+    /// Returns the node's load, which is zero for an unknown node.
     pub fn of(&self, node: NodeId) -> NodeLoad {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
@@ -162,9 +168,11 @@ impl<'a> FromIterator<&'a [NodeId]> for Load {
 /// Partitions that are about to be created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewPartitions {
+    /// The partitions' topic, whose id is hashed to find their points on the hash ring.
     pub topic: TopicId,
     /// Index of the first new partition: 0 for a new topic.
     pub first: PartitionIndex,
+    /// Number of partitions to place.
     pub count: usize,
     /// Number of replicas of each partition.
     pub factor: usize,
@@ -173,7 +181,9 @@ pub struct NewPartitions {
 /// One partition and its replicas, the preferred leader first.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Placed {
+    /// The partition that the replicas belong to.
     pub partition: PartitionId,
+    /// The distinct nodes that currently hold a replica, the preferred leader first.
     pub replicas: Vec<NodeId>,
 }
 
@@ -192,34 +202,59 @@ pub enum Change {
     /// The replicas of these nodes move to others, because the nodes are dead or will be removed.
     Leave(Vec<NodeId>),
     /// `with` takes the place of `dead`.
-    Replace { dead: NodeId, with: NodeId },
+    Replace {
+        /// The node whose replicas move away.
+        dead: NodeId,
+        /// The node that receives as many of the dead node's replicas as it can take.
+        with: NodeId,
+    },
 }
 
+/// Why replicas cannot be placed, or their moves cannot be planned.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlacementError {
+    /// The replication factor is 0.
     #[error("a partition needs at least one replica")]
     NoReplicas,
+    /// The replication factor exceeds the number of available nodes.
     #[error(
         "{factor} replicas need {factor} nodes, but only {nodes} can take replicas: start more nodes, or ask for fewer \
          replicas"
     )]
-    TooFewNodes { factor: usize, nodes: usize },
+    TooFewNodes {
+        /// The requested replication factor.
+        factor: usize,
+        /// Number of nodes that can take replicas.
+        nodes: usize,
+    },
+    /// The new replicas do not fit within the nodes' `replicas_max` limits.
     #[error(
         "{wanted} more replicas exceed the capacity of the nodes, which have room for {room} on distinct nodes: raise \
          their bound or add nodes"
     )]
-    NoRoom { wanted: u64, room: u64 },
+    NoRoom {
+        /// Number of replicas to place: partitions times replication factor.
+        wanted: u64,
+        /// Number of replicas that fit, with at most one replica of each partition per node.
+        room: u64,
+    },
+    /// The list of nodes is longer than [`NODES_MAX`].
     #[error("replicas cannot be placed on more than {NODES_MAX} nodes")]
     TooManyNodes,
+    /// The list of nodes contains this node twice.
     #[error("node {0} is in the list of nodes twice")]
     NodeTwice(NodeId),
+    /// A joining or replacement node is missing from the list of nodes.
     #[error("node {0} joins, but is not among the nodes that take replicas")]
     UnknownNode(NodeId),
+    /// A leaving or dead node is still in the list of nodes.
     #[error("node {0} leaves, but is still among the nodes that take replicas")]
     StillThere(NodeId),
+    /// A partition lists one node twice among its replicas.
     #[error("partition {0} has node {1} twice among its replicas")]
     ReplicaTwice(PartitionId, NodeId),
+    /// `virtual_nodes` is 0 or above [`VIRTUAL_NODES_MAX`].
     #[error("`virtual_nodes` must be 1 to {VIRTUAL_NODES_MAX}, not {0}")]
     VirtualNodes(u32),
 }

@@ -16,6 +16,7 @@ const SHOWN_MAX: usize = 20;
 /// The replicas to move and the leaders to change because nodes join, leave or are replaced.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MovePlan {
+    /// The membership change that the plan was made for.
     pub change: Change,
     /// Total number of replicas of all partitions before the change.
     pub replicas: u64,
@@ -31,18 +32,26 @@ pub struct MovePlan {
 /// The replicas and preferred leaderships of one node before and after a plan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeChange {
+    /// The node that the counts describe.
     pub node: NodeId,
+    /// Number of replicas on the node before the plan starts.
     pub replicas_before: u32,
+    /// Number of replicas on the node once the plan is complete.
     pub replicas_after: u32,
+    /// Number of partitions with the node as preferred leader before the plan starts.
     pub leaders_before: u32,
+    /// Number of partitions with the node as preferred leader once the plan is complete.
     pub leaders_after: u32,
 }
 
 /// The replicas of one partition before and after a plan. The preferred leader is the first of each list.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartitionChange {
+    /// The partition whose replicas move or are reordered.
     pub partition: PartitionId,
+    /// The replicas before the plan starts.
     pub before: Vec<NodeId>,
+    /// The replicas once the plan is complete; fewer than `before` if no node has room for a replica.
     pub after: Vec<NodeId>,
 }
 
@@ -64,6 +73,7 @@ impl MovePlan {
         self.partitions.iter().map(PartitionChange::moves).sum()
     }
 
+    /// Whether the plan changes neither replicas nor preferred leaders.
     pub fn is_empty(&self) -> bool {
         self.partitions.is_empty()
     }
