@@ -7,16 +7,24 @@ use std::process::ExitCode;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ExitStatus {
+    /// The command succeeded, or the node stopped cleanly.
     Ok = 0,
+    /// The configuration is invalid, or the node refused the command.
     Refused = 1,
+    /// The command line is invalid.
     Usage = 2,
+    /// The host lacks something that the node needs, such as a port, a permission, io_uring or a core.
     Environment = 3,
+    /// No node answers at the bootstrap or admin address.
     Unreachable = 4,
+    /// The storage failed or is damaged, or the node ended on an internal error.
     Storage = 5,
+    /// `highwater log inspect` found damage.
     Damaged = 6,
 }
 
 impl ExitStatus {
+    /// Every exit status, in numeric order.
     pub const ALL: [Self; 7] = [
         Self::Ok,
         Self::Refused,
@@ -58,11 +66,14 @@ impl From<ExitStatus> for ExitCode {
 /// A failed command: its exit status and a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
+    /// The status with which the process exits.
     pub status: ExitStatus,
+    /// What went wrong, in words for the user.
     pub message: String,
 }
 
 impl Failure {
+    /// Creates a failure that is displayed as `message` and has the exit status `status`.
     pub fn new(status: ExitStatus, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
     }

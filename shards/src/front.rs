@@ -27,6 +27,7 @@ pub trait Front: Sized + 'static {
     /// Describes this protocol in the log line about a client that speaks another one.
     const PROTOCOL: &'static str = "frames of the node's own protocol";
 
+    /// Creates the session of a new connection from the client at `peer`.
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Self::Session;
 
     /// Handles one whole frame, without its length prefix. Every frame is
@@ -37,6 +38,7 @@ pub trait Front: Sized + 'static {
     /// `token`. The session must ignore the answer if it no longer waits for it.
     fn on_answer(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token, answer: Answer);
 
+    /// Handles the control core's reply to the request that the session sent with `token`.
     fn on_reply(
         &mut self,
         cx: &mut Cx<'_, Self>,
@@ -70,16 +72,16 @@ pub trait Front: Sized + 'static {
         i64::MAX
     }
 
-    /// Whether clients of this listener send other frames than those that begin with their length as 4 bytes, or none. Then
-    /// [`Self::on_frame`] gets all bytes as they come, in pieces of any size. Listeners count in the order in which the shard
-    /// was given their addresses.
+    /// Whether this listener carries a raw byte stream instead of frames with a 4-byte length prefix.
+    /// If so, [`Self::on_frame`] gets the bytes as they arrive, in pieces of any size.
+    /// Listeners are numbered in the order in which the shard was given their addresses.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn is_raw(&self, listener: u8) -> bool {
         false
     }
 
-    /// Whether the program itself has a session, [`ConnId::INSIDE`], which needs no connection. It gets an empty frame when
-    /// the metadata has changed, and when somebody has knocked at the shard's gate. What it sends is lost.
+    /// Whether the embedding program has a session without a socket, [`ConnId::INSIDE`]. The session gets an empty
+    /// frame after each metadata change and each call of `Gate::knock`. Bytes that it sends are discarded.
     fn has_inside(&self) -> bool {
         false
     }
@@ -110,9 +112,13 @@ pub trait Front: Sized + 'static {
 /// The context of one call to a session: what it can see, and the actions that it asks for.
 #[derive(Debug)]
 pub struct Cx<'a, F: Front> {
+    /// The monotonic time of this call.
     pub now: Instant,
+    /// The shard on which the session runs.
     pub shard: ShardId,
+    /// The session's connection.
     pub conn: ConnId,
+    /// The latest metadata image that the shard has applied.
     pub view: &'a F::View,
     /// The actions that the session asks for. The shard carries them out in this order after the call.
     pub acts: &'a mut Vec<Act<F>>,
@@ -121,35 +127,50 @@ pub struct Cx<'a, F: Front> {
 /// An action that a session asks its shard for.
 #[derive(Debug)]
 pub enum Act<F: Front> {
+    /// Submits an operation on a partition. The answer arrives in [`Front::on_answer`].
     Submit {
+        /// The shard of this node that owns the partition.
         shard: ShardId,
+        /// The partition that the operation targets.
         partition: PartitionId,
+        /// Identifies the operation in its answer.
         token: Token,
+        /// The operation to execute.
         op: Op,
     },
+    /// Sends a request to the control core. The reply arrives in [`Front::on_reply`].
     Ask {
+        /// Identifies the request in its reply.
         token: Token,
+        /// What the control core is asked to do.
         request: F::Request,
     },
     /// Sends bytes to the client. The parts are written one after the other without being copied.
     Send {
+        /// The bytes to write, including any length prefixes.
         parts: Vec<Bytes>,
     },
+    /// Sets or moves a timer of the session. Its expiry calls [`Front::on_timeout`].
     SetTimer {
+        /// Identifies the timer within the session.
         token: Token,
+        /// The time at which the timer expires.
         at: Instant,
     },
+    /// Cancels a timer of the session, if it is set.
     CancelTimer {
+        /// The token with which the timer was set.
         token: Token,
     },
     /// Closes the connection once everything sent before has been written, or once the idle timeout has passed.
     Close {
+        /// The reason under which the closed connection is counted.
         reason: CloseReason,
     },
 }
 
 impl<F: Front> Act<F> {
-    /// Returns the same action for a protocol that carries this one.
+    /// Converts the action for a protocol `G` that wraps `F`.
     pub fn into_act_of<G: Front<Request = F::Request>>(self) -> Act<G> {
         match self {
             Self::Submit { shard, partition, token, op } => Act::Submit { shard, partition, token, op },
@@ -163,26 +184,32 @@ impl<F: Front> Act<F> {
 }
 
 impl<F: Front> Cx<'_, F> {
+    /// Submits `op` to `shard`, the owner of `partition`. [`Front::on_answer`] gets the answer with `token`.
     pub fn submit(&mut self, shard: ShardId, partition: PartitionId, token: Token, op: Op) {
         self.acts.push(Act::Submit { shard, partition, token, op });
     }
 
+    /// Sends `request` to the control core. [`Front::on_reply`] gets the reply with `token`.
     pub fn ask(&mut self, token: Token, request: F::Request) {
         self.acts.push(Act::Ask { token, request });
     }
 
+    /// Sends `parts` to the client in order. No length prefix is added.
     pub fn send(&mut self, parts: Vec<Bytes>) {
         self.acts.push(Act::Send { parts });
     }
 
+    /// Sets or moves the timer `token`, so that [`Front::on_timeout`] is called at the time `at`.
     pub fn set_timer(&mut self, token: Token, at: Instant) {
         self.acts.push(Act::SetTimer { token, at });
     }
 
+    /// Cancels the timer `token`, if it is set.
     pub fn cancel_timer(&mut self, token: Token) {
         self.acts.push(Act::CancelTimer { token });
     }
 
+    /// Closes the connection once the queued bytes are written, or once the idle timeout has passed.
     pub fn close(&mut self, reason: CloseReason) {
         self.acts.push(Act::Close { reason });
     }
@@ -203,6 +230,7 @@ pub enum CloseReason {
     UnansweredError,
     /// The node has reached its limit on connections.
     TooMany,
+    /// The shard is shutting down.
     Stopping,
     /// The connection was replaced by a newer one to the same peer, or is not needed any more to follow partitions.
     Superseded,

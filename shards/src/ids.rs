@@ -58,6 +58,7 @@ number! {
     RegistrationEpoch(u64)
 }
 number! {
+    /// The id of an idempotent producer, which it obtains with InitProducerId.
     ProducerId(u64)
 }
 number! {
@@ -74,9 +75,9 @@ number! {
 }
 
 impl ConnId {
-    /// Stands for the program itself among the connections, see [`crate::front::Front::has_inside`].
+    /// The connection id of the embedding program's session, see [`crate::front::Front::has_inside`].
     pub const INSIDE: Self = Self(u64::MAX - 1);
-    /// The place of the bits that hold the listener.
+    /// The bit position of the listener index within a connection id.
     pub const LISTENER_SHIFT: u32 = 56;
 
     /// Returns the index of the address that the client connected to, in the order of the shard's listeners.
@@ -86,6 +87,7 @@ impl ConnId {
 }
 
 impl Offset {
+    /// The offset of the first record ever appended to a partition.
     pub const ZERO: Self = Self(0);
 
     /// Returns the offset that is `n` records later.
@@ -128,6 +130,7 @@ impl TopicId {
         self.0.to_be_bytes()
     }
 
+    /// Reads an id from 16 big-endian bytes.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(u128::from_be_bytes(bytes))
     }
@@ -159,7 +162,9 @@ impl fmt::Debug for TopicId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct PartitionId {
+    /// The topic to which the partition belongs.
     pub topic: TopicId,
+    /// The partition's number within the topic, counted from 0.
     pub index: PartitionIndex,
 }
 

@@ -21,8 +21,11 @@ pub struct Token(pub u64);
 /// The session that receives the answer to an operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ReplyTo {
+    /// The shard on which the session runs.
     pub shard: ShardId,
+    /// The session's connection.
     pub conn: ConnId,
+    /// The token that the session chose for the operation.
     pub token: Token,
 }
 
@@ -46,10 +49,12 @@ pub enum Op {
     /// answer is an error, but the batches before it stay in the log. To the producer this looks like a lost answer.
     /// An idempotent producer sends one batch at a time, so its records are not duplicated when it tries again.
     Append {
+        /// How far the records must be replicated before the client is answered.
         acks: Acks,
         /// Time at which the operation is answered with
         /// [`PartitionError::TimedOut`] if it still waits for other replicas.
         deadline: Instant,
+        /// The encoded record batches, as the producer sent them.
         records: Bytes,
     },
     /// Reads complete batches below the high watermark, beginning with the batch that holds `offset`.
@@ -62,7 +67,9 @@ pub enum Op {
         nearer: Vec<NodeId>,
         /// The leader epoch that the client believes to be current (R4).
         current_epoch: Option<LeaderEpoch>,
+        /// The offset of the first record that the client wants.
         offset: Offset,
+        /// Maximum size of the returned batches together; `first_batch_whole` allows one exception.
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
@@ -73,13 +80,18 @@ pub enum Op {
     },
     /// Ends the watch that the [`Self::Read`] with the same token began. There is no answer.
     Unwatch,
+    /// Looks up an offset by timestamp or at an end of the log, as for ListOffsets.
     Locate {
+        /// The leader epoch that the client believes to be current; `None` skips the fencing check.
         current_epoch: Option<LeaderEpoch>,
+        /// The position to look up.
         at: Locate,
     },
     /// Looks up the end offset of `epoch`, or of the largest known epoch below it (KIP-101).
     EpochEnd {
+        /// The leader epoch that the client believes to be current; `None` skips the fencing check.
         current_epoch: Option<LeaderEpoch>,
+        /// The leader epoch whose end offset is wanted.
         epoch: LeaderEpoch,
     },
     /// Deletes the records before an offset. Only the leader accepts this. Once
@@ -97,6 +109,7 @@ pub enum Op {
 /// What [`Op::Locate`] looks for in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Locate {
+    /// The log start offset.
     Earliest,
     /// The high watermark. A consumer that starts "at the end" begins to read at this offset.
     Latest,
@@ -110,10 +123,15 @@ pub enum Locate {
 /// answered, too, so that the session can close the connection on an error.
 #[derive(Clone, Debug)]
 pub enum Answer {
+    /// The result of [`Op::Append`].
     Appended(Result<Appended, PartitionError>),
+    /// The result of [`Op::Read`].
     Read(Result<ReadOut, ReadError>),
+    /// Ends a read's watch: more records can be read, or this replica no longer serves the partition.
     Readable,
+    /// The result of [`Op::Locate`]; `None` if no committed record matches.
     Located(Result<Option<Located>, PartitionError>),
+    /// The result of [`Op::EpochEnd`]; `None` if no end offset is known for the epoch.
     EpochEnd(Result<Option<EpochEnd>, PartitionError>),
     /// The log start offset after [`Op::DeleteRecords`].
     Deleted(Result<Offset, PartitionError>),
@@ -133,17 +151,23 @@ impl Answer {
     }
 }
 
+/// The result of a successful [`Op::Append`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Appended {
+    /// The offset assigned to the first record.
     pub base_offset: Offset,
+    /// The log start offset, below which records are deleted.
     pub log_start: Offset,
     /// How long the producer should pause, so that the disk can keep up. It is zero unless the disk falls behind.
     pub throttle: Duration,
 }
 
+/// The result of a successful [`Op::Read`].
 #[derive(Clone, Debug, Default)]
 pub struct ReadOut {
+    /// The offset after the last record that the replica knows to be committed.
     pub high_watermark: Offset,
+    /// The log start offset, below which records are deleted.
     pub log_start: Offset,
     /// Complete record batches in order, one per element.
     pub records: Vec<Bytes>,
@@ -157,7 +181,9 @@ pub struct ReadOut {
 /// Why a read was refused, and the ends of the log, which help the client to find a valid offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadError {
+    /// Why the read was refused.
     pub error: PartitionError,
+    /// The readable range of the log, or `None` if the refusal does not report it.
     pub ends: Option<ReadEnds>,
 }
 
@@ -170,21 +196,29 @@ impl From<PartitionError> for ReadError {
 /// The ends of a partition's log for its readers. `log_start <= high_watermark`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadEnds {
+    /// The offset after the last record that the replica knows to be committed.
     pub high_watermark: Offset,
+    /// The log start offset, below which records are deleted.
     pub log_start: Offset,
 }
 
+/// The position that [`Op::Locate`] found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Located {
+    /// The offset of the matching record, or of the requested end of the log.
     pub offset: Offset,
     /// The record's timestamp, in ms since the epoch, or `None` if the lookup was for an end of the log.
     pub timestamp_ms: Option<i64>,
+    /// The leader epoch that covers `offset`, or `None` if no known epoch does.
     pub leader_epoch: Option<LeaderEpoch>,
 }
 
+/// Where a leader epoch ends in the log (KIP-101).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EpochEnd {
+    /// The requested leader epoch, or the largest known epoch below it.
     pub epoch: LeaderEpoch,
+    /// The offset at which the next epoch begins, or the log end offset for the latest epoch.
     pub end: Offset,
 }
 
@@ -192,49 +226,69 @@ pub struct EpochEnd {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PartitionError {
+    /// The shard holds no replica of the partition.
     #[error("this shard does not own the partition")]
     NotOwned,
+    /// This node does not lead the partition, or its leadership lease has expired.
     #[error("this node does not lead the partition")]
     NotLeader,
+    /// The request's leader epoch is older than the replica's.
     #[error("the leader epoch is older than the partition's")]
     FencedLeaderEpoch,
+    /// The request's leader epoch is newer than the replica's.
     #[error("the leader epoch is newer than the partition's")]
     UnknownLeaderEpoch,
+    /// The offset lies outside the log or, for a deletion, above the high watermark.
     #[error("the offset lies outside the log")]
     OffsetOutOfRange,
+    /// A new leader's high watermark has not reached its epoch's start yet, or a follower still lacks the offset.
     #[error("the high watermark of this epoch is not known yet")]
     OffsetNotAvailable,
+    /// A batch has a wrong length or CRC.
     #[error("the batch is damaged (length or CRC)")]
     CorruptBatch,
+    /// A batch breaks a rule of the record format or of idempotent producers.
     #[error("the batch breaks a rule of its format or of idempotent producers")]
     InvalidBatch,
+    /// A batch has a format version (magic byte) other than 2.
     #[error("only record batches of format version 2 are accepted")]
     UnsupportedFormat,
+    /// A record for a compacted topic has no key.
     #[error("the topic is compacted, and a record of the batch has no key")]
     KeyMissing,
+    /// A batch exceeds the topic's `max.message.bytes`.
     #[error("the batch is larger than the topic allows")]
     BatchTooLarge,
+    /// A record's timestamp is further ahead of the node's clock than `message.timestamp.after.max.ms` allows.
     #[error(
         "a record's timestamp is further ahead of the broker's clock than the topic allows \
          (message.timestamp.after.max.ms): timestamps are milliseconds since 1970"
     )]
     InvalidTimestamp,
+    /// A batch's sequence number does not follow its producer's last one.
     #[error("the sequence number does not follow the producer's last one")]
     OutOfOrderSequence,
+    /// The producer is fenced by a newer producer epoch.
     #[error("the producer is fenced: its id is in use with a newer producer epoch")]
     InvalidProducerEpoch,
+    /// The ISR is smaller than the topic's minimum, so nothing was appended.
     #[error("too few replicas are in sync")]
     NotEnoughReplicas,
+    /// The ISR fell below the topic's minimum after the records were appended.
     #[error("too few replicas were in sync once the records were appended")]
     NotEnoughReplicasAfterAppend,
+    /// The deadline passed before enough replicas confirmed the operation. It may still take effect.
     #[error("the deadline passed before enough replicas had the records")]
     TimedOut,
+    /// The disk is full. Appends are accepted again once there is space.
     #[error(
         "the disk is full, so the journal accepts no records; free some space, and the node continues by itself"
     )]
     StorageFull,
+    /// A queue of the shard is full, or its journal is not ready. The client should retry.
     #[error("the shard's queue of unwritten records is full; try again")]
     Overloaded,
+    /// The log could not be read from disk.
     #[error("the log could not be read")]
     StorageFailed,
 }
@@ -252,23 +306,33 @@ pub enum Durability {
 /// The committed metadata of one partition, for the shard that owns its local replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Assignment {
+    /// The partition that is assigned.
     pub partition: PartitionId,
+    /// The partition's leader, or `None` while it has no leader.
     pub leader: Option<NodeId>,
+    /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
+    /// The version of this metadata, on which ISR proposals are based.
     pub partition_epoch: PartitionEpoch,
+    /// All nodes that hold a replica, including the leader.
     pub replicas: Vec<NodeId>,
+    /// The committed in-sync replicas, a subset of `replicas`.
     pub isr: Vec<NodeId>,
+    /// The topic settings that apply to the partition.
     pub config: PartitionConfig,
 }
 
 /// The topic settings that concern a single partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartitionConfig {
+    /// Whether an append with [`Acks::All`] waits for the in-sync replicas to flush.
     pub durability: Durability,
     /// Smallest ISR with which an append with [`Acks::All`] is accepted. If
     /// the number exceeds that of the replicas, all replicas must be in sync.
     pub isr_min: u32,
+    /// Size of the largest record batch that a producer may send (`max.message.bytes`).
     pub batch_bytes_max: u32,
+    /// Segment, retention and compaction settings.
     pub log: LogConfig,
 }
 
@@ -326,7 +390,9 @@ impl Default for LogConfig {
 /// What shards need to know about another node of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerNode {
+    /// The peer's node id.
     pub node: NodeId,
+    /// The peer's current registration, which fences its earlier incarnations.
     pub epoch: RegistrationEpoch,
     /// Whether the node's replicas may join an ISR, because the node is neither fenced nor stopping (R7).
     pub eligible: bool,
@@ -335,7 +401,9 @@ pub struct PeerNode {
 /// A leader's proposal of another ISR for its partition. Once an ISR is committed, it comes back in an [`Assignment`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IsrChange {
+    /// The partition whose ISR is to change.
     pub partition: PartitionId,
+    /// The leader epoch of the proposing leader.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch on which the proposal is based. The proposal is refused if the partition has a newer one.
     pub partition_epoch: PartitionEpoch,
@@ -360,41 +428,59 @@ pub enum FromControl<V, R> {
     /// A committed metadata change: the new image, and the changed assignments of this shard's partitions. The shard
     /// confirms it with [`ToControl::Applied`]. It ignores a delta whose revision is not above that of the last one.
     Delta {
+        /// The metadata revision after the change.
         revision: Revision,
+        /// The complete metadata image at `revision`.
         view: V,
+        /// The partitions that are new to the shard, or whose metadata has changed.
         assign: Vec<Assignment>,
+        /// The partitions whose local replicas the shard must remove, with their logs.
         unassign: Vec<PartitionId>,
     },
+    /// The reply to a session's [`ToControl::Request`].
     Reply {
+        /// The connection of the requesting session.
         conn: ConnId,
+        /// The token that the session chose for the request.
         token: Token,
+        /// The outcome of the request.
         reply: R,
     },
     /// All nodes of the cluster. This message is sent whenever one of them has
     /// changed, before any delta whose assignments name the changed nodes.
     Nodes(Arc<[PeerNode]>),
+    /// Reports that a proposal of [`ToControl::AlterIsr`] was definitely refused.
     IsrRefused {
+        /// The partition whose ISR was to change.
         partition: PartitionId,
+        /// The partition epoch on which the proposal was based.
         partition_epoch: PartitionEpoch,
+        /// Why the proposal was refused.
         refusal: IsrRefusal,
     },
     /// An operation of the control core on a partition of this shard. The answer is [`ToControl::Answer`].
     Op {
+        /// A correlation id that the control core chooses and the answer repeats.
         number: u64,
+        /// The partition that the operation targets.
         partition: PartitionId,
+        /// The operation to execute.
         op: Op,
     },
     /// Renews the leadership lease. After `until`, the shard refuses operations as if it led no partition.
     Lease {
+        /// The time at which the lease expires.
         until: Instant,
     },
     /// Asks the shard for its statistics. It answers with [`ToControl::Stats`] and the same `id`.
     Stats {
+        /// A correlation id that the control core chooses and the answer repeats.
         id: u64,
     },
     /// Asks the shard to stop: to accept no new connections or records, to flush, and then to send
     /// [`ToControl::Stopped`]. Connections that are still open after `deadline` are closed.
     Stop {
+        /// How long connections may stay open, counted from the arrival of this message.
         deadline: Duration,
     },
 }
@@ -405,22 +491,33 @@ pub enum ToControl<Q> {
     /// The journal is recovered, so that partitions can be assigned to
     /// the shard. `partitions` are the ones whose logs it has found.
     Recovered {
+        /// The partitions whose logs the shard found on disk.
         partitions: Vec<PartitionId>,
     },
+    /// Confirms that the shard has applied a [`FromControl::Delta`].
     Applied {
+        /// The revision of the applied delta.
         revision: Revision,
     },
+    /// A session's request, which the control core answers with [`FromControl::Reply`].
     Request {
+        /// The connection of the requesting session.
         conn: ConnId,
+        /// Identifies the request in its reply.
         token: Token,
+        /// What the control core is asked to do.
         request: Q,
     },
     /// The answer to the [`FromControl::Op`] with this number.
     Answer {
+        /// The correlation id of the operation.
         number: u64,
+        /// The result of the operation.
         answer: Answer,
     },
+    /// Proposes ISR changes for partitions that the shard leads.
     AlterIsr {
+        /// The proposals, each for one partition.
         changes: Vec<IsrChange>,
     },
     /// Asks for a connection to `shard` of `node`. The control core's driver opens and
@@ -428,19 +525,41 @@ pub enum ToControl<Q> {
     /// either [`crate::shard::PeerInput::Opened`] or [`crate::shard::PeerInput::DialFailed`],
     /// once. After a failure, the shard sends this request again, with a growing delay.
     Dial {
+        /// The node to connect to.
         node: NodeId,
+        /// The shard of `node` to connect to.
         shard: ShardId,
     },
+    /// The answer to [`FromControl::Stats`].
     Stats {
+        /// The correlation id of the request.
         id: u64,
+        /// The shard's counters when it handled the request.
         stats: Box<crate::stats::ShardStats>,
     },
+    /// The answer to [`FromControl::Stop`]: the shard has flushed its records and closed its connections.
     Stopped,
 }
 
 /// Messages from one shard to another of the same node.
 #[derive(Clone, Debug)]
 pub enum ShardMail {
-    Op { reply_to: ReplyTo, partition: PartitionId, op: Op },
-    Answer { conn: ConnId, token: Token, answer: Answer },
+    /// Forwards an operation to the shard that owns the partition.
+    Op {
+        /// The session that receives the answer.
+        reply_to: ReplyTo,
+        /// The partition that the operation targets.
+        partition: PartitionId,
+        /// The operation to execute.
+        op: Op,
+    },
+    /// Returns an answer to the shard whose session submitted the operation.
+    Answer {
+        /// The session's connection.
+        conn: ConnId,
+        /// The token that the session chose for the operation.
+        token: Token,
+        /// The result of the operation.
+        answer: Answer,
+    },
 }

@@ -11,31 +11,48 @@ use crate::ids::{NodeId, Offset, PartitionId};
 /// A snapshot of one shard's counters since its start.
 #[derive(Clone, Debug, Default)]
 pub struct ShardStats {
+    /// Client connections that are open now.
     pub connections: u64,
+    /// Client connections opened since the start.
     pub connections_opened: u64,
     /// For each reason, the number of connections that were closed for it.
     /// The names are those of [`crate::front::CloseReason`] in snake case.
     pub connections_closed: Vec<(&'static str, u64)>,
+    /// Frames received from clients.
     pub frames: u64,
+    /// Bytes received from clients, counting a 4-byte length prefix for each frame.
     pub bytes_received: u64,
+    /// Bytes for clients that the kernel has accepted.
     pub bytes_sent: u64,
+    /// Records that the shard appended as leader.
     pub records_appended: u64,
+    /// Bytes of the batches that the shard appended as leader, including their headers.
     pub bytes_appended: u64,
+    /// Record batches that the shard appended as leader.
     pub batches_appended: u64,
+    /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
     /// How many appends were answered with the request that the producer should pause.
     pub appends_throttled: u64,
+    /// Read operations on the shard's partitions, excluding reads for replication.
     pub reads: u64,
+    /// Bytes of the record batches that read operations returned.
     pub bytes_read: u64,
+    /// How often a read operation or a timestamp lookup had to wait for the disk.
     pub reads_from_disk: u64,
     /// How many reads were answered with the id of a replica that is nearer to the client, instead of records.
     pub reads_pointed: u64,
+    /// Operations and answers sent to other shards, or to threads of the embedding program.
     pub mail_sent: u64,
+    /// Counters of replication, as leader and as follower.
     pub replication: ReplicationStats,
     /// The lag of each node that has replicas of partitions led by this shard, sorted by node id.
     pub followers: Vec<FollowerStats>,
+    /// Counters of the shard's journal (write-ahead log).
     pub journal: JournalStats,
+    /// Counters of segments, checkpoints, retention and compaction.
     pub storage: StorageStats,
+    /// Counters of the client protocol.
     pub front: FrontStats,
     /// The driver's counters by name, such as loop turns, system calls, wake-ups and overflows of the completion queue.
     pub driver: Vec<(&'static str, u64)>,
@@ -57,7 +74,9 @@ pub const PARTITIONS_MAX: usize = 1000;
 /// up to `streams_in` are current values. The others count since the start.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicationStats {
+    /// Partitions that this shard leads.
     pub leading: u64,
+    /// Partitions that this shard follows.
     pub following: u64,
     /// Replicas that neither lead nor follow, because their partition has no leader or is not assigned to this shard.
     pub offline: u64,
@@ -75,7 +94,9 @@ pub struct ReplicationStats {
     /// Open replication streams to shards that this one follows.
     pub streams_in: u64,
 
+    /// Attempts to connect to a leader's shard.
     pub dials: u64,
+    /// The part of `dials` that failed.
     pub dials_failed: u64,
     /// How many replication streams to leaders ended although this shard did not close them.
     pub streams_broken: u64,
@@ -87,11 +108,16 @@ pub struct ReplicationStats {
     pub bytes_out_urgent: u64,
     /// Record bytes received from leaders and appended.
     pub bytes_in: u64,
+    /// Requests to replicate a partition that this shard received from followers.
     pub subscriptions: u64,
+    /// Subscriptions of followers that this shard refused.
     pub subscriptions_refused: u64,
 
+    /// Proposals of this shard to shrink an ISR, whether committed or not.
     pub isr_shrinks: u64,
+    /// Proposals of this shard to expand an ISR, whether committed or not.
     pub isr_expands: u64,
+    /// ISR proposals of this shard that were refused.
     pub isr_refused: u64,
     /// How often this shard truncated the log of a follower because it had diverged from the leader's log.
     pub truncations: u64,
@@ -105,6 +131,7 @@ pub struct ReplicationStats {
 /// The lag of another node's replicas, over all partitions that this shard leads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FollowerStats {
+    /// The node that holds the follower replicas.
     pub node: NodeId,
     /// How many of the node's replicas are outside the ISR.
     pub out_of_sync: u64,
@@ -121,14 +148,17 @@ pub struct FollowerStats {
 /// A histogram of durations whose buckets are powers of two.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Latencies {
+    /// Number of recorded durations.
     pub count: u64,
     /// Number of durations per bucket. Bucket `i` counts those of at least 2^(i-1) and less than
     /// 2^i microseconds. The first bucket has no lower bound, and the last one no upper bound.
     pub buckets: [u64; LATENCY_BUCKETS],
+    /// Sum of all recorded durations.
     pub sum: Duration,
 }
 
 impl Latencies {
+    /// Adds one duration to the histogram.
     pub fn record(&mut self, took: Duration) {
         self.count += 1;
         self.sum += took;
@@ -138,11 +168,16 @@ impl Latencies {
     }
 }
 
+/// Counters of a shard's journal, the write-ahead log that all its partitions share.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct JournalStats {
+    /// Current number of journal files.
     pub files: u64,
+    /// Completed journal writes, each of one chunk.
     pub chunks_written: u64,
+    /// Total size of the written chunks.
     pub bytes_written: u64,
+    /// Completed flushes to disk, including writes that also flush.
     pub syncs: u64,
     /// Bytes that are appended but not yet durable.
     pub unflushed_bytes: u64,
@@ -155,13 +190,17 @@ pub struct JournalStats {
 /// Counters of the partitions' segments, and of the work on them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StorageStats {
+    /// Current number of segments, over all partitions of the shard.
     pub segments: u64,
+    /// Current size of all segments of the shard.
     pub segment_bytes: u64,
     /// Bytes of the batches that are not yet written to a segment.
     pub unmoved_bytes: u64,
+    /// Checkpoints completed since the start.
     pub checkpoints: u64,
     /// Segments deleted by retention, or because a client deleted all their records.
     pub segments_deleted: u64,
+    /// Compactions completed since the start.
     pub compactions: u64,
     /// Size of the segments that compactions have replaced, in bytes.
     pub compaction_bytes_in: u64,
@@ -189,6 +228,7 @@ pub struct FrontStats {
 /// Number of buckets in [`RequestStats::latency`] and [`Latencies::buckets`].
 pub const LATENCY_BUCKETS: usize = 32;
 
+/// Counters of one kind of client request, such as Produce.
 #[derive(Clone, Debug, Default)]
 pub struct RequestStats {
     /// The protocol's name for the request.
@@ -197,16 +237,22 @@ pub struct RequestStats {
     pub requests: u64,
     /// Histogram of the time from the arrival of the frame to the answer, with the buckets of [`Latencies::buckets`].
     pub latency: [u64; LATENCY_BUCKETS],
+    /// Sum of the durations that `latency` counts.
     pub latency_sum: Duration,
     /// Number of errors in answers, by the protocol's name for the error. If
     /// several partitions or topics of a request fail, each of them counts.
     pub errors: Vec<(&'static str, u64)>,
 }
 
+/// The offsets of one local replica. `log_start <= high_watermark <= log_end`.
 #[derive(Clone, Copy, Debug)]
 pub struct PartitionStats {
+    /// The partition to which the replica belongs.
     pub partition: PartitionId,
+    /// The log start offset, below which records are deleted.
     pub log_start: Offset,
+    /// The offset after the last record that the replica knows to be committed.
     pub high_watermark: Offset,
+    /// The log end offset, which the next appended record gets.
     pub log_end: Offset,
 }

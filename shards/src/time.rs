@@ -16,12 +16,15 @@ use crate::ids::Map;
 pub struct Instant(u64);
 
 impl Instant {
+    /// The origin of the clock, and the earliest instant.
     pub const ZERO: Self = Self(0);
 
+    /// Returns the instant `nanos` nanoseconds after the clock's origin.
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
+    /// Returns the nanoseconds since the clock's origin.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
@@ -127,10 +130,12 @@ impl<K: Copy + Ord + Hash> TimerTable<K> {
         Some(key)
     }
 
+    /// Returns the number of deadlines that are set, including those that are due.
     pub fn len(&self) -> usize {
         self.by_time.len()
     }
 
+    /// Whether no deadline is set.
     pub fn is_empty(&self) -> bool {
         self.by_time.is_empty()
     }

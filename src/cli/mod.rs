@@ -26,6 +26,7 @@ pub use crate::runtime::boot::plan_cores;
 /// one more than a configuration may have, so that a longer file is noticed.
 const READ_BYTES_MAX: u64 = FILE_BYTES_MAX as u64 + 1;
 
+/// The command line of `highwater`. Without a subcommand, it takes the arguments of `serve`.
 #[derive(Debug, Parser)]
 #[command(
     name = "highwater",
@@ -45,6 +46,7 @@ pub struct Cli {
     command: Option<Command>,
 }
 
+/// The subcommands of `highwater`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Start a node (the default command)
@@ -73,6 +75,7 @@ pub enum Command {
     Dev(DevCommand),
 }
 
+/// The subcommands of `highwater cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
     /// Show the nodes, which of them vote and which one leads
@@ -88,6 +91,7 @@ pub enum ClusterCommand {
 }
 
 impl ClusterCommand {
+    /// Returns the options that all `cluster` subcommands share: admin address, output format and timeout.
     pub fn admin(&self) -> &AdminArgs {
         match self {
             Self::Status(admin) => admin,
@@ -113,15 +117,18 @@ pub struct AdminArgs {
     pub timeout_s: u32,
 }
 
+/// The arguments of `highwater cluster join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
     /// Address at which a node of the cluster listens for other nodes, its `cluster.cluster_addr`
     #[arg(value_name = "HOST:PORT", value_parser = host_port)]
     pub through: String,
+    /// The node's admin address, the output format and the timeout.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
 
+/// The arguments of `highwater cluster remove`.
 #[derive(Debug, Args)]
 pub struct RemoveArgs {
     /// The id of the node
@@ -130,36 +137,45 @@ pub struct RemoveArgs {
     /// Remove a dead node although it holds replicas: they are dropped wherever others remain
     #[arg(long)]
     pub force: bool,
+    /// The node's admin address, the output format and the timeout.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
 
+/// The arguments of `highwater cluster replace`.
 #[derive(Debug, Args)]
 pub struct ReplaceArgs {
     /// The id of the node
     #[arg(value_name = "NODE")]
     pub node: u32,
+    /// The node's admin address, the output format and the timeout.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
 
+/// The arguments of `highwater cluster transfer-leader`.
 #[derive(Debug, Args)]
 pub struct TransferArgs {
     /// The node that shall lead [default: the voter that is least behind]
     #[arg(long, value_name = "NODE")]
     pub to: Option<u32>,
+    /// The node's admin address, the output format and the timeout.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
 
+/// The arguments of `highwater members`.
 #[derive(Debug, Args)]
 pub struct MembersArgs {
+    /// The node's admin address, the output format and the timeout.
     #[command(flatten)]
     pub admin: AdminArgs,
+    /// The subcommand; without one, the members are listed.
     #[command(subcommand)]
     pub command: Option<MembersCommand>,
 }
 
+/// The subcommands of `highwater members`.
 #[derive(Debug, Subcommand)]
 pub enum MembersCommand {
     /// Show or change the gossip keys of this one node
@@ -167,6 +183,7 @@ pub enum MembersCommand {
     Keys(KeysCommand),
 }
 
+/// The subcommands of `highwater members keys`.
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
     /// Show the keys, which of them is in use, and how many datagrams arrived under each
@@ -179,24 +196,29 @@ pub enum KeysCommand {
     Remove(KeyArgs),
 }
 
+/// The arguments of `highwater members keys install`.
 #[derive(Debug, Args)]
 pub struct InstallArgs {
     /// A file that holds the secret and nothing else, 16 bytes or more
     #[arg(value_name = "SECRET_FILE")]
     pub secret_file: PathBuf,
+    /// The node's admin address, the output format and the timeout.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
 
+/// The arguments of `highwater members keys use` and `highwater members keys remove`.
 #[derive(Debug, Args)]
 pub struct KeyArgs {
     /// The number of the key, as `list` shows it
     #[arg(value_name = "KEY")]
     pub key: u8,
+    /// The node's admin address, the output format and the timeout.
     #[command(flatten)]
     pub admin: AdminArgs,
 }
 
+/// The subcommands of `highwater dev`.
 #[derive(Debug, Subcommand)]
 pub enum DevCommand {
     /// Run a cluster of small nodes on this machine until Ctrl-C
@@ -204,6 +226,7 @@ pub enum DevCommand {
     Cluster(DevClusterArgs),
 }
 
+/// The arguments of `highwater dev cluster`.
 #[derive(Debug, Args)]
 pub struct DevClusterArgs {
     /// Number of nodes
@@ -221,6 +244,7 @@ pub struct DevClusterArgs {
     pub set: Vec<(String, String)>,
 }
 
+/// The subcommands of `highwater log`.
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
     /// Print what journal, segment, index and checkpoint files hold, and verify every bit of it
@@ -228,6 +252,7 @@ pub enum LogCommand {
     Inspect(InspectArgs),
 }
 
+/// The arguments of `highwater log inspect`.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
     /// A file of the log, or a folder: a data directory, or the folder of a journal or a partition
@@ -241,6 +266,7 @@ pub struct InspectArgs {
     pub json: bool,
 }
 
+/// The subcommands of `highwater topic`.
 #[derive(Debug, Subcommand)]
 pub enum TopicCommand {
     /// Create topics
@@ -256,6 +282,7 @@ pub enum TopicCommand {
 }
 
 impl TopicCommand {
+    /// Returns the options that all `topic` subcommands share: bootstrap addresses, output format and timeout.
     pub fn node(&self) -> &NodeArgs {
         match self {
             Self::Create(args) => &args.node,
@@ -281,6 +308,7 @@ pub struct NodeArgs {
     pub timeout_s: u32,
 }
 
+/// The arguments of `highwater topic create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
     /// Names of the topics: letters, digits, `.`, `_` and `-`
@@ -298,19 +326,23 @@ pub struct CreateArgs {
     /// Succeed for topics that exist already
     #[arg(long)]
     pub if_not_exists: bool,
+    /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,
 }
 
+/// The arguments of `highwater topic describe`.
 #[derive(Debug, Args)]
 pub struct DescribeArgs {
     /// Names of the topics
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
+    /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,
 }
 
+/// The arguments of `highwater topic delete`.
 #[derive(Debug, Args)]
 pub struct DeleteArgs {
     /// Names of the topics
@@ -319,10 +351,12 @@ pub struct DeleteArgs {
     /// Succeed for topics that do not exist
     #[arg(long)]
     pub if_exists: bool,
+    /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,
 }
 
+/// The arguments of `highwater topic delete-records`.
 #[derive(Debug, Args)]
 pub struct DeleteRecordsArgs {
     /// Topics, or single partitions of them
@@ -331,6 +365,7 @@ pub struct DeleteRecordsArgs {
     /// The first offset to keep, or `latest` to delete everything that consumers can read now
     #[arg(long, value_name = "OFFSET|latest", value_parser = before)]
     pub before: Before,
+    /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -338,18 +373,22 @@ pub struct DeleteRecordsArgs {
 /// A topic, or one partition of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
+    /// The name of the topic.
     pub topic: String,
+    /// The partition's number, or `None` for all partitions of the topic.
     pub partition: Option<i32>,
 }
 
 /// The first offset that is kept when records are deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Before {
+    /// The high watermark, so that all committed records are deleted.
     Latest,
     /// An offset, which is not negative.
     Offset(i64),
 }
 
+/// The subcommands of `highwater config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     /// Print every error of a configuration, or the effective one with the origin of each value
@@ -361,6 +400,7 @@ pub enum ConfigCommand {
     ShowDefault,
 }
 
+/// The arguments of `highwater config check`.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
     /// The file to check; without it, the configuration that `highwater` would use
@@ -372,6 +412,7 @@ pub struct CheckArgs {
     overrides: Overrides,
 }
 
+/// The arguments of `highwater serve`, and of `highwater` without a subcommand.
 #[derive(Debug, Args, Default)]
 pub struct ServeArgs {
     /// The configuration file (YAML); the variable HIGHWATER_CONFIG names it too

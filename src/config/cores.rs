@@ -68,6 +68,7 @@ pub fn show_cores<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> String {
 /// The CPU cores and limits that this process finds on its host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Host {
+    /// Cores that the kernel has online, whether or not this process may use them.
     pub online: BTreeSet<CoreId>,
     /// Cores on which the affinity mask (taskset, cpuset) lets this process run.
     pub allowed: BTreeSet<CoreId>,
@@ -129,36 +130,84 @@ impl fmt::Display for CorePlan {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CoreError {
+    /// A configured core does not exist or is offline.
     #[error("`cores.{key}` names core {core}, which does not exist: this host has cores {online}")]
-    NoSuchCore { key: &'static str, core: CoreId, online: String },
+    NoSuchCore {
+        /// The key of the `cores` section that names the core: `control` or `shards`.
+        key: &'static str,
+        /// The missing core.
+        core: CoreId,
+        /// The host's online cores, as a list such as `0-3,6`.
+        online: String,
+    },
+    /// A configured core is outside the affinity mask of the process.
     #[error(
         "`cores.{key}` names core {core}, which this process may not run on: its affinity mask (taskset, cpuset) allows \
          cores {allowed}"
     )]
-    Forbidden { key: &'static str, core: CoreId, allowed: String },
+    Forbidden {
+        /// The key of the `cores` section that names the core: `control` or `shards`.
+        key: &'static str,
+        /// The forbidden core.
+        core: CoreId,
+        /// The cores that the process may use, as a list such as `0-3,6`.
+        allowed: String,
+    },
+    /// `cores.shards` names a core twice.
     #[error("`cores.shards` names core {core} twice: each shard needs a core of its own")]
-    Duplicate { core: CoreId },
+    Duplicate {
+        /// The repeated core.
+        core: CoreId,
+    },
+    /// `cores.shards` includes the control core.
     #[error(
         "core {core} is both `cores.control` and in `cores.shards`: give the control core its own, or say `cores: auto`"
     )]
-    ControlAmongShards { core: CoreId },
+    ControlAmongShards {
+        /// The core that both `cores.control` and `cores.shards` name.
+        core: CoreId,
+    },
+    /// More shards are configured than the process has cores.
     #[error("{wanted} shards do not fit on {usable} cores: this process may use cores {allowed}")]
-    MoreShardsThanCores { wanted: usize, usable: usize, allowed: String },
+    MoreShardsThanCores {
+        /// The configured number of shards.
+        wanted: usize,
+        /// The number of cores that the process may use.
+        usable: usize,
+        /// The cores that the process may use, as a list such as `0-3,6`.
+        allowed: String,
+    },
+    /// `cores.shards` takes every usable core and leaves none for the control thread.
     #[error(
         "`cores.shards` takes every core this process may use ({allowed}) and leaves none for the control core: take one \
          out of the list, or say `cores.pin: false`"
     )]
-    NoCoreForControl { allowed: String },
+    NoCoreForControl {
+        /// The cores that the process may use, as a list such as `0-3,6`.
+        allowed: String,
+    },
+    /// `cores.control` takes the only usable core and leaves none for a shard.
     #[error(
         "`cores.control` takes core {core}, the only one this process may use, and leaves none for a shard: say \
          `cores: auto`, which shares it"
     )]
-    NoCoreForShards { core: CoreId },
+    NoCoreForShards {
+        /// The only usable core.
+        core: CoreId,
+    },
+    /// `cores.pin` is `true`, but there are fewer usable cores than threads.
     #[error(
         "`cores.pin: true` needs a core for the control core and one for each of {shards} shards, and this process may \
          use {usable} (cores {allowed}): ask for fewer shards, or say `cores.pin: auto`"
     )]
-    CannotPin { shards: usize, usable: usize, allowed: String },
+    CannotPin {
+        /// The number of shards. The control thread needs one more core.
+        shards: usize,
+        /// The number of cores that the process may use.
+        usable: usize,
+        /// The cores that the process may use, as a list such as `0-3,6`.
+        allowed: String,
+    },
 }
 
 impl CorePlan {

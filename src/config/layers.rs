@@ -30,6 +30,7 @@ pub struct Sources {
     pub file: Option<(String, String)>,
     /// Names and values of environment variables. Those that do not concern the configuration are ignored.
     pub env: Vec<(String, String)>,
+    /// Keys set on the command line, which override the file and the environment.
     pub flags: Vec<Setting>,
 }
 
@@ -38,6 +39,7 @@ pub struct Sources {
 pub struct Setting {
     /// The path of the key, such as `cores.shards`.
     pub path: String,
+    /// The value as text, not parsed yet.
     pub value: String,
     /// The flag as the user wrote it, such as `--set cores.shards=[1,2]`.
     pub flag: String,
@@ -46,7 +48,9 @@ pub struct Setting {
 /// Where a value came from.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
+    /// The built-in default.
     Default,
+    /// The profile with this name.
     Profile(&'static str),
     /// The configuration file, with its name and the line, counted from 1.
     File(String, usize),
@@ -88,7 +92,9 @@ impl fmt::Display for Origin {
 /// One problem in a configuration, with the origin of the key or value that caused it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
+    /// Where the offending key or value was set.
     pub origin: Origin,
+    /// What is wrong, in words for the user and without the origin.
     pub message: String,
 }
 
@@ -116,6 +122,7 @@ impl std::error::Error for Problems {}
 /// A configuration and the origin of each of its values.
 #[derive(Debug, Clone)]
 pub struct Loaded {
+    /// The validated configuration, with all layers applied.
     pub config: Config,
     /// One sentence for the log about each kind of input that was ignored, with the reason.
     pub warnings: Vec<String>,

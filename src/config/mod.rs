@@ -48,33 +48,48 @@ pub use yaml::FILE_BYTES_MAX;
 use crate::metadata::image::Endpoint;
 use crate::metadata::placement::Placement;
 
+/// The complete configuration of a node, structured like its YAML file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
+    /// The profile that replaced the built-in defaults when the configuration was loaded, if any.
     pub profile: Option<Profile>,
     /// Memory limit of the whole node in bytes. `None` means the limit of its host or container.
     pub memory_bytes: Option<u64>,
+    /// The node's identity and addresses, the cluster's protocols, and topic defaults.
     pub cluster: Cluster,
+    /// The secret with which nodes authenticate each other.
     pub security: Security,
+    /// The number of shards, and the CPU cores on which threads run.
     pub cores: Cores,
+    /// The data directory, and the limits of the journal and the partition logs.
     pub storage: Storage,
+    /// Routing and limits for Kafka clients.
     pub kafka: Kafka,
+    /// The HTTP endpoint for metrics, health checks and administration.
     pub admin: Admin,
+    /// The format and level of diagnostic logging.
     pub log: Log,
 }
 
 /// Settings for a kind of host or use, embedded from `tuning/`. They take the place of defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
+    /// For dedicated cores and small batches: idle shards spin before they sleep.
     Latency,
+    /// For large batches: uses more memory to make fewer, larger writes.
     Throughput,
+    /// For a laptop or CI: one unpinned shard with little memory and disk. Durability is unchanged.
     Dev,
 }
 
+/// The `cluster` section: the node's identity and addresses, the cluster's protocols, and topic defaults.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Cluster {
     /// Id of the node, from 0 to [`NODE_ID_MAX`].
     pub node_id: NodeId,
+    /// Whether the node runs alone or with other nodes.
     pub mode: Mode,
+    /// The node's failure domain, for replica placement and reads from followers. `None` means no rack.
     pub rack: Option<String>,
     /// Listen address for Kafka clients.
     pub client_addr: SocketAddr,
@@ -86,11 +101,17 @@ pub struct Cluster {
     pub cluster_addr_advertised: Option<HostPort>,
     /// Addresses of the first nodes of the cluster, in order and without duplicates.
     pub seeds: Vec<HostPort>,
+    /// Whether the node may vote, lead partitions and hold replicas.
     pub roles: Roles,
+    /// Settings of the Raft group that replicates the metadata.
     pub raft: Raft,
+    /// Settings of partition replication from leaders to followers.
     pub replication: Replication,
+    /// Settings of consumer groups.
     pub groups: Groups,
+    /// Settings of failure detection by gossip (SWIM).
     pub swim: Swim,
+    /// Settings that a topic has unless its creator overrides them.
     pub topic_defaults: TopicDefaults,
     /// How the replicas of new partitions are placed on nodes.
     pub placement: Placement,
@@ -100,6 +121,7 @@ pub struct Cluster {
 /// `node_id * 1024 + shard`, and broker ids are signed 32-bit numbers.
 pub const NODE_ID_MAX: u32 = (i32::MAX as u32 >> 10) - 1;
 
+/// Whether a node runs alone or with other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// A single node, which is its own cluster.
@@ -120,6 +142,7 @@ pub struct Roles {
 }
 
 impl Roles {
+    /// Every role, which is the default.
     pub const ALL: Self = Self { voter: true, leader: true, replica: true };
 }
 
@@ -128,10 +151,11 @@ impl Roles {
 pub struct Raft {
     /// How many nodes vote, if the cluster has that many. `None` means that the size of the cluster decides.
     pub voters: Option<u32>,
+    /// How often the Raft leader sends heartbeats to its followers.
     pub heartbeat_interval: Duration,
     /// Shortest election timeout. Each timeout is drawn at random, from once to twice this value.
     pub election_timeout: Duration,
-    /// Number of metadata changes after which a node writes a snapshot of the metadata and gives up the log before it.
+    /// Number of metadata changes after which a node writes a snapshot and compacts its Raft log.
     pub snapshot_threshold: u32,
 }
 
@@ -150,7 +174,7 @@ pub struct Replication {
 /// Settings of consumer groups.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Groups {
-    /// How long the first rebalance of a group waits for further members, anew for each that comes.
+    /// How long the first rebalance of a group waits for further members. Each new member restarts the wait.
     pub first_rebalance_delay: Duration,
 }
 
@@ -161,16 +185,22 @@ pub struct Swim {
     pub port: Option<u32>,
     /// Gossip address that is advertised to other nodes. `None` means the advertised host of `cluster_addr`.
     pub addr_advertised: Option<SocketAddr>,
+    /// The protocol period: a node probes one other node in each interval.
     pub ping_interval: Duration,
+    /// How long a node waits for a ping's ack before it probes indirectly. Shorter than `ping_interval`.
     pub ping_timeout: Duration,
+    /// How many other nodes are asked to probe a node that missed a direct ping.
     pub indirect_probes: u32,
+    /// Scales the shortest suspicion timeout: `suspicion_multiplier * max(1, log10(nodes)) * ping_interval`.
     pub suspicion_multiplier: u32,
 }
 
+/// The `security` section: the shared secret with which nodes authenticate each other.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Security {
     /// The cluster's secret. At most one of `cluster_secret` and `cluster_secret_file` is set.
     pub cluster_secret: Option<Secret>,
+    /// A file that holds the cluster's secret and nothing else. It is read at start.
     pub cluster_secret_file: Option<PathBuf>,
 }
 
@@ -193,21 +223,25 @@ impl Security {
 /// Settings that a topic has unless its creator overrides them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TopicDefaults {
+    /// Number of partitions of a new topic.
     pub partitions: u32,
+    /// Number of replicas of each partition, including the leader.
     pub replication_factor: u32,
     /// Smallest number of in-sync replicas with which a produce with `acks=all` is accepted.
     pub isr_min: u32,
+    /// Whether a produce with `acks=all` waits for the in-sync replicas to flush.
     pub durability: Durability,
     /// Size in bytes of the largest record batch that a producer may send.
     pub batch_bytes_max: u64,
+    /// Whether old records are deleted by retention, compacted, or both.
     pub cleanup_policy: CleanupPolicy,
     /// How long records are kept. `None` means forever.
     pub retention: Option<Duration>,
     /// How many bytes of records a partition keeps. `None` means all.
     pub retention_bytes: Option<u64>,
-    /// Size in bytes at which a segment is closed and the next
-    /// one begun. `segment_age` is the age at which this happens.
+    /// Size in bytes at which a segment is closed and the next one begun.
     pub segment_bytes: u64,
+    /// Age at which a segment is closed and the next one begun.
     pub segment_age: Duration,
     /// How long a compacted topic keeps tombstones.
     pub tombstone_age: Duration,
@@ -225,6 +259,7 @@ pub enum CleanupPolicy {
     Delete,
     /// Keeps the last record of each key.
     Compact,
+    /// Keeps the last record of each key, and also deletes records by age and size.
     CompactAndDelete,
 }
 
@@ -232,9 +267,13 @@ pub enum CleanupPolicy {
 /// settings to the host. In every field, `None` stands for the value `auto`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cores {
+    /// The core of the control thread. `None` takes the first usable core that is not in `shards`.
     pub control: Option<CoreId>,
+    /// One core for each shard, in shard order. At most one of `shards` and `shard_count` is set.
     pub shards: Option<Vec<CoreId>>,
+    /// Number of shards if `shards` is not set. `None` means one per usable core except the control core.
     pub shard_count: Option<u32>,
+    /// Whether threads are pinned. `None` pins them if cores are named, or if each thread has a core to itself.
     pub pin: Option<bool>,
     /// How long an idle shard looks for work before it sleeps. With zero, it never spins.
     pub spin: Option<Duration>,
@@ -252,8 +291,10 @@ pub enum Runtime {
     Glommio,
 }
 
+/// The `storage` section: the data directory, and the limits of the journal and the partition logs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Storage {
+    /// The directory for the node's metadata, journals and partition logs. It is created if it is missing.
     pub data_dir: PathBuf,
     /// Size of one journal file in bytes, a multiple of 4096. Each shard has several such files.
     pub journal_file_bytes: u64,
@@ -273,9 +314,12 @@ pub struct Storage {
     pub compaction_bytes_per_second: u64,
 }
 
+/// The `kafka` section: routing and limits for Kafka clients.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Kafka {
+    /// Whether a missing topic is created when a client first asks for it.
     pub auto_create_topics: bool,
+    /// Whether clients see the node as one broker, or each shard as a broker.
     pub routing: Routing,
     /// Port of shard 0 with `routing: core`. Shard `k` listens on this port + `k`.
     pub core_port_first: u32,
@@ -285,12 +329,14 @@ pub struct Kafka {
     pub fetch_bytes_max: u64,
     /// Maximum number of connections of one shard. Further connections are closed when they are accepted.
     pub connections_max: u32,
+    /// How long a client connection may go without traffic before the node closes it.
     pub connection_idle: Duration,
     /// Maximum number of response bytes that wait on one connection for a slow
     /// reader. At the limit, the node stops reading requests from the connection.
     pub unsent_bytes_max: u64,
 }
 
+/// How the requests of Kafka clients reach the shard that owns a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Routing {
     /// The node has one address, and each request is passed on to the core that owns the partition.
@@ -299,22 +345,28 @@ pub enum Routing {
     Core,
 }
 
+/// The `admin` section: the HTTP endpoint for metrics, health checks and administration.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Admin {
     /// Address of `/metrics`, `/healthz` and `/readyz` over HTTP. `None` switches them off.
     pub addr: Option<SocketAddr>,
 }
 
+/// The `log` section, which configures diagnostic logging and does not concern partition logs.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Log {
+    /// Whether log lines and errors are written as text or as JSON.
     pub format: LogFormat,
     /// A level for everything, or `target=level` pairs separated by commas.
     pub level: String,
 }
 
+/// The format of log lines and error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
+    /// Plain text for people to read.
     Human,
+    /// One JSON object per line.
     Json,
 }
 
@@ -455,8 +507,8 @@ impl From<&HostPort> for Endpoint {
 }
 
 impl Config {
-    /// Returns the configuration of a node inside of a program: its data is in `data_dir`, Kafka clients reach it at a free
-    /// port of this host, and it has no port for metrics. All else is as by default.
+    /// Returns the default configuration for an embedded node: data in `data_dir`,
+    /// Kafka clients on a free loopback port, and no admin endpoint.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         let mut config = Self::default();
         config.storage.data_dir = data_dir.into();

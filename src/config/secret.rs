@@ -11,6 +11,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 /// Minimum length of the secret in bytes. Anyone who recorded one handshake could guess a shorter secret.
 pub const SECRET_BYTES_MIN: usize = 16;
+/// Maximum length of the secret in bytes.
 pub const SECRET_BYTES_MAX: usize = 1024;
 
 /// The secret that the nodes of a cluster share: [`SECRET_BYTES_MIN`] to [`SECRET_BYTES_MAX`] bytes.
@@ -46,6 +47,7 @@ impl Secret {
         })
     }
 
+    /// Returns the secret in the clear. The caller must not log it, and has to wipe any copy.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }

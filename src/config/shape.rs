@@ -335,7 +335,9 @@ impl Shape for Addr {
 /// A host name or IP address, and a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPort {
+    /// An unresolved host name or an IP address. An IPv6 address has no brackets.
     pub host: String,
+    /// The TCP or UDP port.
     pub port: u16,
 }
 

@@ -54,6 +54,7 @@ pub struct Addresses {
     pub shards: Vec<SocketAddr>,
     /// The address for other nodes.
     pub peers: Option<SocketAddr>,
+    /// The address of the admin HTTP endpoint, or `None` if it is switched off.
     pub admin: Option<SocketAddr>,
     /// The addresses of the program's own protocols, in the order in which it named them.
     pub protocols: Vec<SocketAddr>,
@@ -62,7 +63,9 @@ pub struct Addresses {
 /// A node whose control core is running. It can serve once `ready` is true.
 #[derive(Debug)]
 pub struct Node {
+    /// The addresses that the node has bound.
     pub addresses: Addresses,
+    /// Sends commands to the control core. Senders wait while the queue is full.
     pub commands: mpsc::Sender<Command>,
     /// Whether the node can serve. It becomes true once, and the sender is dropped when the node has ended.
     pub ready: watch::Receiver<bool>,
@@ -70,6 +73,7 @@ pub struct Node {
     pub images: watch::Receiver<Arc<Image>>,
     /// The entrance to each shard for other threads of the process.
     pub gates: Vec<Gate>,
+    /// The control core's thread. Joining it waits for the node to end, and returns its error if it failed.
     pub control: JoinHandle<Result<(), NodeError>>,
 }
 

@@ -21,13 +21,26 @@ const OLDER_COPY: &str = "older-copy";
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
+/// Why a node could not open and lock its data directory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DataDirError {
+    /// Another process still held the directory's lock when the wait for it ended.
     #[error("the data directory {} is in use by process {pid}: stop it, or choose another `storage.data_dir`", path.display())]
-    InUse { path: PathBuf, pid: String },
+    InUse {
+        /// The data directory.
+        path: PathBuf,
+        /// The id of the process that holds the lock, or an empty text if it is not known.
+        pid: String,
+    },
+    /// The directory or its lock file cannot be created, written or locked.
     #[error("the data directory {} cannot be used: {error}; it has to be a writable directory", path.display())]
-    Unusable { path: PathBuf, error: io::Error },
+    Unusable {
+        /// The data directory.
+        path: PathBuf,
+        /// The operating system's error.
+        error: io::Error,
+    },
 }
 
 /// A data directory that this process has locked. The kernel releases the lock when the process ends, however it ends.

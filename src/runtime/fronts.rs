@@ -1,5 +1,5 @@
-//! The protocols that the shards of a node serve: Kafka's, and those of the program around the node. Each has addresses of
-//! its own, and all of them see the same partitions.
+//! The protocols that a node's shards serve: Kafka's, and those of the embedding program.
+//! Each protocol has its own addresses, and all of them see the same partitions.
 //!
 //! Runs on each shard core. Pure: it only passes calls on.
 
@@ -34,7 +34,7 @@ impl fmt::Debug for Protocol {
 }
 
 impl Protocol {
-    /// `make` is called on the thread of each shard.
+    /// Creates a protocol that is served at `address`. `make` builds one instance per shard, on the shard's thread.
     pub fn new<F>(address: Option<SocketAddr>, make: impl Fn(ShardId) -> F + Send + Sync + 'static) -> Self
     where
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
@@ -44,7 +44,7 @@ impl Protocol {
     }
 }
 
-/// A protocol of the program without its type.
+/// A type-erased protocol of the embedding program.
 trait Own {
     fn is_raw(&self) -> bool;
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
@@ -59,7 +59,7 @@ trait Own {
 
 struct Held<F: Front> {
     front: F,
-    /// Kept between calls, so that it is not allocated for each.
+    /// The buffer for a session's actions, reused between calls to avoid allocations.
     acts: Vec<Act<F>>,
 }
 
@@ -106,7 +106,7 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
     }
 }
 
-/// Calls one protocol with a context of its own type, and takes over what it asks for.
+/// Calls one protocol with a context of its own type, and moves its actions into `cx`.
 fn call<F, T>(cx: &mut Cx<'_, Fronts>, acts: &mut Vec<Act<F>>, call: impl FnOnce(&mut Cx<'_, F>) -> T) -> T
 where
     F: Front<View = Arc<Image>, Request = Request>,
@@ -120,7 +120,7 @@ where
 pub struct Fronts {
     kafka: Kafka,
     kafka_acts: Vec<Act<Kafka>>,
-    /// The number of addresses that Kafka clients use. Each further one is that of an own protocol.
+    /// The number of Kafka listeners. Each later listener belongs to a protocol of the embedding program.
     kafka_listeners: u8,
     /// The protocols of the program. Those with an address come first.
     own: Vec<Box<dyn Own>>,
@@ -135,6 +135,7 @@ impl fmt::Debug for Fronts {
 }
 
 impl Fronts {
+    /// Creates the protocols of `shard`. The first `kafka_listeners` listeners serve Kafka, the rest `own` in order.
     pub fn new(kafka: Kafka, kafka_listeners: u8, own: &[Protocol], shard: ShardId) -> Self {
         let inside = own.iter().position(|protocol| protocol.address.is_none());
         let own = own.iter().map(|protocol| (protocol.make)(shard)).collect();
@@ -145,7 +146,9 @@ impl Fronts {
 /// The session of a client, with the number of its protocol if that is not Kafka's.
 #[expect(clippy::large_enum_variant, reason = "most sessions are Kafka's, and a box would cost each request")]
 pub enum Session {
+    /// The session of a Kafka client.
     Kafka(KafkaSession),
+    /// The index of one of the embedding program's protocols, and its type-erased session.
     Own(usize, Box<dyn Any>),
 }
 

@@ -1,4 +1,4 @@
-//! What the control core is told and tells, and why a node ends.
+//! Commands to the control core, the snapshot of its state, and the errors that end a node.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -30,21 +30,30 @@ pub const COMMANDS_MAX: usize = 64;
 /// A command to the control core from another part of the process.
 #[derive(Debug)]
 pub enum Command {
+    /// Submits a request to the control core, as a client's session does.
     Request {
+        /// What the control core is asked to do.
         request: Request,
+        /// Receives the outcome of the request.
         reply: oneshot::Sender<Reply>,
     },
+    /// Asks for the node's current state and counters.
     Snapshot {
+        /// Receives the snapshot once every shard has reported or timed out.
         reply: oneshot::Sender<Snapshot>,
     },
     /// An operator's request about the members of the cluster.
     Cluster {
+        /// The change that the operator asks for.
         change: Change,
+        /// Receives the outcome of the change.
         reply: oneshot::Sender<Changed>,
     },
     /// Changes the gossip keys of this node. The reply is a message for the operator.
     Keys {
+        /// The key to install, use or remove.
         change: KeyChange,
+        /// Receives a confirmation, or the reason why the change failed.
         reply: oneshot::Sender<Result<String, String>>,
     },
     /// Stops the node cleanly: it accepts nothing new, flushes everything, and closes its connections.
@@ -64,10 +73,13 @@ pub async fn ask<T>(
 /// The state of the node at one moment.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
+    /// Whether the node can serve clients.
     pub ready: bool,
     /// What the node waits for, while it is not ready.
     pub waits_for: Option<String>,
+    /// The latest committed metadata that the node has applied.
     pub image: Arc<Image>,
+    /// Counters of the control core's state machine.
     pub control: ControlStats,
     /// The first committed offsets of the groups that this node coordinates, up to 10,000.
     pub group_offsets: Vec<GroupOffset>,
@@ -89,61 +101,113 @@ pub struct Snapshot {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
+    /// The data directory is locked by another process, or cannot be used.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    /// The metadata store failed, or does not belong to this node or cluster.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The node's member of the metadata Raft group could not start or continue.
     #[error(transparent)]
     Raft(#[from] RaftError),
+    /// The shards could not be started.
     #[error(transparent)]
     Shards(#[from] StartError),
+    /// The admin HTTP endpoint could not be opened.
     #[error("cannot serve metrics and health on {address}: {reason}; choose another `admin.addr`, or `none`")]
-    Admin { address: SocketAddr, reason: String },
+    Admin {
+        /// The address on which the node tried to listen.
+        address: SocketAddr,
+        /// The text of the underlying error.
+        reason: String,
+    },
+    /// The TCP listener for other nodes could not be opened.
     #[error("cannot listen for other nodes on {address}: {reason}; choose another `cluster.cluster_addr`")]
-    Peers { address: SocketAddr, reason: String },
+    Peers {
+        /// The address on which the node tried to listen.
+        address: SocketAddr,
+        /// The text of the underlying error.
+        reason: String,
+    },
+    /// The UDP socket for gossip could not be opened.
     #[error(
         "cannot listen for gossip on UDP {address}: {reason}; choose another `cluster.swim.port`, the same \
          on all nodes, or another `cluster.cluster_addr`"
     )]
-    Gossip { address: SocketAddr, reason: String },
+    Gossip {
+        /// The address on which the node tried to listen.
+        address: SocketAddr,
+        /// The text of the underlying error.
+        reason: String,
+    },
+    /// The cluster secret is missing or unusable, or the gossip key file cannot be used.
     #[error("cannot use the cluster secret: {0}")]
     Secret(String),
+    /// The node cannot form or join a cluster.
     #[error(transparent)]
     Forming(crate::control::forming::Fatal),
+    /// The node was started as standalone, but its metadata lists other nodes.
     #[error(
         "this node shares cluster {cluster} with {others} other nodes: start it with `cluster.mode: cluster`, or remove the \
          others first (`highwater cluster remove`)"
     )]
-    NotAlone { cluster: String, others: usize },
+    NotAlone {
+        /// The id of the cluster to which the node belongs.
+        cluster: String,
+        /// The number of other nodes in the cluster.
+        others: usize,
+    },
+    /// The memory limit is too low for the configuration.
     #[error("{0}")]
     Memory(String),
+    /// A resource such as a thread or a file is not available, or the program added too many protocols.
     #[error("the operating system did not provide a resource that the node needs: {0}")]
     Resources(String),
+    /// A shard ended with a fatal error, such as a failed flush.
     #[error("shard {shard}: {reason}")]
-    Shard { shard: ShardId, reason: FatalReason },
+    Shard {
+        /// The shard that failed.
+        shard: ShardId,
+        /// Why the shard could not continue.
+        reason: FatalReason,
+    },
+    /// A shard's thread panicked, which is a bug.
     #[error("shard {shard} panicked, which is a bug; please report it with the log")]
-    ShardPanicked { shard: ShardId },
+    ShardPanicked {
+        /// The shard that panicked.
+        shard: ShardId,
+    },
+    /// The control core cannot continue, for example because the node was removed from its cluster.
     #[error(transparent)]
     Control(ControlFatal),
+    /// The listed shards missed the shutdown deadline, so their unflushed records may be lost.
     #[error("these shards did not stop in time, so records that they had not flushed may be lost: {0:?}")]
     Late(Vec<ShardId>),
+    /// The partition logs could not be redistributed over a new number of shards. No data is lost.
     #[error(
         "cannot redistribute the partition logs over the new number of shards: {0}. Nothing is lost: start \
          with as many shards as before, or correct the cause and start again"
     )]
     Reshard(String),
+    /// The data directory has partition logs, but no metadata that describes them.
     #[error(
         "{}: there are partition logs, but no metadata that describes them: restore {} from the copy that \
          the logs belong to, or move the logs away", path.display(), crate::store::FILE_NAME
     )]
-    LogsWithoutMetadata { path: PathBuf },
+    LogsWithoutMetadata {
+        /// The data directory.
+        path: PathBuf,
+    },
+    /// An earlier start found the data directory to be an outdated copy, and recorded this reason.
     #[error("{0}")]
     OlderCopy(String),
+    /// The control core's thread panicked, which is a bug.
     #[error("the control core panicked, which is a bug; please report it with the log")]
     ControlPanicked,
 }
 
 impl NodeError {
+    /// Returns the status with which the process exits after this error.
     pub fn exit_status(&self) -> ExitStatus {
         match self {
             Self::DataDir(_)

@@ -57,9 +57,13 @@ pub struct ShardSetup<M> {
     /// The largest number of segments and indexes that the shard keeps open, usually
     /// [`OPEN_FILES_MAX`]. It is reduced if the process's limit on open files is too low for it.
     pub open_files_max: usize,
+    /// The addresses on which the shard accepts clients. An address's position is its listener index.
     pub listen: Vec<Listen>,
+    /// Limits of the shard's connections and receive buffers.
     pub link: LinkConfig,
+    /// How long the idle shard polls for work before it sleeps.
     pub spin: Spin,
+    /// Which features of the running kernel the shard's driver uses.
     pub kernel_use: KernelUse,
     /// Creates the state machine. This is called on the shard's thread.
     pub make: Box<dyn FnOnce() -> M + Send>,
@@ -103,8 +107,8 @@ impl Executors {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Listen {
     /// An address that several shards share (SO_REUSEPORT). The kernel spreads connections
-    /// over all shards that name it. With port 0, all of them get the same free port. A shard that names port 0 again
-    /// gets one more.
+    /// over all shards that name it. With port 0, all of them get the same free port.
+    /// Each further entry with port 0 in a shard's list gets another free port.
     Shared(SocketAddr),
     /// An address that only this shard uses. With port 0, the shard gets a free port of its own.
     Own(SocketAddr),
@@ -142,6 +146,7 @@ impl Drop for Exits {
 
 /// The control core's ends of the two mailboxes between it and one shard.
 pub struct ControlLink<F: Front> {
+    /// The shard at the other end of the mailboxes.
     pub shard: ShardId,
     to: Sender<ToDriver<F>>,
     from: Receiver<ToControl<F::Request>>,
@@ -168,10 +173,12 @@ impl<F: Front> ControlLink<F> {
         Ok(())
     }
 
+    /// Takes the shard's next message without blocking, or returns `None` if there is none.
     pub fn recv(&mut self) -> Option<ToControl<F::Request>> {
         self.from.pop()
     }
 
+    /// Whether no message from the shard is waiting.
     pub fn is_empty(&self) -> bool {
         self.from.is_empty()
     }

@@ -17,11 +17,15 @@ pub type ToShard<F> = FromControl<<F as Front>::View, <F as Front>::Reply>;
 
 /// A message from the control core to a shard's driver. Messages arrive in order.
 pub enum ToDriver<F: Front> {
+    /// A message that the driver passes on to the shard's state machine.
     Control(ToShard<F>),
+    /// An authenticated peer connection that the driver takes over.
     Adopt(Adopted),
     /// A connection that the shard asked for could not be made.
     DialFailed {
+        /// The node that was dialed.
         node: NodeId,
+        /// The shard of `node` that was dialed.
         shard: ShardId,
     },
 }
@@ -43,8 +47,12 @@ pub struct Adopted {
     /// A stream socket on which the handshake is over: the next bytes in both directions belong to the shards. It may
     /// be blocking or not; the driver sets the mode that it needs.
     pub socket: OwnedFd,
+    /// The node at the other end.
     pub node: NodeId,
+    /// The shard at the other end.
     pub remote_shard: ShardId,
+    /// The registration that the other node proved in the handshake.
     pub epoch: RegistrationEpoch,
+    /// Whether the local shard asked for the connection, and so is the follower on it.
     pub dialed: bool,
 }

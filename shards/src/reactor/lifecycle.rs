@@ -16,38 +16,89 @@ use crate::shard::FatalReason;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
+    /// The kernel is older than Linux 5.15.
     #[error("kernel {release} is too old: Linux 5.15 or later is needed (6.1 or later to be fast)")]
-    KernelTooOld { release: String },
+    KernelTooOld {
+        /// The kernel's release, as `uname -r` prints it.
+        release: String,
+    },
+    /// The host forbids io_uring, usually by a sysctl or a seccomp profile.
     #[error(
         "io_uring is denied on this host ({error}): set the sysctl kernel.io_uring_disabled to 0, and in a \
          container allow the io_uring_setup, io_uring_enter and io_uring_register calls in its seccomp profile"
     )]
-    Denied { error: io::Error },
+    Denied {
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// An io_uring could not be set up, for example because of a memory limit.
     #[error("io_uring could not be set up: {error}; check the memory limits (ulimit -l, cgroup)")]
-    Ring { error: io::Error },
+    Ring {
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// Another process listens on one of the shards' addresses.
     #[error("{address} is in use: another process listens there; stop it, or choose another address or port")]
-    AddressInUse { address: SocketAddr },
+    AddressInUse {
+        /// The address on which the node tried to listen.
+        address: SocketAddr,
+    },
+    /// A listener could not be opened, for a reason other than its address being in use.
     #[error("cannot listen on {address}: {error}; the address has to be one of this host's")]
-    Listen { address: SocketAddr, error: io::Error },
+    Listen {
+        /// The address on which the node tried to listen.
+        address: SocketAddr,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// A shard's thread could not be pinned to its core.
     #[error(
         "shard {shard} cannot be pinned to core {core}: this process may use the cores {allowed:?}; change `cores` \
          or the CPU set it is started in"
     )]
-    CoreNotAllowed { shard: ShardId, core: usize, allowed: Vec<usize> },
+    CoreNotAllowed {
+        /// The shard that was to be pinned.
+        shard: ShardId,
+        /// The requested core.
+        core: usize,
+        /// The cores in the thread's affinity mask.
+        allowed: Vec<usize>,
+    },
+    /// A shard's journal directory cannot be created or used.
     #[error("the journal directory {} cannot be used: {error}; it has to be a writable directory", path.display())]
-    JournalDir { path: PathBuf, error: io::Error },
+    JournalDir {
+        /// The journal directory.
+        path: PathBuf,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The directory of the partition logs cannot be created or used.
     #[error("the directory of the partitions {} cannot be used: {error}; it has to be a writable directory", path.display())]
-    PartitionsDir { path: PathBuf, error: io::Error },
+    PartitionsDir {
+        /// The directory of the partition logs.
+        path: PathBuf,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The process has run out of threads or file descriptors.
     #[error("the process is out of threads or file descriptors: {error}; raise its limits (ulimit -n, -u)")]
-    Resources { error: io::Error },
+    Resources {
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The glommio runtime was requested in a build without the feature `glommio`.
     #[error(
         "this program was built without glommio: build it with `--features glommio`, or say `cores.runtime: uring`"
     )]
     NoGlommio,
+    /// The embedding program dropped a hosted shard without running it.
     #[error(
         "shard {shard} was dropped before it ran: a program that hosts shards has to await `run` for each of them"
     )]
-    NotRun { shard: ShardId },
+    NotRun {
+        /// The shard that was dropped.
+        shard: ShardId,
+    },
 }
 
 /// How a shard's thread ended.

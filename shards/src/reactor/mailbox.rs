@@ -94,12 +94,14 @@ impl AsRawFd for Doorbell {
     }
 }
 
+/// The sending end of a mailbox. It never blocks.
 #[derive(Debug)]
 pub struct Sender<T> {
     ring: Arc<ArrayQueue<T>>,
     doorbell: Arc<Doorbell>,
 }
 
+/// The receiving end of a mailbox. Messages arrive in the order in which they were pushed.
 #[derive(Debug)]
 pub struct Receiver<T> {
     ring: Arc<ArrayQueue<T>>,
@@ -121,16 +123,19 @@ impl<T> Sender<T> {
         self.ring.push(message).map_err(Full)
     }
 
+    /// Returns the doorbell that wakes the receiving core.
     pub fn doorbell(&self) -> &Doorbell {
         &self.doorbell
     }
 }
 
 impl<T> Receiver<T> {
+    /// Takes the oldest message without blocking, or returns `None` if the ring is empty.
     pub fn pop(&self) -> Option<T> {
         self.ring.pop()
     }
 
+    /// Whether no message is waiting.
     pub fn is_empty(&self) -> bool {
         self.ring.is_empty()
     }

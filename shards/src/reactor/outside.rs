@@ -1,8 +1,7 @@
-//! The way by which other threads of this process use the partitions of a shard, without a socket.
+//! Lets other threads of this process use a shard's partitions without a socket.
 //!
-//! A thread sends operations through a [`Visitor`], and the answers come back by a call on the shard's thread. So a waiting
-//! thread is woken by the shard itself. A shard takes visitors' operations for those of another shard, whose number is
-//! [`OUTSIDE`].
+//! A thread sends operations through a [`Visitor`]. The answers come back by a callback on the shard's thread, so the
+//! shard itself wakes a waiting thread. The shard treats these operations as mail from the reserved shard [`OUTSIDE`].
 
 #![expect(clippy::disallowed_types, reason = "driver: a lock for the start and the end of visitors")]
 
@@ -16,7 +15,7 @@ use super::mailbox::Doorbell;
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, ReplyTo, ShardMail, Token};
 
-/// The number of the shard that all visitors together stand for. No shard has it.
+/// The reserved shard id from which all visitors' operations appear to come.
 pub(super) const OUTSIDE: ShardId = ShardId(u16::MAX);
 
 /// Maximum number of messages from outside that a shard takes in one turn.
@@ -25,6 +24,7 @@ const TURN_MAX: usize = 1024;
 /// Receives the answers to a visitor's operations. Every method is
 /// called on a shard's thread, so it must return soon, and never wait.
 pub trait Answers: Send + Sync {
+    /// Handles the answer to the operation that was submitted with `token`.
     fn on_answer(&self, token: Token, answer: Answer);
 
     /// The shard has ended and answers nothing more. This may be called more than once.
@@ -39,10 +39,10 @@ enum Message {
     Cancel,
 }
 
-/// What comes from outside.
+/// An input to the shard from another thread of the process.
 pub(super) enum FromOutside {
     Mail(ShardMail),
-    /// The program has something for its session inside of the shard.
+    /// Asks the shard to call the embedding program's session.
     Knock,
     /// The shard has to end at once, as in a crash.
     Cancel,
@@ -53,7 +53,7 @@ struct Door {
     doorbell: Arc<Doorbell>,
     last: AtomicU64,
     has_ended: AtomicBool,
-    /// Everyone who has entered and may still wait for answers.
+    /// The answer handlers of all visitors, which are notified when the shard ends.
     inside: Mutex<Vec<Weak<dyn Answers>>>,
 }
 
@@ -78,7 +78,7 @@ impl Gate {
         }))
     }
 
-    /// Lets somebody in whose operations are answered by calls of `answers`.
+    /// Registers a visitor, whose answers are delivered to `answers`.
     pub fn enter(&self, answers: Arc<dyn Answers>) -> Visitor {
         let conn = ConnId(self.0.last.fetch_add(1, Ordering::Relaxed));
         let mut inside = self.0.inside.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,7 +90,8 @@ impl Gate {
         visitor
     }
 
-    /// Has the shard call the session of the program itself, see [`Front::has_inside`](crate::front::Front::has_inside).
+    /// Makes the shard call the embedding program's session, see
+    /// [`Front::has_inside`](crate::front::Front::has_inside).
     pub fn knock(&self) {
         self.0.messages.push(Message::Knock);
         self.0.doorbell.ring();
@@ -102,7 +103,7 @@ impl Gate {
         self.0.doorbell.ring();
     }
 
-    /// Tells everybody inside that the shard has ended.
+    /// Notifies all visitors that the shard has ended.
     pub(super) fn end(&self) {
         self.0.has_ended.store(true, Ordering::SeqCst);
         let inside = std::mem::take(&mut *self.0.inside.lock().unwrap_or_else(PoisonError::into_inner));
@@ -111,7 +112,7 @@ impl Gate {
     }
 }
 
-/// Sends operations to one shard from any thread. Whoever drops it gets no more answers.
+/// Sends operations to one shard from any thread. Dropping the visitor ends the delivery of its answers.
 pub struct Visitor {
     gate: Gate,
     conn: ConnId,
@@ -163,7 +164,7 @@ impl Visitors {
         self.gate.0.messages.is_empty()
     }
 
-    /// Returns what comes next. An operation is a message of another shard.
+    /// Returns the next input. A visitor's operation is returned as mail from the shard [`OUTSIDE`].
     fn next(&mut self) -> Option<FromOutside> {
         loop {
             match self.gate.0.messages.pop()? {

@@ -54,6 +54,7 @@ pub struct ReplicationConfig {
     /// The first delay before a failed connection or a refused subscription is tried again. The delay
     /// doubles with each attempt, up to `retry_max`, and is then shortened at random by up to half.
     pub retry_min: Duration,
+    /// The longest delay before a failed connection or a refused subscription is tried again.
     pub retry_max: Duration,
     /// Seeds the random part of the retry delays.
     pub seed: u64,

@@ -13,38 +13,53 @@ pub use crate::log::FatalReason;
 use crate::log::disk::{DiskEvent, DiskOp};
 use crate::mail::{FromControl, IsrChange, ShardMail, ToControl};
 
+/// An event that a driver passes to its shard.
 #[derive(Debug)]
 pub enum Input<F: Front> {
     /// The time that `poll_timeout` returned has come.
     Timeout,
+    /// A message from the control core.
     Control(FromControl<F::View, F::Reply>),
+    /// A message from another shard of this node, or from a thread of the embedding program.
     Mail(ShardMail),
+    /// An event of a client connection.
     Client(ClientInput),
+    /// An event of a replication connection to another node.
     Peer(PeerInput),
+    /// The completion of a disk operation.
     Disk(DiskEvent),
 }
 
 /// Events of client connections. The driver owns the sockets and splits the byte stream into frames ([`crate::frame`]).
 #[derive(Debug)]
 pub enum ClientInput {
+    /// A client has connected. This is the first event of every connection.
     Opened {
+        /// The id that the driver gave to the connection.
         conn: ConnId,
+        /// The client's address.
         peer: SocketAddr,
     },
     /// One frame without its length prefix.
     Frame {
+        /// The connection on which the frame arrived.
         conn: ConnId,
+        /// The frame's payload.
         frame: Bytes,
     },
     /// The kernel has accepted this many more bytes of what `Output::Send` sent.
     Sent {
+        /// The connection on which the bytes were sent.
         conn: ConnId,
+        /// The number of bytes accepted since the connection's previous `Sent`.
         bytes: usize,
     },
     /// The connection has ended, for whatever reason. This comes exactly once for
     /// each `Opened`, and nothing of the connection comes after it.
     Closed {
+        /// The connection that ended.
         conn: ConnId,
+        /// Why the connection ended.
         reason: CloseReason,
     },
 }
@@ -57,54 +72,89 @@ pub enum ClientInput {
 /// shard only after it has been authenticated, so that strangers never reach a data core.
 #[derive(Debug)]
 pub enum PeerInput {
+    /// An authenticated connection to a shard of another node is ready for use.
     Opened {
+        /// The id that the driver gave to the connection.
         conn: ConnId,
+        /// The node at the other end.
         node: NodeId,
         /// The shard at the other end.
         remote_shard: ShardId,
         /// The registration that the other node proved when the connection was made.
         epoch: RegistrationEpoch,
         /// Whether this shard asked for the connection ([`ToControl::Dial`]). If so, it follows
-        /// partitions of the other shard. If not, the other shard follows partitions of this one.
+        /// partitions of the remote shard. If not, the remote shard is the follower.
         dialed: bool,
     },
     /// One frame without its length prefix.
-    Frame { conn: ConnId, frame: Bytes },
+    Frame {
+        /// The connection on which the frame arrived.
+        conn: ConnId,
+        /// The frame's payload.
+        frame: Bytes,
+    },
     /// The kernel has accepted this many more bytes of what `Output::Send` sent.
-    Sent { conn: ConnId, bytes: usize },
+    Sent {
+        /// The connection on which the bytes were sent.
+        conn: ConnId,
+        /// The number of bytes accepted since the connection's previous `Sent`.
+        bytes: usize,
+    },
     /// The connection has ended, for whatever reason. This comes exactly once for
     /// each `Opened`, and nothing of the connection comes after it.
-    Closed { conn: ConnId, reason: CloseReason },
+    Closed {
+        /// The connection that ended.
+        conn: ConnId,
+        /// Why the connection ended.
+        reason: CloseReason,
+    },
     /// The connection that [`ToControl::Dial`] asked for could not be made.
-    DialFailed { node: NodeId, shard: ShardId },
+    DialFailed {
+        /// The node that was dialed.
+        node: NodeId,
+        /// The shard of `node` that was dialed.
+        shard: ShardId,
+    },
 }
 
 /// What a shard asks its driver to do.
 #[derive(Debug)]
 pub enum Output<F: Front> {
+    /// Sends a message to the control core.
     Control(ToControl<F::Request>),
+    /// Sends a message to another shard of this node, or to a thread of the embedding program.
     Mail {
+        /// The receiving shard.
         to: ShardId,
+        /// The operation or answer to deliver.
         mail: ShardMail,
     },
     /// Sends the parts in order to a client or a peer. The parts already include the length prefixes of their frames.
     /// [`ClientInput::Sent`] or [`PeerInput::Sent`] confirms the bytes, in pieces as the kernel accepts them.
     Send {
+        /// The connection to write to.
         conn: ConnId,
+        /// The bytes to write, in order.
         parts: Vec<Bytes>,
     },
     /// Continues or stops receiving from this connection. Frames that were split off before may still be delivered.
     Receive {
+        /// The connection to pause or resume.
         conn: ConnId,
+        /// `true` resumes receiving, and `false` pauses it.
         on: bool,
     },
     /// Closes the connection. If `flush` is set, everything sent before is
     /// written first. [`ClientInput::Closed`] or [`PeerInput::Closed`] follows.
     Close {
+        /// The connection to close.
         conn: ConnId,
+        /// Whether queued bytes are written first instead of being discarded.
         flush: bool,
+        /// The reason that the `Closed` event reports, unless the connection is already closing.
         reason: CloseReason,
     },
+    /// Starts a disk operation. Completions arrive as [`Input::Disk`].
     Disk(DiskOp),
     /// The shard has failed and answers nothing more. The driver ends the process with this reason as the message.
     Fatal(FatalReason),

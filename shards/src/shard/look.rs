@@ -9,8 +9,11 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId};
 pub struct ReplicaLook {
     /// The leader epoch in which the replica leads, or `None` if it does not lead.
     pub leads: Option<LeaderEpoch>,
+    /// The log start offset, below which records are deleted.
     pub log_start: Offset,
+    /// The offset after the last record that the replica knows to be committed.
     pub high_watermark: Offset,
+    /// The log end offset, which the next appended record gets.
     pub log_end: Offset,
     /// The offset after the last record that is on disk.
     pub flushed_end: Offset,
@@ -32,6 +35,7 @@ impl<F: Front> Shard<F> {
         })
     }
 
+    /// Returns the leader epoch that covers `offset`, or `None` if the shard has no such replica or epoch.
     pub fn epoch_of(&self, partition: PartitionId, offset: Offset) -> Option<LeaderEpoch> {
         self.replicas.partitions[self.replicas.slot(partition)?].epoch_of(offset)
     }

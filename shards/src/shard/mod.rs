@@ -44,6 +44,7 @@ pub const WALL_CLOCK_EVERY: Duration = Duration::from_secs(1);
 /// A driver hands over a batch of inputs, then drains the outputs, then waits for the next completion or for
 /// `poll_timeout`, whichever is first. The engine runs [`Shard`]; tests of drivers use smaller machines.
 pub trait Machine {
+    /// The client protocol that the machine serves.
     type Front: Front;
 
     /// Tells the machine that the wall clock reads `wall_ms` (since the epoch) at `now`. A
@@ -81,10 +82,14 @@ pub trait Machine {
     }
 }
 
+/// The identity and the limits of one shard, fixed at its start.
 #[derive(Clone, Debug)]
 pub struct ShardConfig {
+    /// The node to which the shard belongs.
     pub node: NodeId,
+    /// The shard's number within its node.
     pub shard: ShardId,
+    /// Settings of the shard's journal and partition logs.
     pub storage: StorageConfig,
     /// The largest number of bytes for one client that may wait until the
     /// kernel accepts them. Beyond it, further requests of the client wait.
@@ -94,6 +99,7 @@ pub struct ShardConfig {
     /// The largest number of operations that other shards have not
     /// answered yet. Further operations are refused as overload.
     pub remote_ops_max: usize,
+    /// Limits and delays of the shard's replication streams.
     pub replication: ReplicationConfig,
 }
 
@@ -116,7 +122,7 @@ enum Timer {
     Stop,
 }
 
-/// The state machine of one core, see the module's header.
+/// The state machine of one core: its partitions, their logs, and its connections.
 pub struct Shard<F: Front> {
     config: ShardConfig,
     memory: ShardMemory,

@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 
 use crate::cli::{NodeArgs, Target, target};
 
+/// The examples and notes at the end of `highwater group --help`.
 pub const HELP: &str = "\
 Examples:
   highwater group list
@@ -15,6 +16,7 @@ Examples:
 Offsets can be reset while the group has no members. `reset-offsets` shows what it would do, and does it with --execute.
 ";
 
+/// The subcommands of `highwater group`.
 #[derive(Debug, Subcommand)]
 pub enum GroupCommand {
     /// List all groups
@@ -27,15 +29,18 @@ pub enum GroupCommand {
     Delete(GroupArgs),
 }
 
+/// The arguments of `highwater group describe` and `highwater group delete`.
 #[derive(Debug, Args)]
 pub struct GroupArgs {
     /// Names of the groups
     #[arg(required = true, value_name = "GROUP")]
     pub names: Vec<String>,
+    /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,
 }
 
+/// The arguments of `highwater group reset-offsets`.
 #[derive(Debug, Args)]
 pub struct ResetArgs {
     /// The name of the group
@@ -50,6 +55,7 @@ pub struct ResetArgs {
     /// Do it; without this flag the new offsets are only shown
     #[arg(long)]
     pub execute: bool,
+    /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -57,8 +63,11 @@ pub struct ResetArgs {
 /// A position in a partition's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Position {
+    /// The log start offset.
     Earliest,
+    /// The high watermark.
     Latest,
+    /// An absolute offset, which is not negative.
     Offset(i64),
     /// The first record with this timestamp or a later one, in ms since the epoch.
     Time(i64),

@@ -67,6 +67,7 @@ impl TopicCommand {
 }
 
 impl NodeArgs {
+    /// Returns how long to wait for the node at each step (`--timeout`).
     pub fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout_s.into())
     }

@@ -65,11 +65,14 @@ const TURN_DATAGRAMS_MAX: usize = 8192;
 /// Maximum number of datagrams that are handled before the resulting outputs are sent.
 const BATCH_DATAGRAMS_MAX: usize = 64;
 
+/// Why a gossip member could not start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
+    /// The SWIM configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// The socket cannot be used, or the operating system provides no entropy.
     #[error("cannot use the gossip socket: {0}")]
     Socket(#[from] io::Error),
 }
@@ -152,8 +155,8 @@ impl Swim {
         }
     }
 
-    /// Tells the other members that this one leaves. The first of them have been told when
-    /// this returns. [`Self::next`] returns `None` as soon as all of them should know.
+    /// Announces that this member leaves. The first announcements are sent before the call
+    /// returns. [`Self::next`] returns `None` as soon as all other members should know.
     pub fn leave(&mut self) {
         self.input(Input::Leave);
     }
@@ -185,12 +188,12 @@ impl Swim {
         self.membership.take_foreign_key()
     }
 
-    /// Returns all known members, beginning with this one.
+    /// Returns all known members, beginning with the local member.
     pub fn members(&self) -> impl Iterator<Item = MemberView<'_>> {
         self.membership.members()
     }
 
-    /// Returns the number of live members, including this one.
+    /// Returns the number of live members, including the local member.
     pub fn live_count(&self) -> usize {
         self.membership.live_count()
     }
@@ -200,6 +203,7 @@ impl Swim {
         self.membership.local_health()
     }
 
+    /// Returns the counters of the SWIM protocol since this member started.
     pub fn stats(&self) -> &SwimStats {
         self.membership.stats()
     }
@@ -209,6 +213,7 @@ impl Swim {
         self.send_failures
     }
 
+    /// Returns the address to which the UDP socket is bound, which may differ from the advertised address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.socket.local_addr()
     }

@@ -49,6 +49,7 @@ pub struct LinkConfig {
     pub peers_max: u32,
     /// The number of buffers that all receives of the shard share. It must be a power of two, and at most 32768.
     pub recv_buffers: u16,
+    /// The size of each shared receive buffer.
     pub recv_buffer_bytes: u32,
 }
 
@@ -184,7 +185,7 @@ impl Links {
         usize::try_from(open).expect("connections are bounded below 2^24")
     }
 
-    /// Takes over the connection of a client. `is_raw` says whether its bytes are no frames.
+    /// Takes over the connection of a client. With `is_raw`, its bytes are not split into frames.
     pub fn on_accepted(
         &mut self,
         now: Instant,

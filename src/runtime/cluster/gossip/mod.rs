@@ -92,8 +92,11 @@ impl Start {
 /// A change of the keys with which gossip datagrams are sealed.
 #[derive(Debug)]
 pub enum KeyChange {
+    /// Derives a key from the secret, and also accepts datagrams under that key.
     Install(KeySecret),
+    /// Sends datagrams under the installed key with this number.
     Use(u8),
+    /// Removes the key with this number, which must not be in use for sending.
     Remove(u8),
 }
 
@@ -121,19 +124,26 @@ impl std::fmt::Debug for KeySecret {
 pub struct GossipView {
     /// The members as this node sees them, beginning with this node.
     pub members: Vec<MemberInfo>,
+    /// Counters of the SWIM protocol since gossip started.
     pub stats: SwimStats,
     /// Local health of this node, from 0, which is healthy, to 8, which is the worst.
     pub local_health: u32,
+    /// Datagrams that the operating system refused to send.
     pub send_failures: u64,
     /// The number of each key, with the number of datagrams that arrived under it. The key in use comes first.
     pub keys: Vec<(u8, u64)>,
 }
 
+/// One gossip member, as this node sees it.
 #[derive(Clone, Debug)]
 pub struct MemberInfo {
+    /// The member's name. A Highwater node uses its node id in decimal.
     pub name: Arc<str>,
+    /// The UDP address that the member advertises for gossip.
     pub addr: SocketAddr,
+    /// Whether the member is alive, suspected, dead, or has left.
     pub status: Status,
+    /// The member's latest incarnation that this node knows.
     pub incarnation: swim::Incarnation,
     /// The version of the member's program, or an empty text if the member does not send it.
     pub version: String,
