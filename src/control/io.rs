@@ -32,24 +32,32 @@ pub struct LeaseId(pub u64);
 /// Changed partitions, each with the shard that owns it now, or `None` if no shard of this node owns it any more.
 pub type Placements = Vec<(PartitionId, Option<ShardId>)>;
 
+/// An event that the driver passes to the control core.
 #[derive(Debug)]
 pub enum Input {
     /// The time that `poll_timeout` returned has come.
     Timeout,
+    /// A message arrived from one of this node's shards.
     FromShard {
+        /// The shard that sent the message.
         shard: ShardId,
+        /// The shard's report, or a client request that the shard forwards.
         message: ToControl<Request>,
     },
     /// The next committed entry of the metadata log, whichever node proposed it. Each entry comes once, in order.
     Committed {
+        /// The revision of the metadata once the entry is applied.
         revision: Revision,
         /// The id of the proposal, if this incarnation of this node proposed the entry.
         proposal: Option<ProposalId>,
+        /// The commands to apply to the image.
         entry: Entry,
     },
     /// A proposed entry is not in the log and will never be. [`Input::Image`] describes the one exception.
     ProposalFailed {
+        /// The id from the [`Output::Propose`] that failed.
         proposal: ProposalId,
+        /// Why the proposal failed, as human-readable text.
         reason: String,
     },
     /// The whole image, from a snapshot that replaced entries which this node never received. It is never older than
@@ -60,23 +68,28 @@ pub enum Input {
     Image(Box<Image>),
     /// The leader of the metadata log, as far as this node knows; sent at each change.
     Leadership {
+        /// The current Raft term, as far as this node knows.
         term: u64,
+        /// The current Raft leader; `None` if this node knows of none.
         leader: Option<NodeId>,
     },
-    /// It is time to ask for the next partition leadership lease (see [`super::lease`]); sent
-    /// regularly. `standing` is present if this node leads the metadata log and was heard.
+    /// It is time to renew the partition leadership lease (see [`super::lease`]); sent regularly.
     RenewLease {
+        /// The state of this node's Raft leadership; `None` unless it leads and a majority has answered it.
         standing: Option<Standing>,
     },
-    /// Another node asks this one, as the leader of the metadata log, for a lease.
-    /// Answered by [`Output::AnswerLease`].
+    /// Another node asks this node, the Raft leader, for a lease. Answered by [`Output::AnswerLease`].
     LeaseAsked {
+        /// The id to pass back in [`Output::AnswerLease`].
         id: LeaseId,
+        /// The node that asks, and its registration epoch.
         asking: Asking,
+        /// This node's term, and how recently a majority and the asking node acknowledged its messages.
         standing: Standing,
     },
-    /// The leader of the metadata log granted the lease of [`Output::AskForLease`]; with the time from that output.
+    /// The leader of the metadata log granted the lease that [`Output::AskForLease`] requested.
     Leased {
+        /// When this node asked for the lease; the lease counts from this time.
         asked: Instant,
     },
     /// The id of the cluster that this node formed or joined; sent once, before any entry is committed.
@@ -88,53 +101,77 @@ pub enum Input {
     Heard(Heard),
     /// The placements of an [`Output::Keep`] are durable.
     Kept {
+        /// The id from the [`Output::Keep`] that completed.
         id: KeepId,
     },
+    /// The placements of an [`Output::Keep`] could not be stored. The control core retries after a delay.
     KeepFailed {
+        /// The id from the [`Output::Keep`] that failed.
         id: KeepId,
+        /// Why the write failed, as human-readable text.
         reason: String,
     },
     /// A request from this process rather than through a shard.
     Local {
+        /// The id to pass back in [`Output::LocalReply`].
         id: LocalId,
+        /// The operation that the control core is asked to perform.
         request: Request,
     },
     /// The node has to stop: it hands leadership over to other nodes,
     /// then stops all shards. [`Output::Stopped`] says when it is done.
     Stop {
+        /// How long the shards may take to stop, counted from when they are told to.
         deadline: Duration,
     },
 }
 
+/// An action that the control core asks its driver to perform, or a change of its state.
 #[derive(Debug)]
 pub enum Output {
     /// Append the entry to the metadata log. Answered by [`Input::Committed`] or [`Input::ProposalFailed`].
     Propose {
+        /// The id to pass back with the outcome.
         proposal: ProposalId,
+        /// The commands to replicate.
         entry: Entry,
     },
+    /// Send a message to one of this node's shards.
     ToShard {
+        /// The shard that receives the message.
         shard: ShardId,
+        /// The message to deliver; a shard must receive its messages in output order.
         message: FromControl<Arc<Image>, Reply>,
     },
     /// Store durably which shard now owns each of these partitions, if any: all
     /// changes or none. Answered by [`Input::Kept`] or [`Input::KeepFailed`].
     Keep {
+        /// The id to pass back with the outcome.
         id: KeepId,
+        /// Each changed partition with its new shard; `None` if this node no longer has the partition.
         changes: Vec<(PartitionId, Option<ShardId>)>,
     },
     /// Ask the leader of the metadata log for a lease. Only a granted one is answered, by [`Input::Leased`].
     AskForLease {
+        /// The leader of the metadata log, which receives the request.
         leader: NodeId,
+        /// This node's id and registration epoch.
         asking: Asking,
+        /// The time of the request, to pass back in [`Input::Leased`].
         asked: Instant,
     },
+    /// Answer another node's request for a lease.
     AnswerLease {
+        /// The id from the [`Input::LeaseAsked`] that is answered.
         id: LeaseId,
+        /// Whether the asking node gets the lease.
         granted: bool,
     },
+    /// Deliver the reply to a request from this process.
     LocalReply {
+        /// The id from the [`Input::Local`] that is answered.
         id: LocalId,
+        /// The outcome of the request.
         reply: Reply,
     },
     /// Clients can be served: this node is unfenced, and every shard has its partitions. Sent once.
@@ -142,7 +179,9 @@ pub enum Output {
     /// All shards have stopped, except those in `late`. Sent once. If everything that this incarnation wrote is
     /// flushed, `clean` is its registration: store it, so that the next incarnation can register with it.
     Stopped {
+        /// The shards that did not stop within the deadline.
         late: Vec<ShardId>,
+        /// This incarnation's registration epoch after a clean shutdown; otherwise `None`.
         clean: Option<RegistrationEpoch>,
     },
     /// The node cannot go on.
@@ -153,18 +192,32 @@ pub enum Output {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ControlFatal {
+    /// The cluster refused to register this node, for the given reason.
     #[error("the cluster refused the registration of this node: {0}")]
     RegistrationRefused(String),
+    /// This node was removed from the cluster while it was running.
     #[error("this node was removed from the cluster")]
     Removed,
+    /// A later incarnation registered under this node's id, so another process runs as this node.
     #[error(
         "this node's id was registered again, as incarnation {}: another process runs as this node, or its data \
          directory was copied", incarnation.0
     )]
-    Superseded { incarnation: Incarnation },
+    Superseded {
+        /// The later incarnation that is now registered.
+        incarnation: Incarnation,
+    },
+    /// Two shards recovered records of one partition, so the files of the data directory do not belong together.
     #[error(
         "shard {first} and shard {second} both hold records of partition {partition}: the files of the data \
          directory do not belong together. Restore all of them from one copy"
     )]
-    HeldTwice { partition: PartitionId, first: ShardId, second: ShardId },
+    HeldTwice {
+        /// The partition that two shards recovered.
+        partition: PartitionId,
+        /// One shard that holds records of the partition.
+        first: ShardId,
+        /// Another shard that holds records of the partition.
+        second: ShardId,
+    },
 }

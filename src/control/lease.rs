@@ -68,14 +68,19 @@ const ASKING: Schema = Schema { name: "request for a lease", kind: CALL_LEASE, s
 /// A request for a lease, from one registration of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Asking {
+    /// The node that asks for the lease.
     pub node: NodeId,
+    /// The node's registration epoch; the lease is refused unless it matches the metadata.
     pub epoch: RegistrationEpoch,
 }
 
+/// Encodes the body of [`CALL_LEASE`].
 pub fn encode_asking(asking: &Asking) -> Vec<u8> {
     seal(ASKING, asking)
 }
 
+/// Decodes the body of [`CALL_LEASE`].
+///
 /// # Errors
 /// When the bytes are not a request for a lease.
 pub fn decode_asking(bytes: &[u8]) -> Result<Asking, EnvelopeError> {
@@ -85,6 +90,7 @@ pub fn decode_asking(bytes: &[u8]) -> Result<Asking, EnvelopeError> {
 /// What the controller knows about its own leadership when a node asks it for a lease.
 #[derive(Clone, Copy, Debug)]
 pub struct Standing {
+    /// The controller's node id.
     pub node: NodeId,
     /// The term of the metadata log in which this node leads it.
     pub term: u64,

@@ -39,20 +39,26 @@ const NODES_MAX: usize = highwater_gossip::MEMBERS_MAX;
 /// A hint of the gossip protocol about a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hint {
+    /// The node that the hint is about.
     pub node: NodeId,
     /// The incarnation that the hint is about.
     pub incarnation: Incarnation,
+    /// What gossip reports about the node.
     pub sign: Sign,
 }
 
+/// A change in a node's state, as reported by the gossip protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Sign {
+    /// The node is new, has restarted, or was declared dead and is alive again.
     Joined,
+    /// The node failed a probe and is suspected to be dead.
     Suspected,
     /// The node refuted a suspicion.
     Alive,
     /// The node announced that it is leaving.
     Left,
+    /// The node was declared dead, because it did not refute a suspicion in time.
     Died,
     /// The node changed the data that it gossips about itself.
     Changed,
@@ -71,8 +77,11 @@ pub struct Heard {
 /// Why a node is to be fenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
+    /// The Raft leader has not heard from the node for this long, which suffices without a hint from gossip.
     Silent(Duration),
+    /// Gossip reports the node dead, and the Raft leader has not heard from it for this long.
     Died(Duration),
+    /// The node announced that it is stopping.
     Left,
 }
 
@@ -120,6 +129,7 @@ enum Gone {
 }
 
 impl Liveness {
+    /// Records a hint from gossip, unless a later incarnation of the node is known. A hint alone fences no node.
     pub fn on_hint(&mut self, hint: Hint) {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&hint.node) {
             return;

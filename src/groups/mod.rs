@@ -32,19 +32,24 @@ pub struct AskId(pub u64);
 /// What a group needs from outside in each call, and the replies that the call causes.
 #[derive(Debug)]
 pub struct Cx<'a> {
+    /// The current monotonic time.
     pub now: Instant,
     /// The wall clock at `now`, in ms since the epoch.
     pub wall_ms: i64,
-    /// How long the first rebalance of a group waits for further members, anew for each that comes.
+    /// How long the first rebalance of a group waits for further members; each new member restarts the wait.
     pub first_delay: Duration,
+    /// The latest committed metadata.
     pub image: &'a Image,
     /// Draws a random number for the id of a member.
     pub draw: &'a mut dyn Draw,
+    /// Replies that can be sent immediately.
     pub replies: &'a mut Vec<(AskId, GroupReply)>,
     /// Replies that wait until the metadata log holds the present state of the group.
     pub after_store: &'a mut Vec<(AskId, GroupReply)>,
 }
 
+/// A source of random numbers for member ids, passed in so that groups stay deterministic.
 pub trait Draw: std::fmt::Debug {
+    /// Returns 128 random bits.
     fn draw(&mut self) -> u128;
 }

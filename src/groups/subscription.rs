@@ -9,19 +9,24 @@ use super::offsets::{get_text, put_text};
 /// Partitions by the name of their topic.
 pub type Named = Vec<(String, Vec<i32>)>;
 
+/// A consumer's metadata in JoinGroup (Kafka's `ConsumerProtocolSubscription`).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Subscription {
     version: u16,
+    /// The names of the topics that the member subscribes to.
     pub topics: Vec<String>,
-    /// The partitions that the member had when it joined. Members whose assignor is not cooperative give up all before.
+    /// The partitions that the member owned when it joined; empty with eager assignors, which revoke all first.
     pub owned: Named,
+    /// The consumer's `client.rack`; `None` if it is unset, and before version 3.
     pub rack: Option<String>,
 }
 
+/// A consumer's assignment in SyncGroup (Kafka's `ConsumerProtocolAssignment`).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Assignment {
+    /// The partitions assigned to the member, by topic name.
     pub partitions: Named,
-    /// Whether an assignor of the client's own has added something for itself.
+    /// Whether the client-side assignor attached user data.
     pub has_user_data: bool,
 }
 
@@ -42,7 +47,7 @@ fn skip_user_data(bytes: &mut &[u8]) -> Option<usize> {
 }
 
 impl Subscription {
-    /// Returns `None` if the bytes are not those of a consumer.
+    /// Decodes a subscription. Returns `None` if the bytes do not follow the consumer protocol.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let version = bytes.try_get_u16().ok()?;
         let topics = get_many(&mut bytes, get_text)?;
@@ -66,7 +71,7 @@ impl Subscription {
 }
 
 impl Assignment {
-    /// Returns `None` if the bytes are not those of a consumer. A member that has nothing yet has no bytes.
+    /// Decodes an assignment; empty bytes mean no partitions. Returns `None` if the bytes are malformed.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
             return Some(Self::default());

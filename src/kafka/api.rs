@@ -11,13 +11,18 @@ macro_rules! apis {
         /// An API of the Kafka protocol.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum ApiKey {
-            $($(#[$doc])* $name,)*
+            $(
+                #[doc = concat!("API key ", $key, ", advertised in versions ", $min, " to ", $max, ".")]
+                $(#[$doc])*
+                $name,
+            )*
         }
 
         impl ApiKey {
             /// All APIs in the order of their keys.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
+            /// Returns the API with this key, or `None` if this node does not support it.
             pub fn from_wire(key: i16) -> Option<Self> {
                 match key {
                     $($key => Some(Self::$name),)*
@@ -25,18 +30,22 @@ macro_rules! apis {
                 }
             }
 
+            /// Returns the API key as it appears in request headers.
             pub const fn wire(self) -> i16 {
                 match self { $(Self::$name => $key,)* }
             }
 
+            /// Returns the API's name in Kafka's protocol guide, such as `ListOffsets`.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$name => stringify!($name),)* }
             }
 
+            /// Returns the oldest version that this node advertises.
             pub const fn version_min(self) -> i16 {
                 match self { $(Self::$name => $min,)* }
             }
 
+            /// Returns the newest version that this node advertises.
             pub const fn version_max(self) -> i16 {
                 match self { $(Self::$name => $max,)* }
             }
@@ -85,10 +94,12 @@ apis! {
 }
 
 impl ApiKey {
+    /// Returns version `number` of this API, with whether it is flexible. Does not check that it is supported.
     pub const fn version(self, number: i16) -> Version {
         Version { number, flexible: number >= self.flexible_from() }
     }
 
+    /// Whether `version` is in the range that this node advertises.
     pub const fn supports(self, version: i16) -> bool {
         self.version_min() <= version && version <= self.version_max()
     }
@@ -125,15 +136,20 @@ pub const PRODUCE_VERSION_MIN: i16 = 3;
 
 /// A request message, with its API and the type of its answer.
 pub trait Call: Wire + Default {
+    /// The API that the request belongs to.
     const API: ApiKey;
+    /// The message that answers the request.
     type Response: Wire + Default;
 }
 
 /// The beginning of a request's header, which is the same in every version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Head {
+    /// The API key as the client sent it; this node may not support it.
     pub api_key: i16,
+    /// The API version in which the request is encoded.
     pub version: i16,
+    /// The correlation id, which the client chooses and the response repeats.
     pub correlation: i32,
 }
 

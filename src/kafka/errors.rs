@@ -15,16 +15,23 @@ macro_rules! codes {
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
         #[repr(i16)]
         pub enum ErrorCode {
-            $($(#[$doc])* $name = $code,)*
+            $(
+                #[doc = concat!("Kafka's error code ", stringify!($code), ".")]
+                $(#[$doc])*
+                $name = $code,
+            )*
         }
 
         impl ErrorCode {
+            /// All error codes that this node uses, in ascending order.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
+            /// Returns the code as it appears in responses.
             pub const fn wire(self) -> i16 {
                 self as i16
             }
 
+            /// Returns the variant's name, such as `NotLeaderOrFollower`.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$name => stringify!($name),)* }
             }

@@ -18,9 +18,11 @@ use highwater_metadata::topic_config::TopicDefaults;
 /// Settings of the Kafka protocol of one node.
 #[derive(Clone, Debug)]
 pub struct KafkaConfig {
+    /// This node's id.
     pub node: NodeId,
     /// Whether a Metadata request creates the topics that it names if they do not exist.
     pub auto_create_topics: bool,
+    /// Values for the settings that a topic does not set itself.
     pub topic_defaults: TopicDefaults,
     /// Maximum length of a request, in bytes. The driver that reads requests has the same limit.
     pub request_bytes_max: usize,
@@ -61,6 +63,7 @@ pub struct Kafka {
 }
 
 impl Kafka {
+    /// Creates the protocol state of one shard, with all counters at zero.
     pub fn new(config: KafkaConfig) -> Self {
         Self { config, stats: Stats::default(), unserved: BTreeMap::new(), listed: Listed::default() }
     }

@@ -73,6 +73,7 @@ pub const REFUSAL_MAX: usize = 512;
 pub enum Class {
     /// This class is for votes and heartbeats, which must not be delayed.
     Urgent,
+    /// This class is for log replication and forwarded proposals.
     Append,
     /// This class is for snapshots.
     Bulk,
@@ -82,6 +83,7 @@ impl Class {
     /// All classes, the most urgent first.
     pub const ALL: [Self; 3] = [Self::Urgent, Self::Append, Self::Bulk];
 
+    /// Returns the name of this class in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::Urgent => "urgent",
@@ -111,27 +113,43 @@ pub trait Network: Clone + 'static {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
+    /// No connection could be opened, or it ended before the answer came; the text says why.
     #[error("unreachable: {0}")]
     Unreachable(String),
     /// Both ends authenticated each other, and one of them refused the connection. The call was not sent.
     #[error("{why}")]
-    Rejected { refusal: Refusal, why: String },
+    Rejected {
+        /// The reason code from the handshake.
+        refusal: Refusal,
+        /// The explanation for the operator.
+        why: String,
+    },
+    /// No answer arrived within the call's deadline.
     #[error("no answer in time")]
     TimedOut,
     /// The call was not sent, because its body is too large.
     #[error("the body has {len} bytes, above the limit of {max}: split it into several calls")]
-    TooLarge { len: usize, max: usize },
+    TooLarge {
+        /// Length of the body, in bytes.
+        len: usize,
+        /// Maximum length of a body, in bytes.
+        max: usize,
+    },
     /// The call was not sent, because the queue of calls to this peer is full.
     #[error("too many calls wait for this peer already; try again later")]
     Full,
+    /// The peer received the call and refused it, for the given reason.
     #[error("refused by the peer: {0}")]
     Refused(String),
 }
 
 /// A call from an authenticated peer. Dropping it without an answer refuses it.
 pub struct Incoming {
+    /// The node that made the call.
     pub from: NodeId,
+    /// The type of the call, which selects its handler and the format of its body.
     pub kind: u16,
+    /// The encoded request, which the network does not interpret.
     pub body: Bytes,
     peer: Option<Rc<PeerIdentity>>,
     reply: Option<Reply>,
@@ -156,6 +174,7 @@ impl Incoming {
         self.peer.as_deref()
     }
 
+    /// Sends the answer to the caller. `body` must have at most [`BODY_MAX`] bytes.
     pub fn answer(mut self, body: Bytes) {
         self.finish(Ok(body));
     }

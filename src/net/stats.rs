@@ -28,17 +28,24 @@ pub struct NetStats {
     pub incoming_bytes: u64,
 }
 
+/// Counters of the traffic between this node and one peer.
 #[derive(Clone, Debug)]
 pub struct PeerStats {
+    /// The peer's node id.
     pub node: NodeId,
+    /// Number of bytes received from the peer, excluding handshakes and streams between shards.
     pub bytes_in: u64,
+    /// Number of bytes sent to the peer, excluding handshakes and streams between shards.
     pub bytes_out: u64,
+    /// Number of frames received from the peer; a large body takes several frames.
     pub frames_in: u64,
+    /// Number of frames sent to the peer; a large body takes several frames.
     pub frames_out: u64,
     /// Number of open connections between this node and the peer, whichever of them opened it.
     pub connections: u64,
     /// Number of connections that this node has opened to the peer since its start, including reconnects.
     pub dialed: u64,
+    /// Number of connections that this node opened to the peer to replace one that had ended.
     pub reconnects: u64,
     /// Number of failed attempts to connect to the peer.
     pub dial_failures: u64,
@@ -52,13 +59,18 @@ pub struct PeerStats {
     pub classes: [ClassStats; 3],
 }
 
+/// Outcomes of this node's calls of one [`Class`] to one peer.
 #[derive(Clone, Debug, Default)]
 pub struct ClassStats {
     /// Latencies of this node's calls that were answered, in microseconds; `None` before the first one.
     pub latency_us: Option<Histogram<u32>>,
+    /// Number of calls that got no answer within their deadline.
     pub timed_out: u64,
+    /// Number of calls that the peer received and refused.
     pub refused: u64,
+    /// Number of calls that were not sent, because the queue to the peer was full.
     pub full: u64,
+    /// Number of calls that failed for any other reason, usually an unreachable peer.
     pub unreachable: u64,
 }
 

@@ -24,33 +24,49 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdminError {
+    /// This node is not the Raft leader.
     #[error("this node is not the metadata leader; {}", match leader {
         Some(leader) => format!("node {leader} is"),
         None => "there is no leader now, try again".to_owned(),
     })]
-    NotLeader { leader: Option<NodeId> },
+    NotLeader {
+        /// The leader to ask instead; `None` if this node knows of none.
+        leader: Option<NodeId>,
+    },
+    /// This node cannot form a new cluster, because it is already in one.
     #[error("there is a cluster already")]
     Initialized,
+    /// The node is not a member or, in a leadership transfer, not a voter.
     #[error("node {0} is not a member of the cluster")]
     UnknownNode(NodeId),
+    /// The cluster has a member with this node id and another disk.
     #[error(
         "the disk of node {node} was replaced: if the old disk is lost, run \
          `highwater cluster replace {node}`, then start the node with an empty data directory"
     )]
-    DiskReplaced { node: NodeId },
+    DiskReplaced {
+        /// The member whose disk differs.
+        node: NodeId,
+    },
+    /// The learner is too far behind the leader's log to become a voter.
     #[error("node {0} lags behind: it becomes a voter once it has caught up")]
     Lags(NodeId),
+    /// The node is the only voter, so it cannot be demoted or removed.
     #[error("node {0} is the last voter")]
     LastVoter(NodeId),
+    /// The voter was asked to take over leadership, but did not within the deadline.
     #[error("node {0} did not become the metadata leader in time")]
     NotTransferred(NodeId),
+    /// The leadership transfer was not started, because the voter does not answer or lacks entries.
     #[error(
         "node {0} does not answer, or lacks entries of the metadata log, so this node stays the leader: \
          choose another voter, or try again"
     )]
     NotReady(NodeId),
+    /// openraft rejected the change, for the given reason.
     #[error("the members of the metadata log cannot be changed: {0}")]
     Refused(String),
+    /// The Raft group has stopped on this node, for the given reason.
     #[error("the metadata log has stopped on this node: {0}")]
     Ended(String),
 }
@@ -65,11 +81,17 @@ pub struct Progress {
 /// State of the Raft group as this node sees it. Indexes are positions in the Raft log, not metadata revisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
+    /// This node's id.
     pub node: NodeId,
+    /// The current Raft term, as far as this node knows.
     pub term: u64,
+    /// The current Raft leader; `None` if this node knows of none.
     pub leader: Option<NodeId>,
+    /// The members that vote; during joint consensus, both the old and the new voters.
     pub voters: BTreeSet<NodeId>,
+    /// The members that receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
+    /// All members, both voters and learners.
     pub members: BTreeMap<NodeId, Member>,
     /// Whether a change of the voters is in progress. Until it ends, each decision
     /// needs a majority of the old voters and a majority of the new ones.
@@ -83,9 +105,13 @@ pub struct Status {
     pub predecessor: Option<(NodeId, Duration)>,
     /// On the leader, the time since it sent the last message that a majority of the voters answered.
     pub quorum_age: Option<Duration>,
+    /// Index of the last entry appended to this node's log; `None` before the first entry.
     pub last_log: Option<u64>,
+    /// Index of the last entry that this node knows to be committed, if any.
     pub committed: Option<u64>,
+    /// Index of the last entry that this node has applied, if any.
     pub applied: Option<u64>,
+    /// Index of the last entry in this node's snapshot; `None` if there is no snapshot.
     pub snapshot: Option<u64>,
     /// Index of the last entry that was removed from the log, because a snapshot contains it.
     pub purged: Option<u64>,
@@ -180,6 +206,7 @@ impl Raft {
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([raft_id(node)])), true).await
     }
 
+    /// Removes a voter or a learner from the group. The last voter cannot be removed.
     pub async fn remove(&self, node: NodeId) -> Result<(), AdminError> {
         self.check_removable(node)?;
         let ids = BTreeSet::from([raft_id(node)]);
@@ -276,6 +303,7 @@ impl Raft {
         }
     }
 
+    /// Returns this node's current view of the group, without contacting other nodes.
     pub fn status(&self) -> Status {
         let metrics = self.0.group.metrics();
         let metrics = metrics.borrow_watched();

@@ -22,7 +22,9 @@ const BATCH_MAX: u64 = 1_000_000;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RaftStats {
+    /// Number of proposals made on this node, not counting retries.
     pub proposals: u64,
+    /// Number of this node's proposals that were reported as failed.
     pub proposals_failed: u64,
     /// Number of times that a proposal was sent again after its first attempt.
     pub proposals_repeated: u64,
@@ -30,11 +32,17 @@ pub struct RaftStats {
     pub forwarded: u64,
     /// Number of log entries that repeated an applied proposal, and so had no effect.
     pub duplicates: u64,
+    /// Number of log entries applied on this node.
     pub applied: u64,
+    /// Number of snapshots that this node built from its own state.
     pub snapshots_built: u64,
+    /// Number of snapshots that this node received from a leader and installed.
     pub snapshots_installed: u64,
+    /// Number of snapshot transfers that this node finished as the sender.
     pub snapshots_sent: u64,
+    /// Number of Raft calls from other nodes that this node refused.
     pub calls_refused: u64,
+    /// Number of entries made durable in this node's log.
     pub entries_written: u64,
     /// Number of batches that were written to the log, each with one flush.
     pub flushes: u64,
@@ -48,6 +56,7 @@ pub struct RaftStats {
     pub vote_nanos: Histogram<u64>,
     /// Time to write and flush a batch of log entries.
     pub flush_nanos: Histogram<u64>,
+    /// Number of log entries per flushed batch.
     pub batch_entries: Histogram<u64>,
 }
 

@@ -97,13 +97,16 @@ const SUCCESSION_TURNS: u32 = 4;
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
 #[derive(Clone, Debug)]
 pub struct RaftConfig {
+    /// This node's id.
     pub node: NodeId,
     /// The node's current incarnation, which is higher than all earlier ones. The node's proposals are tagged with it.
     pub incarnation: Incarnation,
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
     /// Shortest random delay before an election. A follower without a leader first waits for `election_max`,
     /// then for a random time from `election_min` to `election_max`, and then asks for votes.
     pub election_min: Duration,
+    /// Longest random delay before an election, and the length of the leader's lease on its followers.
     pub election_max: Duration,
     /// Number of log entries after which a new snapshot is built.
     pub snapshot_every: u64,
@@ -115,6 +118,7 @@ pub struct RaftConfig {
 }
 
 impl RaftConfig {
+    /// Returns the default configuration, with a seed derived from the node id and the incarnation.
     pub fn new(node: NodeId, incarnation: Incarnation) -> Self {
         Self {
             node,
@@ -163,7 +167,12 @@ pub enum Event {
     Input(Input),
     /// Asks the control loop for a clone of its image. The image
     /// is at `revision` when the control loop handles this event.
-    WantImage { revision: Revision, reply: oneshot::Sender<Box<Image>> },
+    WantImage {
+        /// The revision that the image must have.
+        revision: Revision,
+        /// The channel on which the control loop sends the image.
+        reply: oneshot::Sender<Box<Image>>,
+    },
     /// The Raft group has stopped on this node, so the node has to stop.
     Failed(RaftError),
 }
@@ -172,22 +181,32 @@ pub enum Event {
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RaftError {
+    /// The Raft group failed to start or has stopped, for the given reason.
     #[error("the metadata log has failed: {0}")]
     Fatal(String),
+    /// openraft rejected the configured heartbeat interval or election timeouts.
     #[error("the timeouts in `cluster.raft` do not fit together: {0}")]
     Config(String),
+    /// The thread that writes the log could not be started.
     #[error("cannot start the thread of the metadata log: {0}")]
     Thread(String),
+    /// The data directory is an older copy, such as a restored backup, and lacks what this node has acknowledged.
     #[error(
         "the data directory of node {node} is an older copy, which lacks what the node acknowledged since: \
          {evidence}. The cluster cannot count on such a node. Run `highwater cluster replace {node}` on a \
          running node, then start this one with an empty data directory"
     )]
-    OlderCopy { node: NodeId, evidence: String },
+    OlderCopy {
+        /// This node's id.
+        node: NodeId,
+        /// What showed that the data directory is outdated, as human-readable text.
+        evidence: String,
+    },
 }
 
 /// What an opened Raft folder holds.
 pub struct Opened {
+    /// The recovered log and snapshot, to pass to [`Raft::start`].
     pub storage: Storage,
     /// The metadata image after all entries that are known to be committed. It does
     /// not say on which shards partitions are placed. Later entries arrive as events.

@@ -22,17 +22,23 @@ openraft::declare_raft_types!(
         AsyncRuntime = super::runtime::Runtime,
 );
 
+/// The term and index that identify a log entry.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
+/// A term, the candidate voted for in that term, and whether a majority granted the vote.
 pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub use openraft::EntryPayload;
 
+/// An entry of the Raft log: a [`Payload`], a membership change, or a new leader's blank entry.
 pub type LogEntry = openraft::type_config::alias::EntryOf<TypeConfig>;
+/// The voters and learners, with the id of the log entry that set them.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
+/// Describes a snapshot: the last log entry that it covers, and the membership at that entry.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
 /// A member of the Raft group, as the group's membership stores it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
+    /// The id of the data directory with which the node became a member.
     pub disk: DiskId,
     /// Address at which other nodes reach the member, as host:port.
     pub cluster_addr: String,
@@ -41,6 +47,7 @@ pub struct Member {
 /// Identifies a proposal, so that it is applied only once even if it is in the log twice.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Tag {
+    /// The node that made the proposal.
     pub node: NodeId,
     /// The incarnation of the node that made the proposal.
     pub incarnation: u64,
@@ -53,7 +60,12 @@ pub struct Tag {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Payload {
     /// A change of the metadata: an encoded [`crate::metadata::command::Entry`].
-    Entry { tag: Option<Tag>, body: Bytes },
+    Entry {
+        /// Identifies the proposal for deduplication; an entry with `None` is not deduplicated.
+        tag: Option<Tag>,
+        /// The encoded change, which Raft does not interpret.
+        body: Bytes,
+    },
     /// Bytes that are replicated for a measurement. Applying them has no effect.
     Probe(Bytes),
 }

@@ -18,11 +18,17 @@ use crate::metadata::envelope::{self, EnvelopeError, Schema};
 
 /// Kind of the call with which a leader appends entries to a follower's log.
 pub const APPEND: u16 = 0x0101;
+/// Kind of the call with which a candidate requests a vote.
 pub const VOTE: u16 = 0x0102;
+/// Kind of the call with which a node asks whether it would get a vote, before it increases its term.
 pub const PRE_VOTE: u16 = 0x0103;
+/// Kind of the call with which a leader sends a [`Chunk`] of a snapshot.
 pub const SNAPSHOT_CHUNK: u16 = 0x0104;
+/// Kind of the call with which a leader hands leadership to another voter.
 pub const TRANSFER_LEADER: u16 = 0x0105;
+/// Kind of the call with which a leader tells a member that it has lost acknowledged entries.
 pub const OLDER_COPY: u16 = 0x0106;
+/// Kind of the call with which a node forwards a proposal to the leader.
 pub const PROPOSE: u16 = 0x0301;
 
 /// The kind of an answer is the kind of its call plus this value.
@@ -30,7 +36,9 @@ const ANSWER: u16 = 0x0080;
 
 /// The body of a call, with its name for error messages and the type of its answer.
 pub trait Body: Serialize + DeserializeOwned {
+    /// The name of the call in error messages.
     const NAME: &'static str;
+    /// The body of the answer to the call.
     type Answer: Serialize + DeserializeOwned;
 }
 
@@ -76,6 +84,7 @@ impl Body for Propose {
 /// A part of a snapshot that is being sent.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Chunk {
+    /// The vote that made the sender the leader.
     pub vote: Vote,
     /// Distinguishes the transfer from other ones of the same sender.
     pub transfer: u64,
@@ -83,10 +92,13 @@ pub struct Chunk {
     pub len: u64,
     /// CRC-32C of the whole snapshot.
     pub crc: u32,
+    /// Position of this chunk in the snapshot, in bytes.
     pub offset: u64,
+    /// The part of the snapshot that begins at `offset`.
     pub bytes: Bytes,
 }
 
+/// The receiver's answer to a [`Chunk`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum ChunkAnswer {
     /// The sender should send the chunk at this offset next.
@@ -107,6 +119,7 @@ pub enum ChunkAnswer {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Propose(pub Payload);
 
+/// The receiver's answer to a [`Propose`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ProposeAnswer {
     /// The proposal is in the log, and the leader has applied it.
@@ -124,18 +137,22 @@ fn schema<B: Body>(kind: u16) -> Schema {
     Schema { name: B::NAME, kind, schema: 1 }
 }
 
+/// Encodes the body of a call of this `kind`, in an envelope with a checksum.
 pub fn encode<B: Body>(kind: u16, body: &B) -> Bytes {
     envelope::seal(schema::<B>(kind), body).into()
 }
 
+/// Decodes the body of a call of this `kind`. Fails if it is damaged, or of another kind or schema.
 pub fn decode<B: Body>(kind: u16, bytes: &[u8]) -> Result<B, EnvelopeError> {
     envelope::open(schema::<B>(kind), bytes)
 }
 
+/// Encodes the answer to a call; `kind` is the kind of the call.
 pub fn encode_answer<B: Body>(kind: u16, answer: &B::Answer) -> Bytes {
     envelope::seal(schema::<B>(kind | ANSWER), answer).into()
 }
 
+/// Decodes the answer to a call of this `kind`. Fails if it is damaged, or of another kind or schema.
 pub fn decode_answer<B: Body>(kind: u16, bytes: &[u8]) -> Result<B::Answer, EnvelopeError> {
     envelope::open(schema::<B>(kind | ANSWER), bytes)
 }

@@ -7,41 +7,90 @@ use highwater_shards::ids::NodeId;
 
 use crate::metadata::envelope::EnvelopeError;
 
+/// Why the node's store or the Raft log cannot be opened, read or written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
+    /// The disk is full or the quota is exceeded. The write can succeed once space is freed.
     #[error(
         "{}: no space left for the metadata: free some; the node goes on by itself", file.display()
     )]
-    Full { file: PathBuf },
+    Full {
+        /// The file that could not be written.
+        file: PathBuf,
+    },
+    /// Another process has the database open.
     #[error("{}: another process has it open", file.display())]
-    InUse { file: PathBuf },
+    InUse {
+        /// The database file that is locked.
+        file: PathBuf,
+    },
+    /// An I/O or database operation failed for a reason that no other variant covers.
     #[error("{}: {reason}. Check the disk and the permissions of the folder", file.display())]
-    Io { file: PathBuf, reason: String },
+    Io {
+        /// The file or folder on which the operation failed.
+        file: PathBuf,
+        /// The error message of the operating system or the database.
+        reason: String,
+    },
+    /// Stored data is corrupt or incomplete.
     #[error(
         "{}: damaged: {reason}. Restore the whole data directory from one copy", file.display()
     )]
-    Damaged { file: PathBuf, reason: String },
+    Damaged {
+        /// The damaged file.
+        file: PathBuf,
+        /// What is wrong with the file's content.
+        reason: String,
+    },
+    /// The file has a format version that this release cannot read.
     #[error(
         "{}: written by another version of Highwater (format {found}; this one reads {known})", file.display()
     )]
-    Format { file: PathBuf, found: u32, known: u32 },
+    Format {
+        /// The file with the unsupported format.
+        file: PathBuf,
+        /// The format version of the file.
+        found: u32,
+        /// The format version that this release reads.
+        known: u32,
+    },
+    /// The data directory belongs to another node than the configured one.
     #[error(
         "{}: the data directory belongs to node {found}, but the configuration says node {configured}: correct \
          `cluster.node_id` or the data directory", file.display()
     )]
-    OtherNode { file: PathBuf, found: NodeId, configured: NodeId },
+    OtherNode {
+        /// The file of the node's store.
+        file: PathBuf,
+        /// The node id in the store.
+        found: NodeId,
+        /// The node id in the configuration.
+        configured: NodeId,
+    },
+    /// The data directory belongs to another cluster than the configured one.
     #[error(
         "{}: the data directory belongs to cluster {found}, not to {configured}: check `storage.data_dir`",
         file.display()
     )]
-    OtherCluster { file: PathBuf, found: String, configured: String },
+    OtherCluster {
+        /// The file of the node's store.
+        file: PathBuf,
+        /// The cluster id in the store.
+        found: String,
+        /// The cluster id in the configuration.
+        configured: String,
+    },
+    /// The store and the Raft log were not created together: one of them was lost or replaced.
     #[error(
         "{} and the folder `raft` beside it do not belong together, one of them was lost: restore the whole data \
          directory from one copy, or remove the node from the cluster and start it as a new one, with another \
          `cluster.node_id` and an empty directory", file.display()
     )]
-    OtherLog { file: PathBuf },
+    OtherLog {
+        /// The file of the node's store.
+        file: PathBuf,
+    },
 }
 
 /// An error of the store that does not name the file yet. [`Failure::at`] adds the file.

@@ -29,6 +29,7 @@ const JOURNAL_BYTES: u64 = 512 * 1024;
 pub trait Folder: Debug + Send + Sync + 'static {
     /// Returns the folder's path, for messages.
     fn path(&self) -> &Path;
+    /// Whether the folder has a file of this name.
     fn exists(&self, name: &str) -> io::Result<bool>;
     /// Opens a file for a database, or creates an empty one.
     fn backend(&self, name: &str) -> Result<Backend, DatabaseError>;
@@ -39,6 +40,7 @@ pub trait Folder: Debug + Send + Sync + 'static {
     fn round_bytes(&self) -> u64 {
         ROUND_BYTES
     }
+    /// Returns the size of a new journal of the Raft log, in bytes.
     fn journal_bytes(&self) -> u64 {
         JOURNAL_BYTES
     }
@@ -50,9 +52,11 @@ pub trait Folder: Debug + Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Renames a file. An existing file of the new name is replaced, but stays readable for those who have it open.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
+    /// Makes the creation, renaming and removal of files durable, but not the files' content.
     fn sync(&self) -> io::Result<()>;
 }
 
+/// An open file that is read and written at explicit offsets.
 pub trait File: Debug + Send + Sync + 'static {
     /// Returns the size of the file in bytes.
     fn size(&self) -> io::Result<u64>;
@@ -60,6 +64,7 @@ pub trait File: Debug + Send + Sync + 'static {
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// Makes the file's content and size durable (fsync).
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -72,6 +77,7 @@ pub struct Backend {
 }
 
 impl Backend {
+    /// Wraps a redb storage backend, without preallocating disk blocks for it.
     pub fn new(inner: impl StorageBackend) -> Self {
         Self { inner: Box::new(inner), file: None }
     }

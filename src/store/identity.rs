@@ -15,6 +15,7 @@ pub(super) const IDENTITY: Schema = Schema { name: "node identity", kind: 3, sch
 pub struct Identity {
     /// The cluster that the node is in, or empty if it is in none yet.
     pub cluster_id: String,
+    /// The node's configured id (`cluster.node_id`).
     pub node: NodeId,
     /// The current incarnation. It grows by one at each start, before anything else is done.
     pub incarnation: Incarnation,

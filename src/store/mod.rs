@@ -47,7 +47,9 @@ pub const FILE_NAME: &str = "metadata.redb";
 /// Settings to open the store or to create a new one.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
+    /// The node's data directory, which holds the store's file.
     pub data_dir: PathBuf,
+    /// The configured node id. A store that belongs to another node is refused.
     pub node: NodeId,
     /// The configured id of the cluster. `None` accepts the id in the
     /// store. A new store then gets a random id, unless `forms` is set.
@@ -62,6 +64,7 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
+    /// Returns the path of the store's file in the data directory.
     pub fn file(&self) -> PathBuf {
         file_in(&self.data_dir)
     }
@@ -81,11 +84,13 @@ fn file_in(data_dir: &Path) -> PathBuf {
     data_dir.join(FILE_NAME)
 }
 
+/// An opened store, and the state that was recovered from it.
 #[derive(Debug)]
 pub struct Opened {
     /// The node's identity, with an incarnation that the node never had before.
     pub identity: Identity,
     /// The shard on which each partition of the node is placed.
     pub placements: Vec<(PartitionId, ShardId)>,
+    /// The handle for further writes.
     pub store: Store,
 }

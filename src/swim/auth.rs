@@ -24,11 +24,13 @@ pub(super) const FRAME_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 const TO_ONE: u8 = 0x11;
 pub(super) const TO_ANY: u8 = 0x12;
 
+/// Why a received datagram was discarded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[non_exhaustive]
 pub enum Reject {
     /// The datagram is too short or too long.
     Size,
+    /// The datagram's first byte names an unknown protocol version or addressing mode.
     Version,
     /// The datagram is sealed with a key that is not installed.
     Key,
@@ -66,6 +68,7 @@ impl Reject {
 pub(super) const REJECTS: usize = Reject::ALL.len();
 
 impl Reject {
+    /// All reasons, in the order of their discriminants.
     pub const ALL: [Self; 9] = [
         Self::Size,
         Self::Version,

@@ -52,6 +52,7 @@ pub struct SwimConfig {
     pub tombstone_age: Duration,
     /// Maximum length of a datagram, in bytes; at most 1400.
     pub datagram_bytes_max: usize,
+    /// The extensions of SWIM that are enabled; by default, all of them.
     pub extensions: Extensions,
 }
 
@@ -86,6 +87,7 @@ pub struct Extensions {
 }
 
 impl Extensions {
+    /// Plain SWIM, with every extension disabled.
     pub const SWIM: Self = Self {
         local_health: false,
         dynamic_suspicion: false,
@@ -98,8 +100,10 @@ impl Extensions {
         stall_aware: false,
         silence_aware: false,
     };
+    /// SWIM with only the three extensions of the Lifeguard paper.
     pub const LIFEGUARD: Self =
         Self { local_health: true, dynamic_suspicion: true, buddy: true, ..Self::SWIM };
+    /// SWIM with every extension enabled, as in production.
     pub const ALL: Self = Self {
         fresh_timer: true,
         reassert: true,
@@ -172,21 +176,28 @@ impl SwimConfig {
     }
 }
 
+/// Why a [`SwimConfig`] is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
+    /// The name is empty or too long; the field is its length in bytes.
     #[error("the name of a member must have 1 to {NAME_BYTES_MAX} bytes, not {0}")]
     Name(usize),
+    /// The metadata is too long; the field is its length in bytes.
     #[error("the metadata of a member must have at most {METADATA_BYTES_MAX} bytes, not {0}")]
     Metadata(usize),
+    /// The advertised address is a wildcard or has port 0.
     #[error("{0} cannot be told to others: give the address and port at which they reach this member")]
     Address(SocketAddr),
+    /// `ping_timeout` (the first field) is zero or not below `ping_interval` (the second field).
     #[error(
         "the time to answer a ping, {0:?}, must be above zero and below the interval between pings, {1:?}"
     )]
     Times(Duration, Duration),
+    /// `gossip_interval` is zero.
     #[error("the interval of gossip must be above zero")]
     Gossip,
+    /// `datagram_bytes_max` (the first field) is out of range; the second field is the lowest allowed value.
     #[error(
         "the datagram limit of {0} bytes must be {1} to {DATAGRAM_BYTES_MAX}, so that any member's record fits"
     )]

@@ -8,26 +8,40 @@ use std::sync::Arc;
 use super::auth::REJECTS;
 use super::identity::{Incarnation, Status};
 
+/// An event or a command that the driver passes to the membership state machine.
 #[derive(Debug)]
 pub enum Input<'a> {
     /// A datagram arrived. Hand in all waiting datagrams before [`Input::Timeout`].
-    Datagram { from: SocketAddr, bytes: &'a [u8] },
+    Datagram {
+        /// The datagram's source address, which is not authenticated.
+        from: SocketAddr,
+        /// The whole datagram, as received.
+        bytes: &'a [u8],
+    },
     /// The time that [`poll_timeout`](super::Membership::poll_timeout) returned has come.
     Timeout,
     /// Joins a cluster through these addresses, and keeps trying. They replace earlier seeds.
-    Join { seeds: Vec<SocketAddr> },
+    Join {
+        /// Addresses of members to contact.
+        seeds: Vec<SocketAddr>,
+    },
     /// Leaves the cluster. [`Output::Gone`] follows when the other members have been told.
     Leave,
     /// Replaces this member's metadata. Metadata of more than 512 bytes is ignored.
     Metadata(Vec<u8>),
 }
 
+/// An action or a notification that the membership state machine hands to its driver.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output<'a> {
+    /// Send a datagram. The protocol tolerates its loss.
     Send {
+        /// The destination address.
         to: SocketAddr,
+        /// The whole datagram, including its authentication tag.
         bytes: &'a [u8],
     },
+    /// Another member's state changed.
     Event(Event),
     /// This member asks its seeds again to let it join. If the seeds are host
     /// names, resolve them anew and hand in the addresses with [`Input::Join`].
@@ -42,36 +56,54 @@ pub enum Output<'a> {
 pub enum Event {
     /// The member is new, has restarted, or was dead and is alive again.
     Joined {
+        /// The member's name, unique in the cluster.
         name: Arc<str>,
+        /// The address at which the member receives gossip.
         addr: SocketAddr,
+        /// The incarnation in which the member is alive.
         incarnation: Incarnation,
+        /// The application data that the member currently publishes, at most 512 bytes.
         metadata: Arc<[u8]>,
     },
+    /// The member failed a probe, and will be declared dead unless it refutes the suspicion in time.
     Suspected {
+        /// The member's name, unique in the cluster.
         name: Arc<str>,
+        /// The suspected incarnation; a refutation needs a higher incarnation.
         incarnation: Incarnation,
     },
     /// The suspect has refuted the suspicion.
     Alive {
+        /// The member's name, unique in the cluster.
         name: Arc<str>,
+        /// The incarnation that refuted the suspicion.
         incarnation: Incarnation,
     },
     /// The member has announced that it leaves the cluster.
     Left {
+        /// The member's name, unique in the cluster.
         name: Arc<str>,
+        /// The incarnation in which the member left.
         incarnation: Incarnation,
     },
-    /// The member was declared dead. `by_us` is true if this
-    /// member's own timer expired, so that others may not agree yet.
+    /// The member was declared dead. Other members may not agree yet.
     Died {
+        /// The member's name, unique in the cluster.
         name: Arc<str>,
+        /// The incarnation that was declared dead.
         incarnation: Incarnation,
+        /// Whether the local suspicion timer expired; `false` if another member reported the death.
         by_us: bool,
     },
+    /// A live member changed what it publishes about itself.
     MetadataChanged {
+        /// The member's name, unique in the cluster.
         name: Arc<str>,
+        /// The address at which the member receives gossip.
         addr: SocketAddr,
+        /// The incarnation that announced the change.
         incarnation: Incarnation,
+        /// The application data that the member currently publishes, at most 512 bytes.
         metadata: Arc<[u8]>,
     },
 }
@@ -79,38 +111,62 @@ pub enum Event {
 /// What this member knows of one member of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberView<'a> {
+    /// The member's name, unique in the cluster.
     pub name: &'a Arc<str>,
+    /// The address at which the member receives gossip.
     pub addr: SocketAddr,
+    /// Whether the member is alive, suspected, dead or has left.
     pub status: Status,
+    /// The member's latest known incarnation.
     pub incarnation: Incarnation,
+    /// The application data that the member currently publishes, at most 512 bytes.
     pub metadata: &'a Arc<[u8]>,
 }
 
 /// Counters since this member was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SwimStats {
+    /// Probes that this member started, excluding those on behalf of others.
     pub probes: u64,
+    /// Probes of live members that got neither a direct nor an indirect ack, excluding `probes_void`.
     pub probes_failed: u64,
     /// Unanswered probes that were ignored, because this process was stalled or heard from nobody.
     pub probes_void: u64,
+    /// Probes that were acknowledged, directly or through a relay.
     pub acks: u64,
+    /// Reports from relays that the target of an indirect probe had not answered.
     pub nacks: u64,
+    /// Requests for indirect probes that this member sent, one per relay.
     pub indirect_probes: u64,
+    /// Pings that this member sent on behalf of other members.
     pub relays: u64,
+    /// Times that this member marked another as a suspect, after its own probe or through gossip.
     pub suspicions: u64,
+    /// Confirmations of an existing suspicion by a further accuser.
     pub confirmations: u64,
+    /// Times that this member raised its incarnation to refute news about itself.
     pub refutations: u64,
+    /// Times that a datagram from a suspect restarted its suspicion timer.
     pub vetoes: u64,
+    /// Times that outdated news was answered by gossiping a member's current state.
     pub reassertions: u64,
+    /// Times that this member marked another as dead, on its own timer or through gossip.
     pub deaths: u64,
+    /// Anti-entropy comparisons of member tables that this member started.
     pub syncs: u64,
+    /// Challenges sent to peers that had yet to prove that their datagrams are not replays.
     pub challenges: u64,
     /// New members that were refused because a limit was reached.
     pub members_refused: u64,
+    /// Datagrams received, including rejected ones.
     pub datagrams_received: u64,
+    /// Total size of the received datagrams, including rejected ones.
     pub bytes_received: u64,
+    /// Datagrams queued for the driver to send.
     pub datagrams_sent: u64,
+    /// Total size of the datagrams queued for the driver to send.
     pub bytes_sent: u64,
+    /// Outgoing datagrams that were dropped, because the output queue was full.
     pub datagrams_dropped: u64,
     /// Number of rejected datagrams for each reason, in the order of [`Reject::ALL`](super::Reject::ALL).
     pub rejected: [u64; REJECTS],

@@ -8,7 +8,9 @@ use siphasher::sip::SipHasher13;
 /// gives a higher incarnation, and so does each accusation that it refutes and each change of its metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Incarnation {
+    /// How many times the member has started; compared before `refutation`.
     pub boot_count: u32,
+    /// Starts at 0 with each start of the member, and grows with each refutation or metadata change.
     pub refutation: u32,
 }
 
@@ -28,11 +30,16 @@ impl Incarnation {
     }
 }
 
+/// A member's state in the SWIM failure detector.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Status {
+    /// The member is believed to be running and is not suspected.
     Alive,
+    /// The member failed a probe and has not refuted the suspicion yet.
     Suspect,
+    /// The member did not refute a suspicion in time.
     Dead,
+    /// The member announced that it left the cluster.
     Left,
 }
 

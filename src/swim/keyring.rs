@@ -32,19 +32,26 @@ struct Key {
     received: u64,
 }
 
+/// Why a keyring could not be created or changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
+    /// The secret is shorter than 16 bytes; the field is its length.
     #[error("a secret needs at least {SECRET_BYTES_MIN} bytes, not {0}")]
     TooShort(usize),
+    /// The cluster's name is longer than 255 bytes; the field is its length.
     #[error("the name of a cluster has at most {CLUSTER_BYTES_MAX} bytes, not {0}")]
     Cluster(usize),
+    /// The keyring already holds the maximum of four keys.
     #[error("there are {KEYS_MAX} keys already: remove one first")]
     Full,
+    /// A key with this number is already installed.
     #[error("key {0} is installed already: give the new one another number")]
     Twice(u8),
+    /// No key with this number is installed.
     #[error("key {0} is not installed")]
     Unknown(u8),
+    /// The key with this number seals outgoing datagrams, so it cannot be removed.
     #[error("key {0} is in use: use another one first")]
     InUse(u8),
 }

@@ -89,7 +89,9 @@ pub use self::membership::{Entropy, Membership};
 
 /// Maximum number of members in the table, including dead members and those that left.
 pub const MEMBERS_MAX: usize = 4096;
+/// Maximum length of a member's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
+/// Maximum length of a member's application metadata, in bytes.
 pub const METADATA_BYTES_MAX: usize = 512;
 /// Maximum length of a datagram, in bytes. It fits the packet size of usual networks, so datagrams are not fragmented.
 pub const DATAGRAM_BYTES_MAX: usize = 1400;

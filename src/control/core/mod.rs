@@ -46,11 +46,14 @@ use highwater_metadata::placement::Placement;
 use highwater_metadata::request::{Refusal, Reply, Request, Why};
 use highwater_metadata::topic_config::TopicDefaults;
 
+/// Settings of the control core, fixed for one incarnation of the node.
 #[derive(Clone, Debug)]
 pub struct ControlConfig {
     /// This node's registration; its incarnation is higher than those of all earlier starts.
     pub register: RegisterNode,
+    /// Number of shards on this node; at least 1.
     pub shards: u16,
+    /// Values for the settings that a topic does not set itself.
     pub defaults: TopicDefaults,
     /// Chooses the nodes of new replicas.
     pub placement: Placement,
@@ -65,11 +68,17 @@ pub struct ControlConfig {
 /// Counters and state of the control core, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ControlStats {
+    /// Number of requests received, including refused ones and those for consumer groups.
     pub requests: u64,
+    /// Number of requests that wait for a reply now, not counting those for consumer groups.
     pub requests_waiting: u64,
+    /// Number of requests that were not completed within their timeout.
     pub requests_timed_out: u64,
+    /// Number of entries that this node proposed to the metadata log.
     pub proposals: u64,
+    /// Number of this node's proposals that were reported as failed.
     pub proposals_failed: u64,
+    /// Number of committed entries applied to the image, whichever node proposed them.
     pub commits: u64,
     /// Number of times that this node, as the controller, proposed to fence another node.
     pub fences: u64,
@@ -80,6 +89,7 @@ pub struct ControlStats {
     pub elections_unclean: u64,
     /// Leader of the metadata log, as far as this node knows.
     pub leader: Option<NodeId>,
+    /// The current Raft term, as far as this node knows.
     pub term: u64,
     /// Counters of the consumer groups that this node coordinates.
     pub groups: GroupStats,
@@ -263,6 +273,7 @@ impl Control {
         }
     }
 
+    /// Handles one input. Inputs are ignored once the control core has stopped or failed.
     pub fn handle(&mut self, now: Instant, input: Input) {
         if self.phase == Phase::Over {
             return;
@@ -317,12 +328,14 @@ impl Control {
         self.phase == Phase::Serving
     }
 
+    /// Returns the current counters and state, for metrics.
     pub fn stats(&self) -> ControlStats {
         let (leader, term) = (self.leader, self.term);
         let groups = self.groups.stats();
         ControlStats { requests_waiting: self.requests.len() as u64, leader, term, groups, ..self.stats }
     }
 
+    /// Returns this node's id.
     pub fn node(&self) -> NodeId {
         self.config.register.node
     }

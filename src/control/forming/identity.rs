@@ -15,7 +15,9 @@ use highwater_metadata::image::{DiskId, Endpoint};
 /// A node that creates a cluster or joins one.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
+    /// The node's configured id (`cluster.node_id`).
     pub node: NodeId,
+    /// The random id of the node's data directory; an emptied directory gets a new id.
     pub disk: DiskId,
     /// The address that other nodes connect to.
     pub at: Endpoint,
@@ -40,10 +42,12 @@ impl Founders {
         self.0.len() <= super::SEEDS_MAX && self.0.windows(2).all(|pair| pair[0].node < pair[1].node)
     }
 
+    /// Returns the founders, sorted by node id.
     pub fn members(&self) -> &[Member] {
         &self.0
     }
 
+    /// Returns the founder with this id, or `None` if the node is not a founder.
     pub fn get(&self, node: NodeId) -> Option<&Member> {
         self.0.iter().find(|member| member.node == node)
     }

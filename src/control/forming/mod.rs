@@ -68,27 +68,39 @@ const SAY_AGAIN: Duration = Duration::from_secs(5);
 /// A node's identity, and whether it is in a cluster: the answer to [`wire::CALL_WHO`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Who {
+    /// The id, disk and address of the node that answers.
     pub member: Member,
     /// The configured seeds, sorted.
     pub seeds: Vec<Endpoint>,
+    /// Whether the node that answers is in a cluster.
     pub standing: Standing,
 }
 
 /// Whether a node is in a cluster. New variants are added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Standing {
-    /// The node is in no cluster. `proposes` identifies the founders that it proposes, if it has a proposal.
-    Fresh { proposes: Option<Digest> },
+    /// The node is in no cluster.
+    Fresh {
+        /// Hash of the founders that the node proposes; `None` until it has a proposal.
+        proposes: Option<Digest>,
+    },
     /// The node is in this cluster for good. A node that joined later got the founders with [`JoinAnswer::Welcome`].
-    Formed { cluster: ClusterId, founders: Founders },
+    Formed {
+        /// The cluster that the node is in.
+        cluster: ClusterId,
+        /// The nodes that created the cluster; empty if a standalone node created it.
+        founders: Founders,
+    },
 }
 
+/// What a node needs to know to found a cluster or join one.
 #[derive(Clone, Debug)]
 pub struct FormingConfig {
     /// This node, with its advertised address. A seed with the same address is this node itself.
     pub member: Member,
     /// The configured seeds. This node may be missing among them: it is a seed when all others name it.
     pub seeds: Vec<Endpoint>,
+    /// Seeds the jitter between rounds and the choice of the member to join through.
     pub seed: u64,
 }
 
@@ -96,16 +108,27 @@ pub struct FormingConfig {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CallId(pub u64);
 
+/// An event that the driver passes to [`Forming::handle`].
 #[derive(Debug)]
 pub enum Input {
     /// The time that `poll_timeout` returned has come.
     Timeout,
     /// The result of [`Output::Ask`]: one [`Heard`] for each address that the name resolves to now, at most
     /// [`ADDRESSES_MAX`] of them. If the name has no address, the text says why.
-    Heard { call: CallId, from: Result<Vec<Heard>, String> },
+    Heard {
+        /// The id from the [`Output::Ask`] that is answered.
+        call: CallId,
+        /// The result for each address of the seed, or why its name did not resolve.
+        from: Result<Vec<Heard>, String>,
+    },
     /// The result of [`Output::Join`].
-    JoinAnswered { call: CallId, answer: Result<JoinAnswer, String> },
-    /// Another node sent [`wire::CALL_WHO`] to this one, which shows that the other node is running.
+    JoinAnswered {
+        /// The id from the [`Output::Join`] that is answered.
+        call: CallId,
+        /// The member's answer, or why the call failed.
+        answer: Result<JoinAnswer, String>,
+    },
+    /// Another node sent [`wire::CALL_WHO`] to this node, which shows that the sender is running.
     AskedBy(NodeId),
     /// An operator names another node to join through, besides the seeds. Only the last one named counts.
     JoinThrough(Endpoint),
@@ -114,6 +137,7 @@ pub enum Input {
 /// The result of asking one address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Heard {
+    /// The node at the address answered with its identity.
     Who(Box<Who>),
     /// The address leads back to this very process.
     Myself,
@@ -132,18 +156,43 @@ pub enum Rejection {
     DiskReplaced,
 }
 
+/// An action that [`Forming`] asks its driver to perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Output {
     /// Resolve the name anew and send [`wire::CALL_WHO`] to its addresses; answer with [`Input::Heard`].
-    Ask { call: CallId, seed: Endpoint },
+    Ask {
+        /// The id to pass back in [`Input::Heard`].
+        call: CallId,
+        /// The host and port to ask.
+        seed: Endpoint,
+    },
     /// Send [`wire::CALL_JOIN`]; answer with [`Input::JoinAnswered`].
-    Join { call: CallId, node: NodeId, at: Endpoint, cluster: ClusterId },
+    Join {
+        /// The id to pass back in [`Input::JoinAnswered`].
+        call: CallId,
+        /// The member to send the request to.
+        node: NodeId,
+        /// The member's address.
+        at: Endpoint,
+        /// The cluster that the member reported being in.
+        cluster: ClusterId,
+    },
     /// Store the cluster id and the founders durably, then begin the
     /// metadata log with exactly these members. This is the last output.
-    Found { cluster: ClusterId, founders: Founders },
+    Found {
+        /// The id of the new cluster, derived from the founders.
+        cluster: ClusterId,
+        /// The first voters of the metadata log, including this node.
+        founders: Founders,
+    },
     /// Store the cluster id and the founders durably, then start with an
     /// empty metadata log, which the leader fills. This is the last output.
-    Joined { cluster: ClusterId, founders: Founders },
+    Joined {
+        /// The cluster that admitted the node.
+        cluster: ClusterId,
+        /// The nodes that created the cluster; empty if a standalone node created it.
+        founders: Founders,
+    },
     /// Log what this node waits for. The rate of this output is limited.
     Waiting(String),
     /// The node must not go on. This is the last output.
@@ -154,32 +203,66 @@ pub enum Output {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {
+    /// A node with another disk answers under this node's id.
     #[error(
         "{} answers under the id of this node, {node}: give every node a `cluster.node_id` of its own; if it is an \
          old process of this node, from before its data directory was emptied, stop that process first",
         show(at)
     )]
-    NodeIdTaken { node: NodeId, at: Endpoint },
+    NodeIdTaken {
+        /// The id that both nodes use.
+        node: NodeId,
+        /// The other node's address.
+        at: Endpoint,
+    },
+    /// The cluster knows this node with another disk: the data directory was emptied or replaced.
     #[error(
         "{} knows node {node} with another disk: this data directory was emptied or replaced. Put the old one back; or, if it \
          is lost, accept this one with `highwater cluster replace {node}` on a running node, then start this node again",
         show(at)
     )]
-    UnderOldIdentity { node: NodeId, at: Endpoint },
+    UnderOldIdentity {
+        /// This node's id.
+        node: NodeId,
+        /// The address of the node that knows the old disk.
+        at: Endpoint,
+    },
+    /// Another node has this node's disk id: one data directory is a copy of the other.
     #[error(
         "node {other} at {} has the same disk id as this node: one data directory is a copy of the other's. Start this \
          node with an empty one",
         show(at)
     )]
-    DiskCopied { other: NodeId, at: Endpoint },
+    DiskCopied {
+        /// The node that has this node's disk id.
+        other: NodeId,
+        /// The other node's address.
+        at: Endpoint,
+    },
+    /// The seeds belong to different clusters.
     #[error(
         "the seeds belong to two clusters: {} to {first}, {} to {second}. Name the nodes of one of them in `cluster.seeds`",
         show(first_at),
         show(second_at)
     )]
-    TwoClusters { first: ClusterId, first_at: Endpoint, second: ClusterId, second_at: Endpoint },
+    TwoClusters {
+        /// The cluster of the seed at `first_at`.
+        first: ClusterId,
+        /// The address of a seed in the cluster `first`.
+        first_at: Endpoint,
+        /// The cluster of the seed at `second_at`.
+        second: ClusterId,
+        /// The address of a seed in the cluster `second`.
+        second_at: Endpoint,
+    },
+    /// The cluster permanently refused this node's request to join.
     #[error("cluster {cluster} refused this node: {why}")]
-    Refused { cluster: ClusterId, why: Refused },
+    Refused {
+        /// The cluster that this node asked to join.
+        cluster: ClusterId,
+        /// The reason that the cluster gave.
+        why: Refused,
+    },
 }
 
 #[derive(Debug)]
@@ -248,7 +331,7 @@ impl Forming {
         }
     }
 
-    /// Returns this node as one that joins clusters but founds none, because it does not vote.
+    /// Makes this node join a cluster but never found one; used for nodes that may not vote.
     #[must_use]
     pub fn joins_only(self) -> Self {
         Self { may_found: false, ..self }
@@ -260,6 +343,7 @@ impl Forming {
         Who { member: self.member.clone(), seeds: self.seeds.clone(), standing: Standing::Fresh { proposes } }
     }
 
+    /// Handles one input. Inputs are ignored after the last output.
     pub fn handle(&mut self, now: Instant, input: Input) {
         let since = *self.since.get_or_insert(now);
         match (input, &mut self.phase) {
@@ -301,6 +385,7 @@ impl Forming {
         }
     }
 
+    /// Returns the next output. Drain to `None` after every input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }

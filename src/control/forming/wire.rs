@@ -28,6 +28,7 @@ const ANSWER: Schema = Schema { name: "answer to a request to join", kind: 0x020
 /// A request of a node to join the cluster, or a member's report of its current address. Sending it again does no harm.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Joining {
+    /// The id, disk and current address of the node that asks.
     pub member: Member,
     /// Whether the node may vote.
     pub voter: bool,
@@ -39,7 +40,12 @@ pub struct Joining {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum JoinAnswer {
     /// The node is a member now, with the disk that it named.
-    Welcome { cluster: ClusterId, founders: Founders },
+    Welcome {
+        /// The cluster that admitted the node.
+        cluster: ClusterId,
+        /// The nodes that created the cluster; empty if a standalone node created it.
+        founders: Founders,
+    },
     /// The request cannot be handled for the time being: there is no leader, or another change is in progress.
     NotNow(String),
     /// The node will not become a member, however often it asks.
@@ -50,40 +56,66 @@ pub enum JoinAnswer {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
+    /// The cluster has a member with this node id and another disk.
     #[error(
         "the disk of node {node} was replaced: the cluster knows it with another one. Put the old one back; or, if it is lost, \
          accept the new one with `highwater cluster replace {node}` on a running node, then start the refused node again"
     )]
-    DiskReplaced { node: NodeId, known: DiskId },
+    DiskReplaced {
+        /// The node that asked to join.
+        node: NodeId,
+        /// The disk that the cluster has on record for the node.
+        known: DiskId,
+    },
+    /// The node was removed from the cluster, and its id cannot be used again.
     #[error(
         "node {node} was removed from the cluster: start it with an empty data directory under an id that was never used"
     )]
-    Removed { node: NodeId },
+    Removed {
+        /// The node that asked to join.
+        node: NodeId,
+    },
+    /// The node already belongs to another cluster.
     #[error(
         "this node belongs to cluster {theirs}, the other one to {ours}: check `cluster.seeds`, and that this \
          is the right data directory"
     )]
-    OtherCluster { ours: ClusterId, theirs: ClusterId },
+    OtherCluster {
+        /// The cluster that refuses the request.
+        ours: ClusterId,
+        /// The cluster that the refused node belongs to.
+        theirs: ClusterId,
+    },
+    /// The cluster already has the maximum number of nodes.
     #[error("the cluster has {max} nodes already, which is its limit")]
-    Full { max: usize },
+    Full {
+        /// Maximum number of nodes in a cluster.
+        max: usize,
+    },
 }
 
 /// Why a peer's message is refused.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WireError {
+    /// The message has this many bytes, which is more than [`BODY_MAX`].
     #[error("the message has {0} bytes, above the limit of {BODY_MAX}")]
     TooLong(usize),
+    /// The message is damaged, or has an unexpected kind or schema.
     #[error(transparent)]
     Envelope(#[from] EnvelopeError),
+    /// The named field has an invalid value.
     #[error("a field of the message is invalid: {0}")]
     Bounds(&'static str),
 }
 
+/// Encodes the answer to [`CALL_WHO`].
 pub fn encode_who(who: &Who) -> Vec<u8> {
     seal(WHO, who)
 }
 
+/// Decodes the answer to [`CALL_WHO`].
+///
 /// # Errors
 /// When the bytes are not a valid [`Who`].
 pub fn decode_who(bytes: &[u8]) -> Result<Who, WireError> {
@@ -97,10 +129,13 @@ pub fn decode_who(bytes: &[u8]) -> Result<Who, WireError> {
     Ok(who)
 }
 
+/// Encodes the body of [`CALL_JOIN`].
 pub fn encode_joining(joining: &Joining) -> Vec<u8> {
     seal(JOINING, joining)
 }
 
+/// Decodes the body of [`CALL_JOIN`].
+///
 /// # Errors
 /// When the bytes are not a valid [`Joining`].
 pub fn decode_joining(bytes: &[u8]) -> Result<Joining, WireError> {
@@ -109,10 +144,13 @@ pub fn decode_joining(bytes: &[u8]) -> Result<Joining, WireError> {
     Ok(joining)
 }
 
+/// Encodes the answer to [`CALL_JOIN`].
 pub fn encode_join_answer(answer: &JoinAnswer) -> Vec<u8> {
     seal(ANSWER, answer)
 }
 
+/// Decodes the answer to [`CALL_JOIN`].
+///
 /// # Errors
 /// When the bytes are not a valid [`JoinAnswer`].
 pub fn decode_join_answer(bytes: &[u8]) -> Result<JoinAnswer, WireError> {

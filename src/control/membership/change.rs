@@ -33,38 +33,48 @@ pub enum Change {
 /// The answer to a [`Change`]: a text that says what was done, or why nothing was done.
 pub type Changed = Result<String, Unchanged>;
 
+/// Why a [`Change`] was not made.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[error("{why}")]
 pub struct Unchanged {
+    /// The explanation for the operator.
     pub why: String,
     /// Whether the change may work later, once there is a leader or another change has finished.
     pub try_again: bool,
 }
 
 impl Unchanged {
+    /// Returns a permanent refusal: retrying the change will not help.
     pub fn refused(why: impl Into<String>) -> Self {
         Self { why: why.into(), try_again: false }
     }
 
+    /// Returns a temporary refusal: the change may succeed later.
     pub fn not_now(why: impl Into<String>) -> Self {
         Self { why: why.into(), try_again: true }
     }
 }
 
+/// Encodes the body of [`CALL_CHANGE`].
 pub fn encode_change(change: &Change) -> Vec<u8> {
     seal(CHANGE, change)
 }
 
+/// Decodes the body of [`CALL_CHANGE`].
+///
 /// # Errors
 /// When the bytes are not a change.
 pub fn decode_change(bytes: &[u8]) -> Result<Change, EnvelopeError> {
     open(CHANGE, bytes)
 }
 
+/// Encodes the answer to [`CALL_CHANGE`].
 pub fn encode_changed(changed: &Changed) -> Vec<u8> {
     seal(CHANGED, changed)
 }
 
+/// Decodes the answer to [`CALL_CHANGE`].
+///
 /// # Errors
 /// When the bytes are not an answer to a change.
 pub fn decode_changed(bytes: &[u8]) -> Result<Changed, EnvelopeError> {

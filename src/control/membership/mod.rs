@@ -37,8 +37,11 @@ const SMALL_CLUSTER: usize = 4;
 /// A member of the metadata log, as its leader sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
+    /// The id of the data directory with which the node became a member.
     pub disk: DiskId,
+    /// The address that other nodes connect to.
     pub at: Endpoint,
+    /// The node's rack, if known. Nodes in racks without a voter are promoted first.
     pub rack: Option<String>,
     /// Whether the node votes; otherwise it is a learner.
     pub votes: bool,
@@ -65,6 +68,7 @@ impl Node {
 pub struct View {
     /// The leader, which is a member.
     pub leader: NodeId,
+    /// All members, both voters and learners.
     pub nodes: BTreeMap<NodeId, Node>,
     /// Whether a change of the members is in progress.
     pub is_changing: bool,
@@ -93,16 +97,21 @@ pub enum Step {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Obstacle {
+    /// The node is not a member of the cluster.
     #[error("node {0} is not in the cluster; `highwater cluster status` lists its nodes")]
     NotAMember(NodeId),
+    /// The node cannot be removed, because no other node could vote in its place.
     #[error(
         "node {0} is the only one that may vote on metadata; start another one with the role `voter` first"
     )]
     LastVoter(NodeId),
+    /// The node cannot be removed, because the current or the remaining voters have no live majority.
     #[error("without node {0} the voters would have no majority: bring the other voters back first")]
     NoMajority(NodeId),
+    /// The node cannot lead, because it is a learner.
     #[error("node {0} does not vote on metadata, so it cannot lead; choose a voter")]
     NoVoter(NodeId),
+    /// The node cannot lead, because the leader has not heard from it within [`HEARD_WITHIN`].
     #[error("node {0} has not been heard from lately, so it cannot become the leader; choose another voter")]
     Silent(NodeId),
 }
@@ -257,6 +266,7 @@ pub enum Admission {
     Add(Member),
     /// The node is a member whose address has changed.
     Move(Member),
+    /// Refuse the node permanently, for the given reason.
     Refuse(Refused),
 }
 

@@ -41,7 +41,9 @@ enum Timer {
 /// Counts for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GroupStats {
+    /// Number of groups that this node coordinates now.
     pub groups: u64,
+    /// Number of members in all groups that this node coordinates.
     pub members: u64,
     /// Number of committed offsets of all groups.
     pub offsets: u64,
@@ -53,16 +55,20 @@ pub struct GroupStats {
     pub commits: u64,
     /// Commits that could not be stored.
     pub commits_failed: u64,
-    /// The times from the arrival of commits at the coordinator to their answers.
+    /// Latency of offset commits, from arrival at the coordinator to the reply.
     pub commit_times: Latencies,
 }
 
 /// The committed offset of a group in one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupOffset {
+    /// The group id.
     pub group: String,
+    /// The topic's name.
     pub topic: String,
+    /// The partition's index in the topic.
     pub partition: i32,
+    /// The offset that the group committed: by convention, that of the next record to consume.
     pub offset: i64,
 }
 
@@ -73,13 +79,12 @@ enum Waiter {
     Commit(AskId, Instant),
     /// Offsets are removed at a client's request, whose results are in `Coordinator::partial`.
     Delete(AskId),
-    /// The group itself goes once its offsets are gone.
+    /// The group is removed once its offsets are deleted.
     Remove,
     Nobody,
 }
 
-/// A request for committed offsets. It waits for the commits before it: if its sender went on from an older
-/// offset, the group would later go back.
+/// An OffsetFetch that waits for earlier commits, so that the consumer does not resume from a stale offset.
 #[derive(Debug)]
 struct Fetch {
     ask: AskId,
@@ -89,6 +94,7 @@ struct Fetch {
     fetch: FetchOffsets,
 }
 
+/// The group coordinator for the slots (partitions of the offsets topic) that this node leads.
 #[derive(Debug)]
 pub struct Coordinator {
     node: NodeId,
@@ -120,7 +126,7 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// `lease` is how long a node may go on as a leader that does not know of its successor.
+    /// Creates a coordinator without groups. `lease` is how long a deposed leader may keep acting as the leader.
     /// `first_delay` is how long the first rebalance of a group waits for further members.
     pub fn new(node: NodeId, lease: Duration, first_delay: Duration) -> Self {
         Self {
@@ -152,6 +158,7 @@ impl Coordinator {
         (self.now, self.wall_ms) = (now, wall_ms);
     }
 
+    /// Returns the current counts, for metrics. Iterates over all groups.
     pub fn stats(&self) -> GroupStats {
         let members = self.groups.values().map(|known| known.group.members() as u64).sum();
         let topics = self.groups.values().flat_map(|known| known.offsets.topics());
@@ -175,7 +182,7 @@ impl Coordinator {
         })
     }
 
-    /// Takes up the slots that this node leads now, and drops those that it leads no more.
+    /// Starts loading the slots that this node now leads, and drops those that it no longer leads.
     pub fn on_image(&mut self, draw: &mut dyn Draw, image: &Image) {
         let mut led = BTreeMap::new();
         if let Some(topic) = image.offsets_topic() {
@@ -247,7 +254,7 @@ impl Coordinator {
         }
     }
 
-    /// Calls a group with what it needs, and takes care of its timers and of what it wants to store.
+    /// Runs `call` on a group, then updates the group's timer and queues its state for storing if needed.
     fn with_group<T>(
         &mut self,
         draw: &mut dyn Draw,
@@ -638,7 +645,7 @@ impl Coordinator {
         changes
     }
 
-    /// Goes on after the metadata log has stored or refused the changes, one result for each.
+    /// Handles the outcome of the proposed group changes; `results` has one result for each change.
     pub fn on_stored(&mut self, draw: &mut dyn Draw, results: Vec<Result<(), GroupError>>) {
         let storing = std::mem::take(&mut self.storing);
         assert_eq!(storing.len(), results.len(), "one result for each change");
@@ -669,11 +676,13 @@ impl Coordinator {
         }
     }
 
+    /// Returns when [`Self::on_timeout`] and [`Self::poll_op`] are next due; `None` if nothing is scheduled.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let slots = self.active.iter().filter_map(|index| self.slots[index].due());
         slots.chain(self.timers.next()).min()
     }
 
+    /// Fires the timers that are due: session and rebalance timeouts, and the expiry of offsets and groups.
     pub fn on_timeout(&mut self, draw: &mut dyn Draw) {
         while let Some(timer) = self.timers.pop_due(self.now) {
             match timer {

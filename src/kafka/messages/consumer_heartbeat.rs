@@ -35,9 +35,10 @@ messages! {
     }
 }
 
-/// The partitions of a member. The only structure that can be null, which a byte before it tells.
+/// A member's assignment. It is the only nullable structure: a leading byte says whether it is present.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Assignment {
+    /// The partitions assigned to the member, by topic id.
     pub topic_partitions: Vec<TopicPartitions>,
 }
 

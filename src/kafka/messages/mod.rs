@@ -63,9 +63,20 @@ macro_rules! messages {
         }
     )*) => {$(
         $(#[$meta])*
+        #[doc = concat!("The `", stringify!($name), "` structure of the Kafka protocol.")]
         #[derive(Clone, PartialEq, Debug)]
         pub struct $name {
-            $($(#[$field_meta])* pub $field: $ty,)*
+            $(
+                $(#[$field_meta])*
+                #[doc = concat!(
+                    "The protocol field `", stringify!($field), "`",
+                    $(", present in versions `", stringify!($versions), "`",)?
+                    $(", sent with tag ", stringify!($tag),)?
+                    $("; defaults to `", stringify!($default), "`",)?
+                    "."
+                )]
+                pub $field: $ty,
+            )*
         }
 
         impl Default for $name {

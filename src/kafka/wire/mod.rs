@@ -22,35 +22,47 @@ const TAGS_MAX: u32 = 64;
 /// The version of an API in which a message is read or written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Version {
+    /// The API version from the request header.
     pub number: i16,
     /// Whether the version is flexible (KIP-482): lengths are compact, and structures have tagged fields.
     pub flexible: bool,
 }
 
+/// Why and where a frame could not be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{what}: {kind} at byte {at} of the frame")]
 pub struct DecodeError {
     /// The structure and the field that were being decoded.
     pub what: &'static str,
+    /// Byte offset in the frame at which the error was detected.
     pub at: usize,
+    /// What is wrong with the bytes.
     pub kind: DecodeKind,
 }
 
+/// The ways in which a frame can be malformed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeKind {
+    /// The frame or a tagged field ends before the value is complete.
     #[error("the message ends early")]
     Short,
+    /// The declared length or count is below -1, or too large for the remaining bytes.
     #[error("a declared length or count of {0} does not fit into the bytes that follow")]
     Length(i64),
+    /// A field that is not nullable is null.
     #[error("null where a value is required")]
     Null,
+    /// A string is not valid UTF-8.
     #[error("a string is not UTF-8")]
     NotUtf8,
+    /// A varint has more than 32 bits.
     #[error("a variable-length number has more than 32 bits")]
     Varint,
+    /// The message has more array elements than the reader allows, by default [`ELEMENTS_MAX`].
     #[error("more than {ELEMENTS_MAX} array elements")]
     Elements,
+    /// A structure has too many tagged fields, or one whose size does not match its content.
     #[error("too many tagged fields, or one whose size does not match its content")]
     Tag,
 }
@@ -79,6 +91,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// Returns a reader at the start of `frame` that accepts up to [`ELEMENTS_MAX`] array elements.
     pub fn new(frame: &'a Bytes) -> Self {
         Self::with_elements_max(frame, ELEMENTS_MAX)
     }
@@ -88,10 +101,12 @@ impl<'a> Reader<'a> {
         Self { frame, at: 0, end: frame.len(), elements_left: elements_max }
     }
 
+    /// Returns the number of unread bytes in the frame, or in the tagged field that is being read.
     pub fn remaining(&self) -> usize {
         self.end - self.at
     }
 
+    /// Returns an error at the current position; [`DecodeError::within`] adds the field's name.
     pub fn error(&self, kind: DecodeKind) -> DecodeError {
         DecodeError { what: "", at: self.at, kind }
     }
@@ -105,26 +120,31 @@ impl<'a> Reader<'a> {
         Ok(*bytes)
     }
 
+    /// Reads an `INT8`.
     #[inline]
     pub fn i8(&mut self) -> Result<i8> {
         self.array().map(i8::from_be_bytes)
     }
 
+    /// Reads a big-endian `INT16`.
     #[inline]
     pub fn i16(&mut self) -> Result<i16> {
         self.array().map(i16::from_be_bytes)
     }
 
+    /// Reads a big-endian `INT32`.
     #[inline]
     pub fn i32(&mut self) -> Result<i32> {
         self.array().map(i32::from_be_bytes)
     }
 
+    /// Reads a big-endian `INT64`.
     #[inline]
     pub fn i64(&mut self) -> Result<i64> {
         self.array().map(i64::from_be_bytes)
     }
 
+    /// Reads a `UUID` as a big-endian number.
     pub fn u128(&mut self) -> Result<u128> {
         self.array().map(u128::from_be_bytes)
     }
@@ -262,6 +282,7 @@ pub struct Writer {
 }
 
 impl Writer {
+    /// Returns an empty writer with room for `capacity` bytes and no length prefix.
     pub fn with_capacity(capacity: usize) -> Self {
         Self { out: BytesMut::with_capacity(capacity) }
     }
@@ -281,38 +302,46 @@ impl Writer {
         self.out.freeze()
     }
 
+    /// Returns the number of bytes written, including the length prefix if there is one.
     pub fn len(&self) -> usize {
         self.out.len()
     }
 
+    /// Whether nothing has been written, not even a length prefix.
     pub fn is_empty(&self) -> bool {
         self.out.is_empty()
     }
 
+    /// Writes an `INT8`.
     #[inline]
     pub fn i8(&mut self, value: i8) {
         self.out.put_i8(value);
     }
 
+    /// Writes a big-endian `INT16`.
     #[inline]
     pub fn i16(&mut self, value: i16) {
         self.out.put_i16(value);
     }
 
+    /// Writes a big-endian `INT32`.
     #[inline]
     pub fn i32(&mut self, value: i32) {
         self.out.put_i32(value);
     }
 
+    /// Writes a big-endian `INT64`.
     #[inline]
     pub fn i64(&mut self, value: i64) {
         self.out.put_i64(value);
     }
 
+    /// Writes a `UUID`, most significant byte first.
     pub fn u128(&mut self, value: u128) {
         self.out.put_u128(value);
     }
 
+    /// Writes an `UNSIGNED_VARINT`: seven bits per byte, the lowest first.
     #[inline]
     pub fn varint(&mut self, mut value: u32) {
         while value >= 0x80 {
@@ -322,6 +351,7 @@ impl Writer {
         self.out.put_u8(value.to_le_bytes()[0]);
     }
 
+    /// Writes the bytes as they are, without a length.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.out.put_slice(bytes);
     }
@@ -353,6 +383,7 @@ impl Writer {
         self.raw(cut.unwrap_or_default().as_bytes());
     }
 
+    /// Ends a structure that has no tagged fields. Writes nothing unless the version is flexible.
     #[inline]
     pub fn no_tags(&mut self, v: Version) {
         if v.flexible {

@@ -22,6 +22,7 @@ pub trait Wire: Sized {
     /// # Errors
     /// When the bytes are not such a value. The error names the innermost field.
     fn decode(r: &mut Reader<'_>, v: Version) -> Result<Self>;
+    /// Writes the value in the encoding of version `v`.
     fn encode(&self, w: &mut Writer, v: Version);
 }
 
@@ -32,6 +33,7 @@ pub trait Nullable: Wire {
     /// # Errors
     /// As [`Wire::decode`].
     fn decode_nullable(r: &mut Reader<'_>, v: Version) -> Result<Option<Self>>;
+    /// Writes this type's null marker in the encoding of version `v`.
     fn encode_null(w: &mut Writer, v: Version);
 }
 

@@ -11,6 +11,7 @@ use super::session::{self, Keys, TAG_LEN};
 use super::{DiskId, HELLO_LEN, NONCE_LEN, PROOF_OF_ACCEPTOR, PROOF_OF_DIALER, Secret};
 use highwater_metadata::image::Incarnation;
 
+/// Length of a proof, an HMAC-SHA256 under the cluster's secret, in bytes.
 pub const PROOF_LEN: usize = 32;
 /// Length of the acceptor's last message, in bytes: a code, three zeros and the acceptor's proof.
 pub const VERDICT_LEN: usize = CODE_LEN + PROOF_LEN;
@@ -28,20 +29,25 @@ pub struct Known {
     pub registered: Option<Incarnation>,
 }
 
+/// Looks up what this node's metadata records about another node.
 pub type Knows<'a> = &'a dyn Fn(NodeId) -> Known;
 
 /// Why a handshake failed before the other end was authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandshakeError {
+    /// The other end did not send a valid Highwater hello.
     #[error("it is not a Highwater node, or speaks a protocol version that this node does not support")]
     NotAPeer,
+    /// The other end's proof or tag does not match this node's cluster secret.
     #[error(
         "authentication failed, because it has another cluster secret: compare the secrets of both nodes"
     )]
     WrongSecret,
+    /// The acceptor closed the connection instead of answering the proof, usually because the secrets differ.
     #[error("it closed the connection during authentication: compare the secrets of both nodes")]
     NoVerdict,
+    /// The other end did not complete the handshake.
     #[error("it did not finish the handshake")]
     Unfinished,
 }
@@ -62,10 +68,15 @@ impl HandshakeError {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[non_exhaustive]
 pub enum Refusal {
+    /// The two nodes belong to different clusters.
     OtherCluster = 1,
+    /// The acceptor is not the node that the dialer meant to reach.
     WrongNode = 2,
+    /// One node's disk differs from the disk that the other node has on record for it.
     OtherDisk = 3,
+    /// The two nodes have one node id but different disks.
     SameNodeId = 4,
+    /// The acceptor has reached a limit on inbound connections or waiting streams.
     TooManyConnections = 5,
     /// The connection is for a stream, and the metadata of one end lacks the current incarnation of the other.
     NotRegistered = 6,
@@ -113,8 +124,11 @@ impl Refusal {
 
 /// The outcome of a handshake between two nodes that know the secret.
 pub struct Judged {
+    /// The authenticated identity of the other end.
     pub peer: PeerIdentity,
+    /// The keys that authenticate the frames after the handshake.
     pub keys: Keys,
+    /// What the dialer opened the connection for.
     pub purpose: Purpose,
     /// Why the connection is refused, or `None` if both ends accept it.
     pub refusal: Option<Refusal>,

@@ -26,7 +26,9 @@ use highwater_metadata::image::Incarnation;
 
 /// The highest version of the protocol that this node speaks.
 pub const VERSION: u16 = 1;
+/// Length of a hello message in every protocol version, in bytes.
 pub const HELLO_LEN: usize = 104;
+/// Length of the random nonce in a hello, in bytes.
 pub const NONCE_LEN: usize = 32;
 
 const MAGIC: &[u8; 8] = b"HWPEERS\0";
@@ -37,10 +39,13 @@ const FOR_STREAM: u8 = 4;
 /// What a node says about itself. A peer's identity is authenticated once the handshake has succeeded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerIdentity {
+    /// The node's configured id (`cluster.node_id`).
     pub node: NodeId,
+    /// The random id of the node's data directory; an emptied directory gets a new id.
     pub disk: DiskId,
     /// The cluster that the node is in, or `None` if it is in none yet.
     pub cluster: Option<ClusterId>,
+    /// The node's incarnation, which grows with each start.
     pub incarnation: Incarnation,
     /// The highest version of the protocol that the node speaks.
     pub version: u16,

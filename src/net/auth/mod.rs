@@ -76,6 +76,7 @@ pub struct Secret {
      `head -c 32 /dev/urandom | base64`"
 )]
 pub struct WeakSecret {
+    /// Length of the rejected secret, in bytes.
     pub len: usize,
 }
 

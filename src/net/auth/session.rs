@@ -10,6 +10,7 @@ use zeroize::Zeroizing;
 
 use super::{EXTRACT, HELLO_LEN, KEY_OF_ACCEPTOR, KEY_OF_DIALER, Label, Secret, keyed};
 
+/// Length of a frame's authentication tag, a truncated HMAC-SHA256, in bytes.
 pub const TAG_LEN: usize = 16;
 
 /// The key for one direction of a connection, and the number of the next frame.
@@ -55,7 +56,9 @@ impl FrameKey {
 
 /// The keys of both directions of one connection, as one end uses them.
 pub struct Keys {
+    /// Signs the frames that this end sends.
     pub send: FrameKey,
+    /// Verifies the frames that this end receives.
     pub receive: FrameKey,
 }
 

@@ -269,7 +269,9 @@ impl Handler for Caller<'_> {
 /// So nodes that lost their connections at the same moment do not all reconnect at the same moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
+    /// Upper bound of the pause after the first failure.
     pub first: Duration,
+    /// Upper bound of the pause after any number of failures.
     pub max: Duration,
 }
 

@@ -65,10 +65,12 @@ pub struct Limits {
     pub incoming_bytes_max: usize,
     /// Maximum number of authenticated connections from other nodes.
     pub inbound_max: usize,
+    /// Maximum number of authenticated connections from one IP address.
     pub inbound_per_address_max: usize,
     /// Maximum number of connections from others that are not
     /// authenticated yet. Above it, a new one replaces the oldest.
     pub unproven_max: usize,
+    /// Maximum number of unauthenticated connections from one IP address. Above it, a new one replaces the oldest.
     pub unproven_per_address_max: usize,
     /// Maximum number of calls of [`Peers::probe`] and [`Peers::call_endpoint`] that run at the same time.
     pub one_off_max: usize,
@@ -91,8 +93,10 @@ impl Default for Limits {
     }
 }
 
+/// Timeouts and limits of the connections between nodes.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// Bounds on queued calls and open connections.
     pub limits: Limits,
     /// Time limit for name resolution, connection and handshake together.
     pub connect_timeout: Duration,
@@ -107,6 +111,7 @@ pub struct Config {
     pub silence_max: Duration,
     /// Time without calls after which a connection is closed.
     pub idle_max: Duration,
+    /// The pause before reconnecting to a peer after a failure.
     pub backoff: Backoff,
     /// Seeds the reconnect jitter.
     pub seed: u64,
@@ -231,6 +236,7 @@ impl Peers {
         }
     }
 
+    /// Forgets a peer's address and counters, and closes this node's call connections to it. Calls in flight fail.
     pub fn remove_peer(&self, node: NodeId) {
         self.inner.addresses.borrow_mut().remove(&node);
         self.inner.close_links(|of, _| of == node, "the node was removed");
@@ -247,6 +253,7 @@ impl Peers {
         }
     }
 
+    /// Undoes [`Self::set_disk`], so that the node is accepted with any disk.
     pub fn forget_disk(&self, node: NodeId) {
         self.inner.disks.borrow_mut().remove(&node);
     }
@@ -262,6 +269,7 @@ impl Peers {
         }
     }
 
+    /// Returns the identity that this node presents in handshakes.
     pub fn me(&self) -> PeerIdentity {
         self.inner.me.get()
     }
@@ -315,6 +323,7 @@ impl Peers {
         self.inner.inbound.borrow_mut().close_all();
     }
 
+    /// Returns the current values of all connection counters.
     pub fn stats(&self) -> NetStats {
         let inner = &self.inner;
         let (inbound, unproven) = inner.inbound.borrow().counts();

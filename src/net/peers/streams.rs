@@ -34,7 +34,9 @@ const DIALS_PER_NODE_MAX: usize = 32;
 /// The registration of a node in the cluster's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Registration {
+    /// The registered incarnation; streams with any other incarnation of the node are refused.
     pub incarnation: Incarnation,
+    /// The epoch of the registration, comparable to Kafka's broker epoch.
     pub epoch: RegistrationEpoch,
 }
 
@@ -43,10 +45,13 @@ pub struct Registration {
 pub struct Stream {
     /// The connected socket, which is non-blocking.
     pub socket: OwnedFd,
+    /// The node at the other end.
     pub node: NodeId,
     /// The epoch of the other node's registration, which this node's metadata has for the authenticated incarnation.
     pub epoch: RegistrationEpoch,
+    /// The shard of this node that gets the socket.
     pub local_shard: ShardId,
+    /// The shard of the other node.
     pub remote_shard: ShardId,
     /// Whether this node opened the stream.
     pub dialed: bool,

@@ -90,7 +90,9 @@ pub struct LogWriter {
 /// Number of votes and entries that the writer's current batch makes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Contents {
+    /// Number of writes of the Raft vote in the batch.
     pub votes: usize,
+    /// Number of log entries that the batch appends.
     pub entries: usize,
 }
 

@@ -139,6 +139,7 @@ impl Membership {
         })
     }
 
+    /// Handles one input. Drain [`Self::poll_output`] afterwards.
     pub fn handle(&mut self, now: Instant, input: Input<'_>) {
         self.notice_stall(now);
         self.notice_silence(now);
@@ -215,6 +216,7 @@ impl Membership {
         self.health.value()
     }
 
+    /// Returns the counters since this member was created.
     pub fn stats(&self) -> &SwimStats {
         &self.stats
     }
