@@ -19,6 +19,8 @@ use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 /// The range of session timeouts that members may ask for.
 const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
+/// The shortest rebalance timeout. A group of absent static members repeats its wait, which must take some time.
+const REBALANCE_MIN: Duration = Duration::from_millis(10);
 /// What is allowed for a member in the metadata log, besides its subscription and assignment.
 const MEMBER_BYTES: usize = 400;
 /// How long a new member may wait for its first rebalance to end.
@@ -408,12 +410,13 @@ impl Group {
     }
 
     fn rebalance_timeout(&self) -> Duration {
-        self.members.values().map(|member| member.rebalance_timeout).max().unwrap_or_default()
+        self.members.values().map(|member| member.rebalance_timeout).fold(REBALANCE_MIN, Duration::max)
     }
 
     fn refuse_syncs(&mut self, cx: &mut Cx<'_>, error: GroupError) {
         for member in self.members.values_mut() {
             if let Some(ask) = member.syncing.take() {
+                member.expires = cx.now + member.session_timeout;
                 cx.replies.push((ask, GroupReply::Sync(Err(error))));
             }
         }

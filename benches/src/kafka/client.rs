@@ -21,7 +21,7 @@ use kafka_protocol::protocol::{
     Decodable, HeaderVersion, Request, StrBytes, encode_request_header_into_buffer,
 };
 
-use super::error_name;
+use super::{Verdict, error_name, judge};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -211,7 +211,22 @@ impl Client {
             .collect();
         let asked = ListOffsetsTopic::default().with_name(topic_name(topic)).with_partitions(asked);
         let request = ListOffsetsRequest::default().with_replica_id(BrokerId(-1)).with_topics(vec![asked]);
-        let answer = self.call(&request, version)?;
+        // Kafka names the leader of a new partition a moment before that leader serves it.
+        let deadline = Instant::now() + TOPIC_READY_TIMEOUT;
+        let answer = loop {
+            let answer = self.call(&request, version)?;
+            let mut codes = answer
+                .topics
+                .iter()
+                .flat_map(|topic| &topic.partitions)
+                .map(|partition| partition.error_code);
+            if !codes.any(|code| matches!(judge(code, false), Verdict::Retry | Verdict::Moved))
+                || Instant::now() >= deadline
+            {
+                break answer;
+            }
+            std::thread::sleep(POLL_PAUSE);
+        };
         let mut offsets = Vec::new();
         for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
             check(partition.error_code, "ListOffsets")?;

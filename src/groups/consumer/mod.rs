@@ -288,7 +288,9 @@ impl Group {
         if let Some(instance) = &beat.instance {
             match self.statics.get(instance) {
                 Some(known) if *known == beat.member => {}
-                Some(_) if !joins => return Err(GroupError::FencedInstance),
+                Some(_) if !joins || self.members.contains_key(&beat.member) => {
+                    return Err(GroupError::FencedInstance);
+                }
                 Some(known) => {
                     let kept = &self.members[known].kept;
                     if kept.epoch != AWAY && kept.classic.is_none() {

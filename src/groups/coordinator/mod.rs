@@ -650,7 +650,8 @@ impl Coordinator {
         let storing = std::mem::take(&mut self.storing);
         assert_eq!(storing.len(), results.len(), "one result for each change");
         for ((name, is_removal), result) in storing.into_iter().zip(results) {
-            let Some(known) = self.groups.get_mut(&name) else { continue };
+            // A group that was restored after an election has not made this proposal.
+            let Some(known) = self.groups.get_mut(&name).filter(|known| known.is_storing) else { continue };
             let concerns_group = known.on_stored(result, &mut self.replies);
             if known.is_going && !is_removal {
                 self.to_store.insert(name);
@@ -669,7 +670,7 @@ impl Coordinator {
     /// Puts the changes of a proposal that failed back, to be proposed again.
     pub fn on_store_failed(&mut self) {
         for (name, _) in std::mem::take(&mut self.storing) {
-            if let Some(known) = self.groups.get_mut(&name) {
+            if let Some(known) = self.groups.get_mut(&name).filter(|known| known.is_storing) {
                 known.on_store_failed();
                 self.to_store.insert(name);
             }

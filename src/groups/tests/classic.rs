@@ -212,3 +212,50 @@ fn g26_a_join_while_the_group_is_deleted_is_to_be_repeated() {
     world.pass(3);
     assert!(world.joined(ask).unwrap().is_ok());
 }
+
+#[test]
+fn g4_a_session_begins_anew_when_a_waiting_sync_is_refused() {
+    let mut world = World::new();
+    let asks = [20_000, 6000].map(|session_timeout_ms| world.join(Join { session_timeout_ms, ..member("") }));
+    world.pass(6);
+    let [leader, follower] = asks.map(|ask| world.joined(ask).unwrap().unwrap());
+    assert_eq!(leader.leader, leader.member);
+    let sync = world.sync(&follower, &[]);
+    world.pass(21);
+    assert_eq!(world.synced(sync), Some(Err(GroupError::Rebalancing)));
+    assert_eq!(world.heartbeat(1, &follower.member), Err(GroupError::Rebalancing), "it is still a member");
+}
+
+#[test]
+fn a_rebalance_takes_some_time_although_its_members_allow_it_none() {
+    let mut world = World::new();
+    let asks = ["a", "b"].map(|name| world.join(Join { rebalance_timeout_ms: 0, ..instance("", name) }));
+    world.pass(3);
+    let both = asks.map(|ask| world.joined(ask).unwrap().unwrap());
+    for joined in &both {
+        world.sync(joined, &[]);
+    }
+    let members = vec![Leaving { member: both[0].member.clone(), instance: None }];
+    world.ask(GroupRequest::Leave { group: "g".into(), members });
+    world.pass(2);
+    assert_eq!(world.state(), "PreparingRebalance");
+}
+
+#[test]
+fn the_refusal_of_a_change_from_an_earlier_epoch_does_not_concern_the_restored_group() {
+    let mut world = World::new();
+    let one = world.stable(1).remove(0);
+    world.answers = false;
+    let members = vec![Leaving { member: one.member.clone(), instance: None }];
+    world.ask(GroupRequest::Leave { group: "g".into(), members });
+    let changes = world.groups.changes(1 << 20, true);
+    world.elect(ME, 2);
+    while let Some((number, _, op)) = world.groups.poll_op() {
+        let answer = world.answer(op);
+        world.groups.on_answer(number, answer);
+    }
+    let results = world.store(ME, changes);
+    assert_eq!(results, [Err(GroupError::NotCoordinator)]);
+    world.groups.on_stored(&mut world.draw, results);
+    assert_eq!(world.heartbeat(1, &one.member), Ok(()));
+}

@@ -445,3 +445,17 @@ fn a_takeover_changes_nothing_for_members() {
     world.follow(&mut second);
     assert_eq!((second.owned, world.described().epoch), (orders(&[2, 3]), 2));
 }
+
+#[test]
+fn g15_a_static_member_cannot_come_back_under_the_id_of_another_member() {
+    let mut world = World::new();
+    let mut send = |member: &str, instance: &str, epoch| {
+        let (group, member, instance) = ("g".into(), member.into(), Some(instance.into()));
+        let beat = ConsumerHeartbeat { group, member, instance, epoch, ..ConsumerHeartbeat::default() };
+        let ask = world.ask(GroupRequest::ConsumerHeartbeat(Box::new(beat)));
+        let Some(GroupReply::ConsumerHeartbeat(result)) = world.reply(ask) else { panic!("no answer") };
+        result.map(drop)
+    };
+    assert_eq!([send("1", "a", 0), send("2", "b", 0), send("1", "a", AWAY)], [Ok(()); 3]);
+    assert_eq!(send("2", "a", 0), Err(GroupError::FencedInstance));
+}
