@@ -27,6 +27,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 TOPIC, PARTITIONS = "rolled", 12
 # Far beyond what a slow machine needs.
 PATIENCE_S = 120
+DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 PORTS = iter(random.sample(range(15_000, 31_000), 16_000))
 
 
@@ -58,11 +59,12 @@ def free_ports(count):
 class Node:
     """A node that stands alone, or one of those that listen for each other on `peers`."""
 
-    def __init__(self, binary, home, number=1, peers=(), settings=()):
+    def __init__(self, binary, home, number=1, peers=(), settings=(), host="127.0.0.1", launcher=()):
+        self.host, self.launcher = host, launcher
         self.client, self.admin = free_ports(2)
         self.log = (home / f"node-{number}.log").open("wb")
         self.command = [binary, "serve", "--profile", "dev", "--data-dir", str(home / f"node-{number}")]
-        self.command += ["--listen", f"127.0.0.1:{self.client}", "--admin", f"127.0.0.1:{self.admin}"]
+        self.command += ["--listen", f"{host}:{self.client}", "--admin", f"{host}:{self.admin}"]
         if peers:
             settings = (
                 "cluster.mode=cluster",
@@ -77,11 +79,11 @@ class Node:
         self.start()
 
     def start(self):
-        self.process = subprocess.Popen(self.command, stdout=self.log, stderr=self.log)
+        self.process = subprocess.Popen([*self.launcher, *self.command], stdout=self.log, stderr=self.log)
 
     def is_ready(self):
         try:
-            return urllib.request.urlopen(f"http://127.0.0.1:{self.admin}/readyz", timeout=5).status == 200
+            return DIRECT.open(f"http://{self.host}:{self.admin}/readyz", timeout=5).status == 200
         except OSError:
             return False
 

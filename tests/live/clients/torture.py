@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Consumer groups whose members and nodes are killed, paused and stopped all the time:
+"""Consumer groups whose members and nodes are killed, paused, cut off and stopped all the time. Needs root:
 tests/live/clients/torture.py BINARY [--groups N] [--seconds N] [--seed N]
 
 The members are processes with librdkafka: eager, cooperative, static and `group.protocol=consumer`. Fails when two members
-had a partition at once by their own word, when a committed offset went back, when a record was not read, or when a group does
-not settle after the last fault. A member that was paused does not know what happened meanwhile, so its word counts again only
-from its next assignment on.
+had a partition at once by their own word, when a committed offset went back, when a record was not read, when it was read
+again although its commit had succeeded, or when a group does not settle after the last fault.
+A member that was paused does not know what happened meanwhile, so its word counts again only from its next assignment on.
 """
 
 import argparse
@@ -13,19 +13,24 @@ import collections
 import os
 import pathlib
 import random
+import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import threading
 import time
+import traceback
 
 from confluent_kafka import Consumer, ConsumerGroupState, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from rolling import PATIENCE_S, Node, free_ports, wait_for
+from network import Network
+from rolling import PATIENCE_S, Node, wait_for
 
-TOPIC, PARTITIONS, MEMBERS_MAX, RECORDS_PER_SECOND = "tortured", 6, 8, 50
+TOPIC, PARTITIONS, MEMBERS_MAX, RECORDS_PER_SECOND = "tortured", 6, 8, 5
+# The processes of all members.
+PROCESSES = []
 KINDS = {
     "eager": {"partition.assignment.strategy": "range,roundrobin"},
     "cooperative": {"partition.assignment.strategy": "cooperative-sticky"},
@@ -48,6 +53,8 @@ def member(servers, group, kind, name):
             return
         try:
             consumer.commit(offsets=[TopicPartition(TOPIC, p, at) for p, at in done.items()], asynchronous=False)
+            for partition, offset in done.items():
+                say("committed", partition, offset)
             done.clear()
         except KafkaException as why:
             if why.args[0].fatal():
@@ -95,6 +102,7 @@ class Member:
         command = [sys.executable, __file__, "--member", servers, group, kind, name]
         with log.open("wb") as out:
             self.process = subprocess.Popen(command, stdout=out)
+        PROCESSES.append(self.process)
         self.pauses, self.ended, self.hung = [], None, False
 
     def end(self, how):
@@ -129,7 +137,7 @@ class Member:
     def times(self):
         """When the member had a partition, as (partition, from, until)."""
         has, pauses = {}, list(self.pauses)
-        events = [(at, what, partition) for at, what, partition, _ in self.words() if what != "read"]
+        events = [(at, what, partition) for at, what, partition, _ in self.words() if what in ("has", "gives")]
         for at, what, partition in sorted(events + [(at, "pause", -1) for at in pauses]):
             if what == "has":
                 has[partition] = at
@@ -174,8 +182,13 @@ class Groups:
             alive.pop(self.dice.randrange(len(alive))).end(signal.SIGTERM if what == "leave" else signal.SIGKILL)
 
 
-def disturb(node, dice):
-    what = dice.choice(["kill", "pause", "stop"])
+def disturb(node, network, dice):
+    what = dice.choice(["kill", "pause", "cut", "stop"])
+    if what == "cut":
+        network.cut_off(node.host, True)
+        time.sleep(dice.choice([0.3, 2, 8]))
+        network.cut_off(node.host, False)
+        return what
     if what == "pause":
         node.process.send_signal(signal.SIGSTOP)
         time.sleep(dice.choice([0.3, 2, 8]))
@@ -214,12 +227,26 @@ def check_owners(groups):
     return sum(map(len, times.values()))
 
 
-def torture(nodes, home, given):
+def check_repeats(groups):
+    """An owner reads no record that was committed before it got the partition."""
+    words = sorted((at, what, p, offset, n) for n, each in enumerate(groups.all) for at, what, p, offset in each.words())
+    top, floors = collections.Counter(), collections.Counter()
+    for _, what, partition, offset, number in words:
+        key = groups.all[number].group, partition
+        if what == "committed":
+            top[key] = max(top[key], offset)
+        elif what == "has":
+            floors[number, partition] = top[key]
+        elif what == "read":
+            assert offset >= floors[number, partition], f"{key}: {groups.all[number].log.name} read {offset} after its commit"
+
+
+def torture(nodes, network, home, given):
     dice = random.Random(given.seed)
     for node in nodes:
         wait_for("a node to be ready", node.is_ready)
     # Without the client's lines about lost connections, which there must be.
-    bootstrap = ",".join(f"127.0.0.1:{node.client}" for node in nodes)
+    bootstrap = ",".join(f"{node.host}:{node.client}" for node in nodes)
     servers = {"bootstrap.servers": bootstrap, "log_level": 0}
     admin = AdminClient(servers)
     topic = NewTopic(TOPIC, PARTITIONS, 3)
@@ -231,7 +258,8 @@ def torture(nodes, home, given):
         while goes_on[0]:
             producer.produce(TOPIC, b"record", partition=sent[0] % PARTITIONS)
             sent[0] += 1
-            producer.poll(1 / RECORDS_PER_SECOND)
+            producer.poll(0)
+            time.sleep(1 / RECORDS_PER_SECOND)
         assert producer.flush(PATIENCE_S) == 0, "the producer did not end"
 
     went_back, reads = [], [0]
@@ -244,7 +272,7 @@ def torture(nodes, home, given):
                     went_back.append(f"{key}: {latest[key]} -> {offset}")
                 latest[key] = offset
             reads[0] += 1
-            time.sleep(0.2)
+            time.sleep(0.5)
 
     groups = Groups(home, bootstrap, given.groups, dice)
     # They belong to no group's members, since they subscribe to nothing.
@@ -256,7 +284,7 @@ def torture(nodes, home, given):
     next_node = time.monotonic() + 5
     while time.monotonic() < end:
         if time.monotonic() >= next_node:
-            faults[disturb(dice.choice(nodes), dice)] += 1
+            faults[disturb(dice.choice(nodes), network, dice)] += 1
             next_node = time.monotonic() + dice.uniform(5, 15)
         groups.disturb()
         time.sleep(dice.uniform(0, 1))
@@ -292,7 +320,7 @@ def torture(nodes, home, given):
                 print(f"{key}: committed up to {found.get(key)}, and {count} records were sent")
         raise
     for each in (each for each in groups.all if each.is_alive()):
-        each.end(signal.SIGTERM)
+        each.end(signal.SIGKILL)
 
     assert not went_back, f"committed offsets went back: {went_back[:5]}"
     seen = collections.defaultdict(collections.Counter)
@@ -303,6 +331,7 @@ def torture(nodes, home, given):
     for key, count in all_read.items():
         missing = set(range(count)) - set(seen[key])
         assert not missing, f"{key}: {len(missing)} of {count} records were not read, such as {min(missing)}"
+    check_repeats(groups)
     owned = check_owners(groups)
     again = sum(count - 1 for offsets in seen.values() for count in offsets.values())
     print(f"{len(groups.all)} members in {given.groups} groups; nodes: {dict(faults)}; {sent[0]} records, {again} read again")
@@ -321,16 +350,25 @@ def main():
     arguments.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
     given = arguments.parse_args()
     print(f"seed {given.seed}")
-    with tempfile.TemporaryDirectory(dir=os.path.dirname(given.binary)) as home:
-        home = pathlib.Path(home)
-        peers = [f"127.0.0.1:{port}" for port in free_ports(3)]
-        nodes = [Node(given.binary, home, number, peers) for number in (1, 2, 3)]
-        try:
-            torture(nodes, home, given)
-        finally:
-            for node in nodes:
-                node.process.kill()
-                node.process.wait()
+    home, network = pathlib.Path(tempfile.mkdtemp(dir=os.path.dirname(given.binary))), Network(3)
+    print(f"after a failure, the logs are in {home}", flush=True)
+    peers = [f"{network.host(number)}:9093" for number in (1, 2, 3)]
+    nodes = [Node(given.binary, home, n, peers, host=network.host(n), launcher=network.launcher(n)) for n in (1, 2, 3)]
+    status = 1
+    try:
+        torture(nodes, network, home, given)
+        status = 0
+    except BaseException:
+        traceback.print_exc()
+    for process in [node.process for node in nodes] + PROCESSES:
+        process.kill()
+        process.wait()
+    network.close()
+    if status == 0:
+        shutil.rmtree(home)
+    sys.stdout.flush()
+    # Clients that are closed after their nodes wait for minutes.
+    os._exit(status)
 
 
 if __name__ == "__main__":
