@@ -315,7 +315,10 @@ impl Group {
             self.statics.insert(instance.clone(), id.clone());
         }
         let expires = cx.now + NEW_MEMBER_MAX;
-        self.members.insert(id.clone(), Member { is_new: true, expires, ..Member::default() });
+        self.members.insert(
+            id.clone(),
+            Member { instance: join.instance.clone(), is_new: true, expires, ..Member::default() },
+        );
         self.update(cx, ask, join, &id);
         if let Phase::Joining { has_newcomer, .. } = &mut self.phase {
             *has_newcomer = true;
@@ -326,7 +329,6 @@ impl Group {
     /// Notes what a member says about itself in its Join, which then waits for the end of the rebalance.
     fn update(&mut self, cx: &mut Cx<'_>, ask: AskId, join: &Join, id: &str) {
         let member = self.members.get_mut(id).expect("the caller found or added it");
-        member.instance.clone_from(&join.instance);
         member.client_id.clone_from(&join.client_id);
         member.client_host.clone_from(&join.client_host);
         member.session_timeout = ms(join.session_timeout_ms);
@@ -736,5 +738,5 @@ fn refuse_join(cx: &mut Cx<'_>, ask: AskId, error: GroupError, member: String) {
 /// Draws the id of a new member. It begins with a name that people know: the instance's or the client's.
 pub fn new_id(draw: &mut dyn Draw, name: &str) -> String {
     let hex = format!("{:032x}", draw.draw());
-    format!("{name}-{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+    format!("{name:.255}-{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
 }

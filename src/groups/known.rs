@@ -24,6 +24,8 @@ pub struct Known {
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
     pub is_going: bool,
+    /// Whether the offsets of a group that is being removed are gone.
+    pub is_emptied: bool,
     /// The requests that remove the group, each with the group's index in it.
     pub removed_by: Vec<(AskId, usize)>,
 }
@@ -35,7 +37,7 @@ impl Known {
 
     /// Returns what the metadata log should store next.
     pub fn update(&self) -> Option<GroupUpdate> {
-        if self.is_going { Some(GroupUpdate::Remove) } else { self.group.to_store() }
+        if self.is_going { self.is_emptied.then_some(GroupUpdate::Remove) } else { self.group.to_store() }
     }
 
     /// Notes that [`Self::update`] is in a proposal.
@@ -88,12 +90,15 @@ impl Known {
     /// Returns the partitions whose offsets nobody has needed since `oldest_ms`.
     pub fn old_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
         let (is_empty, since_ms) = (self.group.is_empty(), self.group.since_ms());
-        let subscribed = self.group.subscribed(image).unwrap_or_default();
+        let subscribed = self.group.subscribed(image);
         let is_old = |topic: &String, kept: &Kept| match (is_empty, since_ms) {
             (true, 1..) => since_ms < oldest_ms && kept.at_ms < oldest_ms,
             // The group never had members.
             (true, _) => kept.at_ms < oldest_ms,
-            (false, _) => !subscribed.contains(topic) && kept.at_ms < oldest_ms,
+            // A subscription that cannot be read may be to any topic.
+            (false, _) => {
+                subscribed.as_ref().is_some_and(|all| !all.contains(topic)) && kept.at_ms < oldest_ms
+            }
         };
         let all = self.offsets.topics().flat_map(|(topic, all)| all.iter().map(move |(p, k)| (topic, *p, k)));
         all.filter(|(topic, _, kept)| is_old(topic, kept)).map(|(topic, p, _)| (topic.clone(), p)).collect()

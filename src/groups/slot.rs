@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use highwater_shards::batch::BatchBuilder;
+use bytes::Bytes;
+use highwater_shards::batch::{Attributes, BatchWriter};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId};
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError};
 use highwater_shards::time::Instant;
@@ -103,6 +104,12 @@ impl<W> Slot<W> {
         self.ended + last.map_or(0, |(count, _)| count)
     }
 
+    /// Returns the changes of a group that are not answered yet.
+    pub fn pending(&self, group: &str) -> impl Iterator<Item = &Change> {
+        let commits = self.appending.iter().chain(&self.waiting);
+        commits.filter(move |commit| commit.changes[0].group == group).flat_map(|commit| &commit.changes)
+    }
+
     /// Returns all commits that are not answered yet.
     pub fn take_all(&mut self) -> impl Iterator<Item = Commit<W>> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
@@ -141,11 +148,8 @@ impl<W> Slot<W> {
                 };
                 let taken = self.waiting.iter().take_while(|commit| fits(commit)).count().max(1);
                 self.appending = self.waiting.drain(..taken).collect();
-                let changes = self.appending.iter().flat_map(|commit| &commit.changes);
-                let batch = changes.fold(BatchBuilder::new(), |batch, change| {
-                    batch.record(wall_ms, Some(&change.key()), change.value().as_deref())
-                });
-                Op::Append { acks: Acks::All, deadline: now + APPEND_MAX, records: batch.build() }
+                let records = batches(wall_ms, self.appending.iter().flat_map(|commit| &commit.changes));
+                Op::Append { acks: Acks::All, deadline: now + APPEND_MAX, records }
             }
         };
         self.asked = Some(number);
@@ -188,7 +192,12 @@ impl<W> Slot<W> {
             (Phase::Ready, Answer::Appended(Ok(done))) => {
                 let appended = std::mem::take(&mut self.appending);
                 let count = appended.iter().map(|commit| commit.changes.len() as u64).sum();
-                self.next = done.base_offset.plus(count);
+                if done.base_offset == self.next {
+                    self.next = self.next.plus(count);
+                } else {
+                    // An append that had failed was committed after all.
+                    self.phase = Phase::Looking;
+                }
                 Heard::Appended(appended)
             }
             (Phase::Ready, Answer::Appended(Err(error))) => {
@@ -223,4 +232,17 @@ impl<W> Slot<W> {
         let is_first = is_ready && !std::mem::replace(&mut self.was_read, true);
         Heard::Read { changes, is_first }
     }
+}
+
+/// Encodes changes as record batches. Only a commit above [`APPEND_BYTES_MAX`] needs more than one.
+fn batches<'a>(wall_ms: i64, changes: impl Iterator<Item = &'a Change>) -> Bytes {
+    let (mut all, mut batch) = (Vec::new(), BatchWriter::default());
+    for change in changes {
+        if batch.bytes() > APPEND_BYTES_MAX {
+            all.push(std::mem::take(&mut batch).finish(Attributes::default(), None));
+        }
+        batch.push(wall_ms, Some(&change.key()), change.value().as_deref(), &[]);
+    }
+    let last = batch.finish(Attributes::default(), None);
+    if all.is_empty() { last } else { [&all.concat(), &last[..]].concat().into() }
 }

@@ -133,6 +133,7 @@ pub(super) fn start(
         }
         ApiKey::ConsumerGroupDescribe => {
             let request: ConsumerGroupDescribeRequest = header.body(r)?;
+            r.check_repeats(request.group_ids.iter())?;
             let describe = GroupRequest::DescribeConsumers { groups: request.group_ids.clone() };
             (Waiting::DescribeConsumers(request), describe)
         }
@@ -153,7 +154,7 @@ pub(super) fn start(
             (Waiting::Leave(members), leave)
         }
         ApiKey::OffsetCommit => return commit(kafka, cx, header, header.body(r)?),
-        ApiKey::OffsetFetch => return Ok(fetch(cx, header, header.body(r)?)),
+        ApiKey::OffsetFetch => return fetch(cx, header, r),
         ApiKey::OffsetDelete => {
             let request: OffsetDeleteRequest = header.body(r)?;
             let (mut response, mut topics) = (OffsetDeleteResponse::default(), Vec::new());
@@ -183,6 +184,7 @@ pub(super) fn start(
         }
         ApiKey::DescribeGroups => {
             let request: DescribeGroupsRequest = header.body(r)?;
+            r.check_repeats(request.groups.iter())?;
             let describe = GroupRequest::Describe { groups: request.groups.clone() };
             (Waiting::Describe(request), describe)
         }
@@ -252,7 +254,8 @@ fn commit(
 }
 
 /// Starts an OffsetFetch. Each group has a question of its own.
-fn fetch(cx: &mut Cx<'_, Kafka>, header: &Header, request: OffsetFetchRequest) -> Step<Waiting> {
+fn fetch(cx: &mut Cx<'_, Kafka>, header: &Header, r: &mut Reader<'_>) -> Result<Step<Waiting>, DecodeError> {
+    let request: OffsetFetchRequest = header.body(r)?;
     let groups = if header.v.number >= 8 {
         request.groups
     } else {
@@ -266,6 +269,12 @@ fn fetch(cx: &mut Cx<'_, Kafka>, header: &Header, request: OffsetFetchRequest) -
             ..OffsetFetchRequestGroup::default()
         }]
     };
+    r.check_repeats(groups.iter().map(|group| &group.group_id))?;
+    for topics in groups.iter().flat_map(|group| &group.topics) {
+        r.check_repeats(
+            topics.iter().flat_map(|t| t.partition_indexes.iter().map(|index| (index, &t.name))),
+        )?;
+    }
     for (part, group) in groups.iter().enumerate() {
         let partitions = |t: &OffsetFetchRequestTopics| (t.name.clone(), t.partition_indexes.clone());
         let topics = group.topics.as_ref().map(|topics| topics.iter().map(partitions).collect());
@@ -275,9 +284,9 @@ fn fetch(cx: &mut Cx<'_, Kafka>, header: &Header, request: OffsetFetchRequest) -
         cx.ask(header.token(part), Request::Group(GroupRequest::FetchOffsets(fetch)));
     }
     if groups.is_empty() {
-        return Step::Answer(header.answer(&OffsetFetchResponse::default()));
+        return Ok(Step::Answer(header.answer(&OffsetFetchResponse::default())));
     }
-    Step::Wait(Waiting::Fetch(groups.into_iter().map(|group| (group, None)).collect()))
+    Ok(Step::Wait(Waiting::Fetch(groups.into_iter().map(|group| (group, None)).collect())))
 }
 
 /// Handles the reply of the control core to a request, or to its part with this index.

@@ -494,6 +494,9 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
         let setting = setting(name).expect("the constants name settings of the table");
         value(setting, Some(topic), image, defaults).0
     };
+    let mut log = log_config(value);
+    // Retention would delete the offsets of groups that commit rarely, whoever created this topic.
+    log.delete &= image.offsets_topic().is_none_or(|offsets| offsets.id != topic.id);
     // Values were checked when they were set. A value that a later release does not accept any more counts as unset.
     PartitionConfig {
         durability: durability(value(DURABILITY)),
@@ -502,7 +505,7 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
             .parse()
             .unwrap_or(BATCH_BYTES_DEFAULT)
             .min(defaults.batch_bytes_limit),
-        log: log_config(value),
+        log,
     }
 }
 

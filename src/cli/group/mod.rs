@@ -441,8 +441,19 @@ fn positions(
             Position::Earliest => start,
             Position::Latest => end,
             Position::Offset(offset) => offset.clamp(start, end),
-            // A time after the last record stands for the end.
-            Position::Time(_) => times.get(at).copied().filter(|offset| *offset >= 0).unwrap_or(end),
+            Position::Time(_) => match times.get(at) {
+                Some(&offset @ 0..) => offset,
+                // A time after the last record stands for the end.
+                Some(_) => end,
+                None => {
+                    let words = format!(
+                        "{}:{}: its leader did not look that time up; try again",
+                        printable(&at.0),
+                        at.1
+                    );
+                    return Err(Failure::new(ExitStatus::Refused, words));
+                }
+            },
         };
         all.insert(at.clone(), offset);
     }

@@ -100,7 +100,7 @@ impl Control {
 
     /// Returns a command with the states of groups that are to be stored.
     pub(super) fn group_command(&mut self, room: usize, is_first: bool) -> Option<Command> {
-        let changes = self.groups.changes(room, is_first);
+        let changes = self.groups.changes(&mut Entropy(&mut self.entropy), room, is_first);
         (!changes.is_empty()).then(|| Command::ChangeGroups { node: self.node(), changes })
     }
 

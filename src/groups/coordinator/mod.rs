@@ -31,6 +31,12 @@ use highwater_metadata::image::Image;
 
 /// Interval at which expired offsets and groups are looked for.
 const EXPIRE_EVERY: Duration = Duration::from_secs(10 * 60);
+/// Maximum size of the records of one commit in bytes: enough for 100,000 partitions.
+const COMMIT_BYTES_MAX: usize = 32 << 20;
+/// Maximum size of one change of a group in bytes. An entry of the metadata log has at most 1 MiB.
+const CHANGE_BYTES_MAX: usize = 960 * 1024;
+/// Maximum number of assignment protocols that a member may offer.
+const PROTOCOLS_MAX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
@@ -224,12 +230,17 @@ impl Coordinator {
         let is_of_slot = |name: &&String| slot_of(name, self.slot_count) == index;
         let names: Vec<String> = self.groups.keys().filter(is_of_slot).cloned().collect();
         for name in names {
-            let known = self.groups.get_mut(&name).expect("its name was just taken");
-            known.refuse_waiting(GroupError::NotCoordinator, &mut self.replies);
-            self.with_group(draw, &name, |group, cx| group.give_up(cx, GroupError::NotCoordinator));
-            self.end_removal(&name, Err(GroupError::NotCoordinator));
+            self.refuse_waiting(draw, &name, GroupError::NotCoordinator);
             self.forget(&name);
         }
+    }
+
+    /// Answers all requests that wait for a group with an error.
+    fn refuse_waiting(&mut self, draw: &mut dyn Draw, name: &str, error: GroupError) {
+        let known = self.groups.get_mut(name).expect("the caller found it");
+        known.refuse_waiting(error, &mut self.replies);
+        self.with_group(draw, name, |group, cx| group.give_up(cx, error));
+        self.end_removal(name, Err(error));
     }
 
     fn forget(&mut self, name: &str) {
@@ -423,6 +434,9 @@ impl Coordinator {
 
     /// Checks whether a Join may reach its group, and creates the group for its first member.
     fn may_join(&mut self, join: &Join) -> Result<(), GroupError> {
+        if join.protocols.len() > PROTOCOLS_MAX {
+            return Err(GroupError::InconsistentProtocol);
+        }
         if let Some(known) = self.groups.get(&join.group) {
             // Some clients give up a Join that finds no coordinator, and repeat this one.
             return if known.is_going { Err(GroupError::Rebalancing) } else { Ok(()) };
@@ -470,11 +484,18 @@ impl Coordinator {
     fn commit_offsets(&mut self, ask: AskId, commit: CommitOffsets) {
         let Caller { group, .. } = commit.caller;
         let at_ms = self.wall_ms;
-        let mut changes = Vec::new();
+        let (mut changes, mut bytes) = (Vec::new(), 0);
         for (topic, partitions) in commit.topics {
             for (partition, committed) in partitions {
                 let new = Some(Kept { committed, at_ms });
-                changes.push(Change { group: group.clone(), topic: topic.clone(), partition, new });
+                let change = Change { group: group.clone(), topic: topic.clone(), partition, new };
+                bytes += change.bytes_max();
+                if bytes > COMMIT_BYTES_MAX {
+                    return self
+                        .replies
+                        .push((ask, GroupReply::CommitOffsets(Err(GroupError::CommitTooLarge))));
+                }
+                changes.push(change);
             }
         }
         self.commit(&group, changes, Waiter::Commit(ask, self.now));
@@ -528,6 +549,9 @@ impl Coordinator {
                 self.replies.push((ask, GroupReply::DeleteOffsets(result.map(|()| results))));
             }
             Waiter::Remove if result.is_ok() => {
+                if let Some(known) = self.groups.get_mut(group) {
+                    known.is_emptied = true;
+                }
                 self.to_store.insert(group.to_owned());
             }
             Waiter::Remove => self.end_removal(group, result),
@@ -592,12 +616,30 @@ impl Coordinator {
             if self.groups.get(&name).is_some_and(|known| !known.group.is_empty()) {
                 continue;
             }
-            let offsets =
-                self.groups.get_mut(&name).map(|k| std::mem::take(&mut k.offsets)).unwrap_or_default();
-            self.forget(&name);
             // The last coordinator may go on to confirm sessions until its lease is over.
-            self.add_group(&name, Group::restored(self.now + self.lease, &stored), offsets);
+            self.replace_group(&name, Group::restored(self.now + self.lease, &stored));
         }
+        let names = self.groups.keys().filter(|name| slot_of(name, self.slot_count) == index);
+        names.cloned().collect::<Vec<_>>().iter().for_each(|name| self.remove_orphans(name));
+    }
+
+    /// Takes a group back to its stored state, because its new state is too large for the metadata log.
+    fn roll_back(&mut self, draw: &mut dyn Draw, name: &str) {
+        tracing::warn!(
+            "group {name}: its members and assignments exceed {CHANGE_BYTES_MAX} bytes; split the group"
+        );
+        self.refuse_waiting(draw, name, GroupError::GroupFull);
+        let stored = self.image.groups().find(|(stored, _)| ***stored == *name);
+        let group = stored.map(|(_, stored)| Group::restored(self.now, stored)).unwrap_or_default();
+        self.replace_group(name, group);
+    }
+
+    /// Replaces the members of a group, and keeps its offsets.
+    fn replace_group(&mut self, name: &str, group: Group) {
+        let offsets =
+            self.groups.get_mut(name).map(|known| std::mem::take(&mut known.offsets)).unwrap_or_default();
+        self.forget(name);
+        self.add_group(name, group, offsets);
     }
 
     /// Returns the next operation for a shard, with its number.
@@ -625,7 +667,7 @@ impl Coordinator {
 
     /// Returns the changes for the next entry of the metadata log, of at most
     /// `bytes_max` bytes unless a single one is larger and `may_exceed` is set.
-    pub fn changes(&mut self, bytes_max: usize, may_exceed: bool) -> Vec<GroupChange> {
+    pub fn changes(&mut self, draw: &mut dyn Draw, bytes_max: usize, may_exceed: bool) -> Vec<GroupChange> {
         assert!(self.storing.is_empty(), "one proposal is under way at a time");
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while let Some(name) = self.to_store.pop_first() {
@@ -633,7 +675,12 @@ impl Coordinator {
             let Some(slot) = self.slots.get(&slot_of(&name, self.slot_count)) else { continue };
             let Some(update) = known.update() else { continue };
             let change = GroupChange { group: name.clone(), leader_epoch: slot.epoch, update };
-            bytes += change.weight();
+            let weight = change.weight();
+            if weight > CHANGE_BYTES_MAX {
+                self.roll_back(draw, &name);
+                continue;
+            }
+            bytes += weight;
             if bytes > bytes_max && !(changes.is_empty() && may_exceed) {
                 self.to_store.insert(name);
                 break;
@@ -680,7 +727,8 @@ impl Coordinator {
     /// Returns when [`Self::on_timeout`] and [`Self::poll_op`] are next due; `None` if nothing is scheduled.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let slots = self.active.iter().filter_map(|index| self.slots[index].due());
-        slots.chain(self.timers.next()).min()
+        let replies = (!self.replies.is_empty()).then_some(self.now);
+        slots.chain(self.timers.next()).chain(replies).min()
     }
 
     /// Fires the timers that are due: session and rebalance timeouts, and the expiry of offsets and groups.

@@ -2,6 +2,7 @@
 
 use highwater_metadata::groups::CONSUMER;
 use highwater_metadata::groups::request::{GroupError, GroupReply};
+use highwater_metadata::groups::slots::slot_of;
 
 use super::{Coordinator, Waiter};
 use crate::AskId;
@@ -14,17 +15,31 @@ impl Coordinator {
     /// Removes the offsets of topics that were deleted.
     pub fn on_topics_deleted(&mut self) {
         let names: Vec<String> = self.groups.keys().cloned().collect();
-        for name in names {
-            let offsets = &self.groups[&name].offsets;
-            let gone = offsets.topics().filter(|(topic, _)| self.image.topic(topic).is_none());
-            let gone: Vec<(String, i32)> =
-                gone.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p))).collect();
-            self.remove_offsets(&name, gone, Waiter::Nobody);
-        }
+        names.iter().for_each(|name| self.remove_orphans(name));
+    }
+
+    /// Removes a group's offsets of topics that do not exist, which a new topic of that name would inherit.
+    pub(super) fn remove_orphans(&mut self, group: &str) {
+        let gone = self.partitions_of(group, |topic| self.image.topic(topic).is_none());
+        self.remove_offsets(group, gone, Waiter::Nobody);
+    }
+
+    /// Returns the partitions of the wanted topics in which a group has an offset, or is about to have one.
+    fn partitions_of(&self, group: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, i32)> {
+        let topics = self.groups[group].offsets.topics().filter(|(topic, _)| is_wanted(topic));
+        let stored = topics.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p)));
+        let pending = self.pending(group).filter(|change| change.new.is_some() && is_wanted(&change.topic));
+        stored.chain(pending.map(|change| (change.topic.clone(), change.partition))).collect()
+    }
+
+    fn pending(&self, group: &str) -> impl Iterator<Item = &Change> {
+        self.slots.get(&slot_of(group, self.slot_count)).into_iter().flat_map(move |slot| slot.pending(group))
     }
 
     /// Appends records that remove offsets of a group.
-    fn remove_offsets(&mut self, group: &str, partitions: Vec<(String, i32)>, waiter: Waiter) {
+    fn remove_offsets(&mut self, group: &str, mut partitions: Vec<(String, i32)>, waiter: Waiter) {
+        partitions.sort_unstable();
+        partitions.dedup();
         let changes: Vec<Change> = partitions
             .into_iter()
             .map(|(topic, partition)| Change { group: group.to_owned(), topic, partition, new: None })
@@ -89,8 +104,7 @@ impl Coordinator {
         if std::mem::replace(&mut known.is_going, true) {
             return;
         }
-        let topics = known.offsets.topics();
-        let all = topics.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p))).collect();
+        let all = self.partitions_of(name, |_| true);
         self.remove_offsets(name, all, Waiter::Remove);
     }
 
@@ -111,10 +125,13 @@ impl Coordinator {
     /// Tells whoever removes a group how it ended. After an error the group stays.
     pub(super) fn end_removal(&mut self, group: &str, result: Result<(), GroupError>) {
         let Some(known) = self.groups.get_mut(group) else { return };
-        known.is_going = false;
+        (known.is_going, known.is_emptied) = (false, false);
         let waiters = std::mem::take(&mut known.removed_by);
         if result.is_ok() {
+            self.replies.append(&mut known.after_store);
             self.forget(group);
+        } else if known.group.has_to_store() {
+            self.to_store.insert(group.to_owned());
         }
         for (ask, at) in waiters {
             self.fill(ask, at, result);
@@ -127,6 +144,11 @@ impl Coordinator {
         let oldest_ms = self.wall_ms - RETENTION_MS;
         let names: Vec<String> = self.groups.keys().cloned().collect();
         for name in names {
+            // While the slot is read or a commit is under way, the group's newest offsets are unknown.
+            if self.check(&name).is_err() || self.pending(&name).next().is_some() {
+                continue;
+            }
+            self.remove_orphans(&name);
             let known = &self.groups[&name];
             let is_empty = known.group.is_empty();
             // A rebalance may change what the group is subscribed to.

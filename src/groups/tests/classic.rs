@@ -248,7 +248,7 @@ fn the_refusal_of_a_change_from_an_earlier_epoch_does_not_concern_the_restored_g
     world.answers = false;
     let members = vec![Leaving { member: one.member.clone(), instance: None }];
     world.ask(GroupRequest::Leave { group: "g".into(), members });
-    let changes = world.groups.changes(1 << 20, true);
+    let changes = world.groups.changes(&mut world.draw, 1 << 20, true);
     world.elect(ME, 2);
     while let Some((number, _, op)) = world.groups.poll_op() {
         let answer = world.answer(op);

@@ -3,6 +3,7 @@
 
 mod classic;
 mod consumer;
+mod limits;
 mod offsets;
 
 use std::collections::VecDeque;
@@ -134,16 +135,22 @@ impl World {
                 let records = self.log.clone();
                 Answer::Read(Ok(ReadOut { high_watermark: Offset(self.end), records, ..ReadOut::default() }))
             }
-            Op::Append { records, .. } => {
+            Op::Append { mut records, .. } => {
                 if let Some(error) = self.refuse_append {
                     return Answer::Appended(Err(error));
                 }
-                let header = highwater_shards::batch::parse_header(&records).unwrap();
-                let mut stored = BytesMut::new();
-                put_patched(&mut stored, &records, Offset(self.end), LeaderEpoch(1));
-                self.log.push(stored.freeze());
                 let base_offset = Offset(self.end);
-                self.end += header.offsets();
+                while let Ok(header) = highwater_shards::batch::parse_header(&records) {
+                    let mut stored = BytesMut::new();
+                    put_patched(
+                        &mut stored,
+                        &records.split_to(header.len as usize),
+                        Offset(self.end),
+                        LeaderEpoch(1),
+                    );
+                    self.log.push(stored.freeze());
+                    self.end += header.offsets();
+                }
                 let throttle = Duration::ZERO;
                 Answer::Appended(Ok(Appended { base_offset, log_start: Offset(0), throttle }))
             }
@@ -159,7 +166,7 @@ impl World {
             while let Some(op) = self.groups.poll_op() {
                 ops.push(op);
             }
-            let changes = self.groups.changes(1 << 20, true);
+            let changes = self.groups.changes(&mut self.draw, 1 << 20, true);
             if ops.is_empty() && changes.is_empty() {
                 break;
             }

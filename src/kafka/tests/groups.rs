@@ -90,3 +90,15 @@ fn g25_an_error_stands_at_the_group_and_at_each_partition() {
         assert_eq!((group.error_code, partitions), (code, vec![code; 2]));
     }
 }
+
+#[test]
+fn requests_whose_answers_or_records_could_be_huge_end_their_connection() {
+    let long = "g".repeat(32_768);
+    for (groups, is_closed) in
+        [(&["g"; 16][..], false), (&["g"; 17], true), (&[&long[1..]], false), (&[&long[..]], true)]
+    {
+        let mut client = Client::new();
+        client.request(9, 1, &fetch(groups, "events"));
+        assert_eq!((client.closed.is_some(), client.asks.is_empty()), (is_closed, is_closed));
+    }
+}

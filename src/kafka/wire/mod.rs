@@ -15,6 +15,8 @@ pub use types::{Nullable, Uuid, Wire};
 
 /// Maximum number of array elements in one request, including those in nested arrays.
 pub const ELEMENTS_MAX: usize = 1 << 18;
+/// How often a request about groups may name the same group or partition.
+const REPEATS_MAX: usize = 16;
 
 /// Maximum number of tagged fields in one structure. No schema has more than four of its own.
 const TAGS_MAX: u32 = 64;
@@ -56,6 +58,12 @@ pub enum DecodeKind {
     /// A string is not valid UTF-8.
     #[error("a string is not UTF-8")]
     NotUtf8,
+    /// A string is longer than the protocol allows.
+    #[error("a string has more than 32,767 bytes")]
+    LongString,
+    /// A request repeats a name so often that its answer could be huge.
+    #[error("the same group or partition is named more than {REPEATS_MAX} times")]
+    Repeats,
     /// A varint has more than 32 bits.
     #[error("a variable-length number has more than 32 bits")]
     Varint,
@@ -173,6 +181,10 @@ impl<'a> Reader<'a> {
     /// that at least that many bytes remain. `None` stands for null.
     fn string_len(&mut self, v: Version) -> Result<Option<usize>> {
         let declared = if v.flexible { self.compact_len()? } else { i64::from(self.i16()?) };
+        // As in Kafka, a compact string is no longer than the others, so it can be written in any version.
+        if declared > i16::MAX.into() {
+            return Err(self.error(DecodeKind::LongString));
+        }
         self.bounded(declared, 1)
     }
 
@@ -181,6 +193,16 @@ impl<'a> Reader<'a> {
     fn long_len(&mut self, v: Version, element_min: usize) -> Result<Option<usize>> {
         let declared = if v.flexible { self.compact_len()? } else { i64::from(self.i32()?) };
         self.bounded(declared, element_min)
+    }
+
+    /// Fails if the request has one of `names` more than [`REPEATS_MAX`] times.
+    pub(crate) fn check_repeats<T: Ord>(&self, names: impl Iterator<Item = T>) -> Result<()> {
+        let mut names: Vec<T> = names.collect();
+        names.sort_unstable();
+        match names.chunk_by(T::eq).any(|same| same.len() > REPEATS_MAX) {
+            true => Err(self.error(DecodeKind::Repeats)),
+            false => Ok(()),
+        }
     }
 
     fn compact_len(&mut self) -> Result<i64> {

@@ -416,6 +416,9 @@ pub enum GroupError {
     /// The group's stored state would exceed [`GROUP_BYTES_MAX`](super::GROUP_BYTES_MAX).
     #[error("the group has too many members")]
     GroupFull,
+    /// The records of one commit would exceed the coordinator's limit.
+    #[error("the commit is too large: commit fewer partitions at once")]
+    CommitTooLarge,
     /// No group of the requested type has the given id.
     #[error("the group does not exist")]
     UnknownGroup,
