@@ -173,6 +173,15 @@ mod tests {
     }
 
     #[test]
+    fn openraft_warns_only_when_it_is_asked_to() {
+        let warns = |level: &str| {
+            quiet_openraft(level.parse().unwrap(), level)
+                .would_enable("openraft::replication", &tracing::Level::WARN)
+        };
+        assert_eq!(["info", "debug", "info,openraft=warn"].map(warns), [false, false, true]);
+    }
+
+    #[test]
     fn every_level_that_the_configuration_takes_is_a_filter() {
         for level in ["info", "off", "WARN", "warn,highwater::kafka=debug", "highwater=trace"] {
             assert!(level.parse::<Targets>().is_ok(), "{level}");

@@ -7,6 +7,8 @@
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionEpoch, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::{ConfigChange as SettingChange, ConfigOp as SettingOp};
 use super::envelope::{self, EnvelopeError, Schema};
 use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};

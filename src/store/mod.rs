@@ -14,6 +14,10 @@
 //! | `metadata.redb` | 2 | 4281d30 |
 //! | `raft/log.redb` | 2 | 4281d30 |
 //! | entries of the metadata log | 2 | 4281d30 |
+//! | entries with `LoseDisk` or `ChangeGroups`, once no node is older | 2 | e062b81, a8888ef |
+//! | `*-ahead`, `raft/log.journal`, `gossip-keys` | 1 | 4281d30 |
+//! | `raft/log.mark`, which may be missing | 1 | 3b82dd9 |
+//! | `residents/*`, and the folder of a Raft store | 1 | 17d335f |
 //! | snapshot of the metadata | 3 | 4281d30 |
 //! | the same with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //!

@@ -1,5 +1,16 @@
 //! Programs as they were written against a release, from its documentation. They are not changed to fit a newer build.
 
+/// Types that have another name now.
+#[expect(unused_imports, reason = "the test is that they resolve")]
+mod names {
+    use highwater::control::metadata::command::{SettingChange, SettingOp};
+    use highwater_shards::log::reader::Stretch;
+    use highwater_shards::log::storage::Wanted;
+    use highwater_shards::partition::follower::{Learnt, Mend};
+    use highwater_shards::partition::isr::{Bar, Standing};
+    use highwater_shards::stream::Ends;
+}
+
 /// The engine inside a broker, as README shows it.
 #[test]
 fn a_program_that_embeds_the_engine_still_works() -> Result<(), Box<dyn std::error::Error>> {

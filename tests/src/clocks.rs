@@ -23,7 +23,6 @@ pub fn date_ms(seed: u64) -> i64 {
 }
 
 /// Converts a reading of the monotonic clock to whole milliseconds.
-/// Simulations that begin in 1970 use the result as their wall clock.
 pub fn wall_ms(now: Instant) -> i64 {
     i64::try_from(now.as_nanos() / 1_000_000).expect("a run is short")
 }

@@ -15,6 +15,8 @@
 //! - [`args`] reads the command lines of the simulator and the fuzzer
 //! - [`toy`] is a small shard with deliberate bugs, which test the checkers
 
+#![expect(missing_docs, reason = "only the binaries and tests of this package use its items")]
+
 pub mod args;
 pub mod auditor;
 mod buffers;

@@ -39,6 +39,8 @@ pub struct Sent {
 #[derive(Debug, Default)]
 pub struct Shadow {
     sent: Vec<Sent>,
+    /// The date at which the run begins, in ms since the epoch.
+    pub date_ms: i64,
 }
 
 /// The parameters of a batch that [`Shadow::make`] makes.
@@ -72,7 +74,7 @@ impl Shadow {
             uid,
             records: wanted.records,
             value_len: wanted.value_len,
-            timestamp: i64::from(uid.0) + 1_000_000,
+            timestamp: self.date_ms + i64::from(uid.0) + 1_000_000,
             stamp: wanted.stamp,
         };
         let hash = records::build(&recipe, &mut bytes);

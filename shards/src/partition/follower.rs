@@ -4,6 +4,8 @@
 //! A follower truncates by leader epochs and never to its high watermark, because
 //! committed records may lie above its high watermark (KAFKA-6361, KIP-101).
 
+#[doc(hidden)]
+pub use self::{AppliedEnds as Learnt, Truncation as Mend};
 use super::{Partition, Role};
 use crate::batch::BatchHeader;
 use crate::ids::{LeaderEpoch, NodeId, Offset};

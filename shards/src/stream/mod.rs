@@ -32,6 +32,8 @@ mod tests;
 use bytes::Bytes;
 
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ShardId};
+#[doc(hidden)]
+pub use crate::mail::ReadEnds as Ends;
 use crate::mail::ReadEnds;
 
 pub use decode::{Message, Messages};

@@ -187,6 +187,8 @@ impl<B: Builder> World<B> {
     pub fn new(config: Config, builder: B, print: bool) -> Self {
         let seed = config.seed;
         let dice = |purpose| Rng::new(seed, purpose, 0);
+        let mut judge = JudgeOf::<B>::new(print);
+        judge.shadow().date_ms = crate::clocks::date_ms(seed);
         let mut world = Self {
             wire: builder.wire(&config),
             builder,
@@ -208,7 +210,7 @@ impl<B: Builder> World<B> {
             places: Vec::new(),
             links: Vec::new(),
             clients: Vec::new(),
-            judge: JudgeOf::<B>::new(print),
+            judge,
             counts: Counts { seeds: 1, ..Counts::default() },
             going_on: BTreeMap::new(),
             phase: Phase::Faults,

@@ -340,7 +340,10 @@ impl<B: Builder> World<B> {
             let seed = self.dice.machine.draw();
             let plan = Plan { config: &self.config, node, shard, seed, front: self.wire.front() };
             let mut machine = self.builder.build(plan);
-            machine.set_wall_clock(self.net.clock(node, self.now), clocks::wall_ms(self.now));
+            machine.set_wall_clock(
+                self.net.clock(node, self.now),
+                clocks::date_ms(self.config.seed) + clocks::wall_ms(self.now),
+            );
             self.host(node, shard).machine = Some(machine);
             self.schedule_wake(node, shard);
         }

@@ -763,5 +763,6 @@ impl Recovery {
 }
 
 fn is_zero(sector: &[u8]) -> bool {
-    sector.iter().all(|&byte| byte == 0)
+    // Without an early exit the compiler vectorises this.
+    sector.iter().fold(0, |any, byte| any | byte) == 0
 }

@@ -26,6 +26,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+#[doc(hidden)]
+pub use self::ReadOutput as Stretch;
 use self::cursors::Cursors;
 use self::indexes::Indexes;
 use self::job::{Goal, Job, Known, Walk};

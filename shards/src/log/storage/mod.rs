@@ -45,6 +45,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 pub use super::reader::ReadFault;
+#[doc(hidden)]
+pub use api::ReadRequest as Wanted;
 pub use api::{
     Found, FoundBatch, Noted, Owned, ReadRequest, Start, StorageConfig, StorageEvent, StorageReport,
 };

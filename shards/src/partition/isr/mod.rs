@@ -49,6 +49,8 @@
 
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use self::{EntryThreshold as Bar, NodeStatus as Standing};
 use crate::ids::{NodeId, Offset, PartitionEpoch, RegistrationEpoch};
 use crate::mail::Durability;
 use crate::time::Instant;
@@ -387,6 +389,19 @@ impl InSync {
         }
         self.isr_proposal = Some(partition_epoch);
         Some(isr)
+    }
+
+    /// The released name of [`Self::propose_isr`].
+    #[doc(hidden)]
+    pub fn wish(
+        &mut self,
+        now: Instant,
+        partition_epoch: PartitionEpoch,
+        lag_max: Option<Duration>,
+        bar: EntryThreshold,
+        standing: impl Fn(NodeId) -> Option<NodeStatus>,
+    ) -> Option<Vec<(NodeId, RegistrationEpoch)>> {
+        self.propose_isr(now, partition_epoch, lag_max, bar, standing)
     }
 
     /// Ends the pending ISR proposal that was made at `partition_epoch`, because

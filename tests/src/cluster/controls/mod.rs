@@ -26,6 +26,7 @@ use super::judge::ClusterCheckers;
 use super::plane::{Cx, FromShard, assignment, translated};
 use super::{index_of, node_id};
 use crate::checkers::{Verdict, broken};
+use crate::clocks;
 use crate::controls::Counts;
 use crate::controls::host::{self, Host, Settings};
 use crate::controls::oracle::{Oracle, Origin};
@@ -313,6 +314,13 @@ impl Plane<SimWire> for Planes {
         let member = &mut self.members[node];
         (member.stopped, member.timer) = (false, None);
         member.host.start(&self.oracle, settings);
+        let wall_ms = clocks::date_ms(cx.config.seed) + clocks::wall_ms(cx.now);
+        member
+            .host
+            .control
+            .as_mut()
+            .expect("it has just started")
+            .set_wall_clock(cx.net.clock(node, cx.now), wall_ms);
         let life = member.host.life;
         assert_eq!(life, cx.net.node(node).life, "both count the starts");
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
