@@ -21,7 +21,7 @@ use std::thread;
 use std::time::Duration;
 
 use highwater::config::{HostPort, Mode, NodeId, Secret};
-use highwater::{Config, Engine, ErrorKind, Producer, Record, Start, Topic};
+use highwater::{Config, Engine, Producer, Record, Start, Topic};
 
 type Done<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -67,12 +67,9 @@ fn serve(id: u16, port: u16) -> Done {
     let engine: &Engine = Box::leak(Box::new(Engine::start(configure(id, port))?));
     let topic = Topic::new(TOPIC).partitions(6).replicas(NODES);
     let topic = topic.setting("min.insync.replicas", "2").setting("highwater.durability", "replicated");
-    while let Err(error) = engine.create_topic(topic.clone()).wait() {
-        match error.kind() {
-            ErrorKind::Exists => break,
-            // The others are not there yet.
-            _ => thread::sleep(Duration::from_millis(100)),
-        }
+    // This fails until all three nodes are there.
+    while engine.ensure_topic(topic.clone()).wait().is_err() {
+        thread::sleep(Duration::from_millis(100));
     }
     let listener = TcpListener::bind(address(port, id))?;
     let producer = engine.producer(TOPIC).open()?;

@@ -57,8 +57,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let engine = Engine::start(Config::new(data).resident(|_| OnCore::default()))?;
     for durability in ["replicated", "fsync"] {
         let topic = Topic::new(durability).partitions(1).setting("highwater.durability", durability);
-        // It is there already in the second run.
-        let _ = engine.create_topic(topic).wait();
+        engine.ensure_topic(topic).wait()?;
         let producer = engine.producer(durability).open()?;
         let (record, began, mut took) = ([7; 1024], Instant::now(), Vec::new());
         while began.elapsed() < DURATION {

@@ -4,26 +4,34 @@
 //! use highwater::{Config, Engine, Record, Topic};
 //!
 //! let engine = Engine::start(Config::new("./data"))?;
-//! engine.create_topic(Topic::new("orders").partitions(8)).wait()?;
+//! engine.ensure_topic(Topic::new("orders").partitions(8)).wait()?;
 //! let at = engine.producer("orders").open()?.publish(Record::new("filled").key("o-17")).wait()?;
 //! println!("partition {}, offset {}", at.partition, at.offset);
 //! engine.stop()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! [`api`] says more. A broker with a protocol of its own implements [`highwater_shards::front::Front`].
+//! Begin with [`api`]. A [`Resident`] puts state of your own on the cores, and a [`shards::front::Front`] a protocol.
+//!
+//! These parts work without a node, and each has an example:
+//!
+//! | part | what it does | feature |
+//! |---|---|---|
+//! | [`raft::Store`] | replicates a state machine of your own | `raft` |
+//! | [`net`] | authenticated calls between processes | `raft` |
+//! | [`runtime::swim`] | membership by gossip over UDP; [`swim`] is its state machine | `swim` |
+//! | [`isr`] | in-sync replicas and the high watermark of a partition | |
+//! | [`placement`] | places replicas on nodes and racks | |
 //!
 //! | module | content |
 //! |---|---|
-//! | [`api`] | a node inside of your process |
 //! | [`config`] | all settings of a node, and where they come from |
 //! | [`metadata`] | what the nodes of a cluster agree on, and the requests that change it |
 //! | [`control`] | the state machine of the control core: proposals, elections, forming a cluster |
 //! | [`groups`] | the coordinator of consumer groups |
-//! | [`swim`] | membership by gossip |
 //! | [`kafka`] | the Kafka protocol |
 //! | [`shards`] | partitions, their logs and replication, and what runs on their cores |
-//! | [`raft`], [`store`], [`net`], [`runtime`] | drivers: metadata log, databases, connections, threads, HTTP |
+//! | [`raft`], [`store`], [`runtime`] | drivers: metadata log, databases, threads, HTTP |
 //! | [`cli`] | the commands of the `highwater` program |
 //!
 //! `metadata`, `control`, `groups`, `swim` and `kafka` are pure: they touch no socket, file, thread or clock. They and `config`
@@ -31,13 +39,12 @@
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `node` | [`api`], with `raft` and `swim` |
-//! | `raft` | [`raft`], [`store`] and [`net`] alone |
-//! | `swim` | [`runtime::swim`] alone: gossip over UDP |
-//! | `metrics` | `/metrics`, health and administration over HTTP |
+//! | `node`, or `kafka` | [`api`], with `raft` and `swim`. Every node has the Kafka front, through which handles reach other nodes |
+//! | `metrics` | [`Engine::metrics`], and `/metrics`, health and administration over HTTP |
 //! | `compression` | compacted topics and consumers that look into compressed records; needs a C compiler |
 //! | `cli` | [`cli`] and the `highwater` program |
-//! | `full`, the default | all of them |
+//! | `full`, the default | all of the above |
+//! | `glommio` | `cores.runtime: glommio`, and `Config::hosted` for executors of your own; needs git and a C compiler |
 
 #[cfg(feature = "node")]
 pub mod api;

@@ -25,7 +25,7 @@ const RETRY: Duration = Duration::from_millis(20);
 pub enum Start {
     /// The first record that is left.
     Earliest,
-    /// Only records that are written from now on.
+    /// Only records that are written from now on. On another node, that is when the consumer's request arrives.
     Latest,
     /// The record with this offset.
     Offset(u64),
@@ -131,6 +131,8 @@ impl Owner for Signal {
 enum State {
     /// It is not known yet at which offset to begin.
     Starting(Start),
+    /// The first record of this time is looked for. If there is none, reading begins where the log ended before.
+    Searching { timestamp_ms: i64, end: Offset },
     /// This offset is the next one to read.
     At(Offset),
     /// The partition is not read.
@@ -184,6 +186,13 @@ impl Consumer {
     /// When there is no such partition.
     pub fn seek(&mut self, partition: u32, to: Start) -> Result<()> {
         self.change(partition, State::Starting(to))
+    }
+
+    /// Begins to read a partition that a coordinator has assigned. This node may not have heard of it yet.
+    pub(super) fn take(&mut self, partition: u32, from: Start) -> Result<()> {
+        let count = self.lanes.len().max(partition as usize + 1);
+        self.lanes.resize(count, Lane { state: self.state_of_new, changes: 0 });
+        self.seek(partition, from)
     }
 
     /// Stops reading a partition.
@@ -252,12 +261,12 @@ impl Consumer {
         let token = Token(u64::from(*changes) << 32 | u64::from(partition));
         let at = match *state {
             State::Starting(Start::Offset(offset)) => {
-                *state = State::At(Offset(offset));
+                *state = State::At(Offset(offset.min(i64::MAX as u64)));
                 return self.ask(index);
             }
             State::Starting(Start::Earliest) => Some(Locate::Earliest),
-            State::Starting(Start::Latest) => Some(Locate::Latest),
-            State::Starting(Start::TimestampMs(timestamp)) => Some(Locate::Timestamp(timestamp)),
+            State::Starting(Start::Latest | Start::TimestampMs(_)) => Some(Locate::Latest),
+            State::Searching { timestamp_ms, .. } => Some(Locate::Timestamp(timestamp_ms.max(0))),
             State::At(_) => None,
             State::Resting => return,
         };
@@ -298,13 +307,17 @@ impl Consumer {
         }
         match (answer, lane.state) {
             (Answer::Readable, _) => self.todo.push(index),
-            (Answer::Located(Ok(Some(found))), State::Starting(_)) => {
+            (Answer::Located(Ok(Some(end))), State::Starting(Start::TimestampMs(timestamp_ms))) => {
+                lane.state = State::Searching { timestamp_ms, end: end.offset };
+                self.todo.push(index);
+            }
+            (Answer::Located(Ok(Some(found))), State::Starting(_) | State::Searching { .. }) => {
                 lane.state = State::At(found.offset);
                 self.todo.push(index);
             }
             // There is no record that new: the next one will be.
-            (Answer::Located(Ok(None)), State::Starting(_)) => {
-                lane.state = State::Starting(Start::Latest);
+            (Answer::Located(Ok(None)), State::Searching { end, .. }) => {
+                lane.state = State::At(end);
                 self.todo.push(index);
             }
             (Answer::Read(Ok(read)), State::At(offset)) if !read.records.is_empty() => {
@@ -322,7 +335,11 @@ impl Consumer {
                 lane.state = State::At(at.clamp(ends.log_start, ends.high_watermark));
                 self.later(token);
             }
-            (Answer::Read(Err(ReadError { error: error @ PartitionError::StorageFailed, .. })), _) => {
+            (
+                Answer::Read(Err(ReadError { error: error @ PartitionError::StorageFailed, .. }))
+                | Answer::Located(Err(error @ PartitionError::StorageFailed)),
+                _,
+            ) => {
                 self.ready.push_back(Err(error.into()));
             }
             _ => self.later(token),

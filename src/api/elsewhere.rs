@@ -1,5 +1,6 @@
 //! Operations on partitions that other nodes lead: a thread for each such node speaks to its Kafka port.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -71,11 +72,12 @@ impl Road {
     fn run(mut self, queue: &mpsc::Receiver<Job>) {
         while let Ok(first) = queue.recv() {
             let jobs = std::iter::once(first).chain(queue.try_iter());
-            let (mut appends, mut reads) = (Vec::new(), Vec::new());
+            let (mut appends, mut reads) = (Vec::new(), BTreeMap::new());
             for job in jobs {
                 match &job.op {
                     Op::Append { .. } => appends.push(job),
-                    Op::Read { .. } => reads.push(job),
+                    // A later read of a partition follows a seek, so nobody waits for the earlier one.
+                    Op::Read { .. } => drop(reads.insert(job.index, job)),
                     Op::Locate { at, .. } => {
                         let located = self.locate(job.index, *at);
                         self.inbox.on_answer(job.token, Answer::Located(located));
@@ -87,7 +89,7 @@ impl Road {
                 self.append(appends);
             }
             if !reads.is_empty() {
-                self.read(reads);
+                self.read(reads.into_values().collect());
             }
         }
     }
@@ -197,7 +199,7 @@ impl Road {
         let response = self.call(|client| client.call_up_to(2, 7, &request))?;
         let told = response.topics.iter().flat_map(|topic| &topic.partitions).next();
         let told = told.ok_or(PartitionError::TimedOut)?;
-        check(told.error_code)?;
+        check_read(told.error_code)?;
         Ok(Offset::from_wire(told.offset).map(|offset| Located {
             offset,
             timestamp_ms: (told.timestamp >= 0).then_some(told.timestamp),
@@ -214,7 +216,7 @@ fn index(partition: PartitionIndex) -> i32 {
 fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     let high_watermark = Offset::from_wire(told.high_watermark).unwrap_or_default();
     let log_start = Offset::from_wire(told.log_start_offset).unwrap_or_default();
-    check(told.error_code).map_err(|error| {
+    check_read(told.error_code).map_err(|error| {
         let ends =
             (error == PartitionError::OffsetOutOfRange).then_some(ReadEnds { high_watermark, log_start });
         ReadError { error, ends }
@@ -226,6 +228,13 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
         records.push(left.split_to(header.len as usize));
     }
     Ok(ReadOut { high_watermark, log_start, records, watching: true, nearer: None })
+}
+
+/// Translates the error code of a read. A full disk and a failed one share a code, and only the latter fails reads.
+fn check_read(code: i16) -> Result<(), PartitionError> {
+    check(code).map_err(|error| {
+        if error == PartitionError::StorageFull { PartitionError::StorageFailed } else { error }
+    })
 }
 
 /// Translates an error code back into the error of the partition for which the node answers with it.

@@ -4,7 +4,7 @@
 //! use highwater::{Config, Engine, Record, Start, Topic};
 //!
 //! let engine = Engine::start(Config::new("./data"))?;
-//! engine.create_topic(Topic::new("orders").partitions(8)).wait()?;
+//! engine.ensure_topic(Topic::new("orders").partitions(8)).wait()?;
 //!
 //! let producer = engine.producer("orders").open()?;
 //! let at = producer.publish(Record::new("filled").key("o-17")).wait()?;
@@ -22,8 +22,6 @@
 //!
 //! A broker with a protocol of its own implements [`highwater_shards::front::Front`], and adds it with
 //! [`Config::serve`](crate::Config::serve).
-
-#![warn(missing_docs)]
 
 mod advice;
 mod alarm;
@@ -234,6 +232,18 @@ impl Engine {
                     site.topic_is_ready(&name).await
                 }
                 _ => Err(Error::stopped()),
+            }
+        })
+    }
+
+    /// Creates a topic like [`Engine::create_topic`], unless it exists. An existing topic keeps its settings.
+    pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
+        let (site, name) = (Arc::clone(&self.site), topic.0.name.clone());
+        let created = self.create_topic(topic);
+        Pending::new(async move {
+            match created.await {
+                Err(error) if error.kind() == ErrorKind::Exists => site.topic_is_ready(&name).await,
+                created => created,
             }
         })
     }

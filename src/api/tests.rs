@@ -3,10 +3,13 @@
 use super::*;
 use crate::metadata::request::{MorePartitions, NewTopic};
 
-/// Returns an address whose port was free a moment ago.
+/// Returns an address whose port is free, and below the ports that the kernel gives to other tests.
 fn free_address() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("it is bound").to_string()
+    static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+    let next =
+        || 10_000 + (std::process::id() + NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) % 4000;
+    let mut addresses = std::iter::repeat_with(|| format!("127.0.0.1:{}", next()));
+    addresses.find(|address| std::net::TcpListener::bind(address).is_ok()).expect("it never ends")
 }
 
 fn builder(folder: &std::path::Path) -> EngineBuilder {
@@ -76,15 +79,13 @@ fn records_go_in_and_come_out_without_a_socket() {
         deliveries.into_iter().map(|each| each.wait().map(|at| (at.partition, at.offset)).unwrap()).collect();
     assert_eq!(all.len(), 1000, "each has a place of its own");
     let value = [7; 100];
-    let allocated = allocation_counter::measure(|| {
-        for _ in 0..1000 {
-            producer.try_enqueue(Record::new(&value)).expect("there is room");
-        }
-    });
-    assert!(allocated.count_total < 500, "{allocated:?}: batches need memory, and each record needs none");
+    for _ in 0..1000 {
+        producer.try_enqueue(Record::new(&value)).expect("there is room");
+    }
     producer.flush().wait().expect("all are written");
     let wrong = producer.publish(Record::new("x").partition(3)).wait().unwrap_err();
     assert_eq!((wrong.kind(), wrong.outcome()), (ErrorKind::Unknown, Outcome::NotWritten));
+    assert_eq!(producer.flush().wait(), Err(wrong), "a flush tells of refused records");
 
     let mut consumer = engine.consumer("orders").from(Start::Earliest).open().expect("a consumer");
     let mut seen = 0;
@@ -184,6 +185,17 @@ fn partitions_that_other_nodes_lead_are_written_and_read_too() {
         }
     }
 
+    // A seek replaces the read that is under way, whatever its offset was.
+    for start in [u64::MAX, 19, 3] {
+        (0..6).for_each(|partition| consumer.seek(partition, Start::Offset(start)).unwrap());
+    }
+    let mut first = std::collections::BTreeMap::new();
+    while first.len() < 6 {
+        let records = consumer.next().wait().expect("records");
+        first.entry(records.partition()).or_insert(records.iter().next().map(|record| record.offset()));
+    }
+    assert!(first.values().all(|offset| *offset == Some(3)), "{first:?}");
+
     // Members of a group find its coordinator, and go on when a node ends with its member.
     let join = |node: &Engine| node.group("readers", "spread").join().expect("a member");
     let mut members: Vec<Group> = nodes.iter().map(join).collect();
@@ -265,11 +277,15 @@ fn with_topic(name: &str, test: impl FnOnce(&Engine)) {
 fn a_consumer_begins_where_the_log_ended_when_it_was_opened() {
     with_topic("latest", |engine| {
         let producer = engine.producer("t").open().unwrap();
-        producer.publish(Record::new("old")).wait().unwrap();
-        let mut consumer = engine.consumer("t").open().unwrap();
-        producer.publish(Record::new("new")).wait().unwrap();
-        let records = consumer.next().wait_for(CREATE_MAX).expect("the new record").unwrap();
-        assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [1]);
+        let now_ms = highwater_shards::reactor::clock::wall_ms();
+        producer.publish(Record::new("old").timestamp_ms(now_ms - 1)).wait().unwrap();
+        let consumers = [Start::Latest, Start::TimestampMs(now_ms)]
+            .map(|at| engine.consumer("t").from(at).open().unwrap());
+        producer.publish(Record::new("new").timestamp_ms(now_ms)).wait().unwrap();
+        for mut consumer in consumers {
+            let records = consumer.next().wait_for(CREATE_MAX).expect("the new record").unwrap();
+            assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [1]);
+        }
     });
 }
 
@@ -339,4 +355,22 @@ fn a_node_whose_hosted_shard_is_dropped_ends_with_words_and_can_start_again() {
     assert_eq!(consumer.next().wait().unwrap().iter().next().unwrap().value(), Some(&b"kept"[..]));
     drop(engine);
     std::fs::remove_dir_all(&folder).expect("the folder is free");
+}
+
+#[test]
+fn batches_need_memory_and_records_need_none() {
+    with_topic("allocations", |engine| {
+        // While the alarm's thread is held, the producer gets no id and sends nothing, so the records share one batch.
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        engine.site.alarm().after(Duration::ZERO, move || _ = held.recv());
+        let producer = engine.producer("t").open().unwrap();
+        let allocated = allocation_counter::measure(|| {
+            for _ in 0..5000 {
+                producer.try_enqueue(Record::new(&[7; 100]).key("key")).expect("there is room");
+            }
+        });
+        assert!(allocated.count_total < 25, "{allocated:?}");
+        drop(release);
+        producer.flush().wait().expect("all are written");
+    });
 }

@@ -113,6 +113,13 @@ fn every_key_can_be_set_by_its_variable_and_by_a_flag() {
 }
 
 #[test]
+fn a_file_reads_into_the_type_that_programs_fill_in() {
+    let config = Config::from_yaml("cores: {control: 0, shards: [1, 2]}").unwrap();
+    assert_eq!(config, Config { cores: super::Cores::pinned(0, [1, 2]), ..Config::default() });
+    assert!(Config::from_yaml("\ncorse: auto").unwrap_err().to_string().contains("line 2"));
+}
+
+#[test]
 fn every_key_sets_its_own_field_and_no_other() {
     const SAMPLES: [&str; 22] = [
         "false",

@@ -1,4 +1,4 @@
-//! Tests the example of a broker with a protocol of its own: three processes with a node in each.
+//! Tests the examples: README's first program, and a broker of three processes with a node in each.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -6,12 +6,12 @@ use std::process::{Child, Command, Stdio};
 use crate::node::{Home, free_ports, wait_for, without_own_settings};
 
 /// Returns the example's binary, which `cargo test` builds unless it was told to build this test alone.
-fn broker() -> PathBuf {
+fn example(name: &str) -> PathBuf {
     let folder = PathBuf::from(env!("CARGO_BIN_EXE_highwater")).with_file_name("examples");
-    let binary = folder.join("broker");
+    let binary = folder.join(name);
     if !binary.exists() {
         let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["build", "--package", "highwater", "--example", "broker"]);
+        cargo.args(["build", "--package", "highwater", "--example", name]);
         cargo.args(folder.parent().filter(|parent| parent.ends_with("release")).map(|_| "--release"));
         assert!(cargo.status().unwrap().success());
     }
@@ -31,7 +31,7 @@ impl Drop for Broker {
 #[test]
 fn a_broker_with_an_engine_inside_loses_nothing_when_one_of_three_dies() {
     const RECORDS: &str = "30000";
-    let (binary, home, port) = (broker(), Home::new("broker"), free_ports(6).to_string());
+    let (binary, home, port) = (example("broker"), Home::new("broker"), free_ports(6).to_string());
     let run = |command: &str, argument: &str| {
         let mut run = Command::new(&binary);
         without_own_settings(&mut run);
@@ -54,4 +54,16 @@ fn a_broker_with_an_engine_inside_loses_nothing_when_one_of_three_dies() {
     drop(nodes.remove(0));
     let mut follow = run("follow", RECORDS).spawn().unwrap();
     assert!(wait_for("all records to be read", || follow.try_wait().unwrap()).success());
+}
+
+#[test]
+fn the_program_of_the_readme_runs_twice() {
+    let (_, program) = include_str!("../../examples/hello.rs").split_once("\n\n").unwrap();
+    assert!(include_str!("../../README.md").contains(program), "README.md shows examples/hello.rs");
+    let home = Home::new("hello");
+    for run in 0..2 {
+        let output = Command::new(example("hello")).current_dir(&home.root).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success() && said.contains(&format!("offset {run}\nSome(")), "{output:?}");
+    }
 }

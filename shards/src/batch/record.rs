@@ -262,6 +262,7 @@ fn zigzag(value: i64) -> u64 {
     ((value << 1) ^ (value >> 63)).cast_unsigned()
 }
 
+#[inline]
 pub(super) fn put_varint(out: &mut impl BufMut, value: i64) {
     let mut left = zigzag(value);
     while left >= 0x80 {

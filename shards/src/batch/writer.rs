@@ -1,6 +1,6 @@
 //! Writes a record batch in one pass: each record goes straight to its place, and the header is filled in at the end.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 use super::rebuild::set_crc;
 use super::record::{put_varint, varint_bytes};
@@ -10,7 +10,7 @@ use super::{Attributes, BatchProducer, HEADER_BYTES, MAGIC, PREFIX_BYTES};
 #[derive(Clone, Debug)]
 pub struct BatchWriter {
     /// Room for the header, then the records.
-    bytes: BytesMut,
+    bytes: Vec<u8>,
     /// The timestamp of the first record and the largest one, in ms since the epoch.
     timestamps_ms: Option<(i64, i64)>,
     records: u32,
@@ -25,7 +25,7 @@ impl Default for BatchWriter {
 impl BatchWriter {
     /// Creates an empty batch with room for `bytes` of records.
     pub fn with_capacity(bytes: usize) -> Self {
-        let mut all = BytesMut::with_capacity(HEADER_BYTES + bytes);
+        let mut all = Vec::with_capacity(HEADER_BYTES + bytes);
         all.put_bytes(0, HEADER_BYTES);
         Self { bytes: all, timestamps_ms: None, records: 0 }
     }
@@ -120,7 +120,7 @@ impl BatchWriter {
         }
         h.put_i32(count);
         set_crc(&mut self.bytes);
-        self.bytes.freeze()
+        self.bytes.into()
     }
 
     /// Sets the timestamps of the batch, which otherwise follow from the records.
@@ -133,7 +133,8 @@ fn nullable_bytes(bytes: Option<&[u8]>) -> usize {
     bytes.map_or(1, |bytes| varint_bytes(bytes.len() as i64) + bytes.len())
 }
 
-fn put_nullable(out: &mut BytesMut, bytes: Option<&[u8]>) {
+#[inline]
+fn put_nullable(out: &mut Vec<u8>, bytes: Option<&[u8]>) {
     match bytes {
         Some(bytes) => {
             put_varint(out, bytes.len() as i64);

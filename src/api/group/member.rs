@@ -163,6 +163,16 @@ impl Member {
     fn on_order(&mut self, order: Order) -> Option<oneshot::Sender<Result<()>>> {
         match order {
             Order::GaveUp => self.membership.gave_up(),
+            Order::Commit { partition, done, .. }
+                if !self.membership.owned().any(|owned| owned == partition) =>
+            {
+                let why = format!(
+                    "another member has {}/{partition}, and goes on after the last commit",
+                    self.topic
+                );
+                // Nobody may be waiting.
+                let _ = done.send(Err(Error::new(ErrorKind::NotAvailable, why)));
+            }
             Order::Commit { partition, offset, done } => {
                 self.commits.insert(partition, offset);
                 self.waiting.push(done);
@@ -244,9 +254,9 @@ impl Member {
     fn heartbeat(&mut self) -> std::result::Result<(), Refused> {
         let image = self.site.image();
         let topic = image.topic(&self.topic).map(|topic| topic.id);
-        let (epoch, is_news) = (self.membership.epoch, self.membership.is_news);
-        let joins = epoch == 0;
-        let owned = topic.filter(|_| joins || is_news).map(|topic_id| {
+        let epoch = self.membership.epoch;
+        // A heartbeat with all fields is answered with the whole assignment, so a lost answer does no harm.
+        let owned = topic.map(|topic_id| {
             let partitions: Vec<i32> =
                 self.membership.owned().filter_map(|p| i32::try_from(p).ok()).collect();
             let owned = TopicPartitions { topic_id, partitions };
@@ -256,12 +266,8 @@ impl Member {
             group_id: self.group.clone(),
             member_id: self.id.clone(),
             member_epoch: epoch,
-            rebalance_timeout_ms: if joins {
-                i32::try_from(REBALANCE_MAX.as_millis()).unwrap_or(i32::MAX)
-            } else {
-                -1
-            },
-            subscribed_topic_names: joins.then(|| vec![self.topic.clone()]),
+            rebalance_timeout_ms: i32::try_from(REBALANCE_MAX.as_millis()).unwrap_or(i32::MAX),
+            subscribed_topic_names: Some(vec![self.topic.clone()]),
             topic_partitions: owned,
             ..ConsumerGroupHeartbeatRequest::default()
         };

@@ -135,7 +135,7 @@ impl Group {
         match news {
             News::Take(partitions) => {
                 for (partition, committed) in &partitions {
-                    self.consumer.seek(*partition, committed.map_or(self.start, Start::Offset))?;
+                    self.consumer.take(*partition, committed.map_or(self.start, Start::Offset))?;
                 }
                 Ok(GroupEvent::Assigned(partitions.into_iter().map(|(partition, _)| partition).collect()))
             }
@@ -243,14 +243,15 @@ mod tests {
         let other = std::thread::Builder::new().spawn(move || {
             let (mut second, mut has) = (second, BTreeSet::new());
             let seen = read_until(&mut second, &mut has, 2, 50);
-            second.leave().wait().expect("it leaves");
-            seen
+            (second, seen)
         });
         let other = other.expect("a thread");
         assert_eq!(read_until(&mut first, &mut has, 2, 0), [] as [&str; 0], "nothing is read twice");
         publish(100..200);
         let mut seen = read_until(&mut first, &mut has, 2, 50);
-        seen.extend(other.join().unwrap());
+        let (second, more) = other.join().unwrap();
+        second.leave().wait().expect("it leaves");
+        seen.extend(more);
         assert_eq!((seen.len(), seen.into_iter().collect()), (100, numbers(100..200)));
 
         // It has left: the first one has all partitions again.

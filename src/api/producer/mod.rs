@@ -97,6 +97,7 @@ impl ProducerBuilder {
             identity: None,
             is_renewing: self.is_idempotent,
             ended: None,
+            refused: None,
             todo: Vec::new(),
         };
         let shared = Arc::new_cyclic(|this: &Weak<Shared>| {
@@ -190,7 +191,9 @@ impl Producer {
                 // Its error is the lane's, too, which may have had another one before.
                 let _ = delivery.await;
             }
-            let error = shared.with(|core| core.lanes.iter_mut().find_map(Lane::take_error));
+            let error = shared.with(|core| {
+                core.lanes.iter_mut().map(Lane::take_error).fold(core.refused.take(), Option::or)
+            });
             error.map_or(Ok(()), Err)
         })
     }
@@ -232,6 +235,8 @@ struct Core {
     is_renewing: bool,
     /// The error that all records get once the engine has stopped or the topic is deleted.
     ended: Option<Error>,
+    /// Why the first record since the last flush was not taken.
+    refused: Option<Error>,
     /// Partitions that may have something to send.
     todo: Vec<usize>,
 }
@@ -272,6 +277,7 @@ impl Shared {
             (None, None) => core.turn,
         };
         if let Some(error) = self.refusal(core, index, len) {
+            core.refused.get_or_insert_with(|| error.clone());
             return refused(index, error);
         }
         let (delivery, is_new) = core.lanes[index].push(record, clock::wall_ms());

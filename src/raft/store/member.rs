@@ -98,7 +98,11 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn Erased>) -> Result<Han
         tasks.block_on(&runtime, member.run(config, raft, storage))
     };
     let thread = std::thread::Builder::new().name("raft-store".into()).spawn(move || {
-        if let Err(error) = run() {
+        let panicked =
+            |_| Err(Error::new(ErrorKind::Stopped, "the state machine or a read of it has panicked"));
+        if let Err(error) =
+            std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_else(panicked)
+        {
             tracing::error!(%error, "the Raft store has ended");
             progress.send_modify(|progress| progress.failure = Some(error));
         }

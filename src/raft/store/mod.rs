@@ -34,7 +34,8 @@ const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 /// A deterministic state machine: the same commands lead to the same state on every member.
 ///
 /// Commands and snapshots of the state are stored in postcard's encoding, which has no field names. So a newer program
-/// may add variants at the end of an enum, and must leave everything else as it is.
+/// may add variants at the end of an enum, and must leave everything else as it is. Untagged enums, flattened
+/// fields and fields that are skipped under a condition cannot be stored.
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
     /// A change of the state. Encoded, it may have up to 1,023 KiB.
     type Command: Serialize + DeserializeOwned;

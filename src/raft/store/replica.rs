@@ -35,7 +35,8 @@ impl<M: StateMachine> Erased for M {
     }
 
     fn save(&self) -> postcard::Result<Vec<u8>> {
-        postcard::to_stdvec(self)
+        // A snapshot replaces the log, so one that cannot be decoded would lose the state.
+        postcard::to_stdvec(self).and_then(|saved| postcard::from_bytes::<M>(&saved).map(|_| saved))
     }
 
     fn load(&mut self, saved: &[u8]) -> postcard::Result<()> {
@@ -67,7 +68,7 @@ impl Versioned {
         match self.machine.save() {
             Ok(bytes) if bytes.len() <= STATE_BYTES_MAX => Ok(bytes.into()),
             Ok(_) => Err("the state is larger than the 2 GiB that a snapshot holds".into()),
-            Err(error) => Err(format!("postcard cannot encode the state: {error}")),
+            Err(error) => Err(format!("postcard cannot encode and decode the state: {error}")),
         }
     }
 }

@@ -160,3 +160,12 @@ fn a_folder_serves_one_member_and_a_lone_founder_can_stop() {
     );
     group.end([]);
 }
+
+#[test]
+fn a_panic_of_the_program_ends_the_member_with_an_error() {
+    let group = Group::new("panic", 1);
+    let member = group.start(0);
+    assert!(member.read_local(|list| list.0[7].len()).wait().is_err());
+    assert!(member.shutdown().wait().unwrap_err().to_string().contains("has panicked"));
+    group.end([]);
+}
