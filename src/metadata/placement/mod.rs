@@ -380,6 +380,7 @@ impl Order {
     /// Sets `positions` to the rank of each node in this partition's order of preference. All ranks are different.
     fn positions(&self, topic: TopicId, index: u64, positions: &mut [u32]) {
         match self {
+            _ if positions.is_empty() => {}
             Self::Ring(ring) => ring.positions(point(topic, index), positions),
             Self::Rounds { nodes, turn } => {
                 let count = nodes.len() as u64;

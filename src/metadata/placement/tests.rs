@@ -486,3 +486,17 @@ fn what_cannot_be_is_refused_with_its_reason() {
         Err(PlacementError::ReplicaTwice(id, NodeId(1)))
     );
 }
+
+#[test]
+fn without_any_node_that_takes_replicas_they_stay_where_they_are() {
+    let (replicas, gone) = (vec![NodeId(1), NodeId(2)], vec![NodeId(2)]);
+    let placed = [(PartitionId { topic: TopicId(7), index: PartitionIndex(0) }, replicas.clone()).into()];
+    for strategy in [Strategy::RoundRobin, Strategy::ConsistentHash, Strategy::LeastLoaded] {
+        let placement = Placement { strategy, ..Placement::default() };
+        assert_eq!(placement.refill(&[], &Load::default(), &placed, &gone), Ok(vec![replicas.clone()]));
+        assert_eq!(
+            placement.plan(&[], &placed, &Change::Leave(gone.clone())).map(|plan| plan.moves()),
+            Ok(0)
+        );
+    }
+}
