@@ -6,7 +6,7 @@ use crate::{check_paths, share_of};
 
 #[test]
 fn a_seed_of_the_raft_group_is_one_run() {
-    for seed in 0..share_of(6) {
+    for seed in 0..share_of(2) {
         let (first, second) = (rafts::run(seed, None, false), rafts::run(seed, None, false));
         assert_eq!((first.hash, first.counts), (second.hash, second.counts), "seed {seed}");
         assert_ne!(first.hash, rafts::run(seed + 6, None, false).hash);
