@@ -53,7 +53,7 @@ pub enum Input {
         /// The commands to apply to the image.
         entry: Entry,
     },
-    /// A proposed entry is not in the log and will never be. [`Input::Image`] describes the one exception.
+    /// A proposed entry is not in the log and never will be. [`Input::Image`] describes the one exception.
     ProposalFailed {
         /// The id from the [`Output::Propose`] that failed.
         proposal: ProposalId,
@@ -75,29 +75,29 @@ pub enum Input {
     },
     /// It is time to renew the partition leadership lease (see [`super::lease`]); sent regularly.
     RenewLease {
-        /// The state of this node's Raft leadership; `None` unless it leads and a majority has answered it.
+        /// The state of this node's Raft leadership; `None` unless it leads and a majority has responded.
         standing: Option<Standing>,
     },
-    /// Another node asks this node, the Raft leader, for a lease. Answered by [`Output::AnswerLease`].
+    /// Another node requests a lease from this node, the Raft leader. Answered by [`Output::AnswerLease`].
     LeaseAsked {
         /// The id to pass back in [`Output::AnswerLease`].
         id: LeaseId,
-        /// The node that asks, and its registration epoch.
+        /// The requesting node and its registration epoch.
         asking: Asking,
-        /// This node's term, and how recently a majority and the asking node acknowledged its messages.
+        /// This node's term, and how recently a majority and the requesting node acknowledged its messages.
         standing: Standing,
     },
     /// The leader of the metadata log granted the lease that [`Output::AskForLease`] requested.
     Leased {
-        /// When this node asked for the lease; the lease counts from this time.
+        /// When this node requested the lease; the lease period starts at this time.
         asked: Instant,
     },
     /// The id of the cluster that this node formed or joined; sent once, before any entry is committed.
     ClusterId(Arc<str>),
-    /// A hint of the gossip protocol about a node. It decides nothing by itself.
+    /// A gossip hint about a node's liveness. A hint alone triggers no decision.
     Hint(Hint),
-    /// How long ago the leader of the metadata log last heard from each node. Sent only to the control core of that
-    /// leader: regularly, and soon after a hint that a node died.
+    /// Time since the Raft leader's last contact with each node. Sent only on the leader: periodically, and soon
+    /// after a hint that a node died.
     Heard(Heard),
     /// The placements of an [`Output::Keep`] are durable.
     Kept {
@@ -118,10 +118,10 @@ pub enum Input {
         /// The operation that the control core is asked to perform.
         request: Request,
     },
-    /// The node has to stop: it hands leadership over to other nodes,
-    /// then stops all shards. [`Output::Stopped`] says when it is done.
+    /// The node has to stop: it hands leadership over to other nodes, then stops all shards.
+    /// [`Output::Stopped`] reports completion.
     Stop {
-        /// How long the shards may take to stop, counted from when they are told to.
+        /// Shutdown timeout of the shards, measured from the stop request to them.
         deadline: Duration,
     },
 }
@@ -143,15 +143,15 @@ pub enum Output {
         /// The message to deliver; a shard must receive its messages in output order.
         message: FromControl<Arc<Image>, Reply>,
     },
-    /// Store durably which shard now owns each of these partitions, if any: all
-    /// changes or none. Answered by [`Input::Kept`] or [`Input::KeepFailed`].
+    /// Store the changed placements of partitions on shards, durably and atomically. Answered by
+    /// [`Input::Kept`] or [`Input::KeepFailed`].
     Keep {
         /// The id to pass back with the outcome.
         id: KeepId,
         /// Each changed partition with its new shard; `None` if this node no longer has the partition.
         changes: Vec<(PartitionId, Option<ShardId>)>,
     },
-    /// Ask the leader of the metadata log for a lease. Only a granted one is answered, by [`Input::Leased`].
+    /// Request a lease from the Raft leader. Answered by [`Input::Leased`] only if the lease is granted.
     AskForLease {
         /// The leader of the metadata log, which receives the request.
         leader: NodeId,
@@ -164,7 +164,7 @@ pub enum Output {
     AnswerLease {
         /// The id from the [`Input::LeaseAsked`] that is answered.
         id: LeaseId,
-        /// Whether the asking node gets the lease.
+        /// Whether the lease is granted.
         granted: bool,
     },
     /// Deliver the reply to a request from this process.
@@ -177,7 +177,7 @@ pub enum Output {
     /// Clients can be served: this node is unfenced, and every shard has its partitions. Sent once.
     Ready,
     /// All shards have stopped, except those in `late`. Sent once. If everything that this incarnation wrote is
-    /// flushed, `clean` is its registration: store it, so that the next incarnation can register with it.
+    /// flushed, `clean` is its registration epoch: store it, so that the next incarnation can register with it.
     Stopped {
         /// The shards that did not stop within the deadline.
         late: Vec<ShardId>,

@@ -1,28 +1,28 @@
-//! The partition leadership lease: how long a node may act as a leader without hearing from the controller.
+//! The partition leadership lease: how long a node may act as a leader without contact with the controller.
 //!
-//! Control core, pure. Every node regularly asks the leader of the metadata log, the controller, for a new lease. A
-//! granted lease counts from the moment at which the node *asked*. Once its lease has expired, a node refuses all
-//! requests that only a leader may answer. So the clients of a node that is cut off turn to other nodes.
+//! Control core, pure. Every node periodically requests a new lease from the controller, which leads the metadata log.
+//! A granted lease starts at the time of the *request*. Once its lease has expired, a node refuses all requests that
+//! only a leader may answer, so the clients of an isolated node turn to other nodes.
 //!
-//! The lease does not prevent two nodes from acting as leaders of one partition for a while, and no
-//! guarantee depends on it: a node that gossip reports dead, and that the leader of the metadata log does
-//! not hear either, is replaced immediately, before its lease expires. The leader epoch separates the two
-//! leaders. The old one can neither acknowledge `acks=all` nor advance its high watermark, because one of
-//! its in-sync replicas, the new leader, has left its epoch. The new leader has all records that the old one
-//! still serves to consumers, because these lie below the old leader's high watermark; and `acks=1` promises
-//! nothing beyond its leader. If the old leader was the only in-sync replica, no other leader is elected.
+//! The lease does not prevent two nodes from acting as leaders of one partition for a while, and no guarantee depends
+//! on it. If gossip reports a node dead and the Raft leader has also lost contact with it, the node is replaced
+//! immediately, before its lease expires. The leader epoch separates the two leaders. The old leader can neither
+//! acknowledge `acks=all` nor advance its high watermark, because one of its in-sync replicas, the new leader, has left
+//! its epoch. The new leader has all records that the old leader still serves to consumers, because these lie below the
+//! old leader's high watermark; and `acks=1` promises nothing beyond its leader. If the old leader was the only in-sync
+//! replica, no other leader is elected.
 //!
 //! The time for which a stale leader can act is limited:
 //!
-//! - Node N asks at `s` and the controller C answers at `h >= s`. N acts until `s + lease` at the latest.
-//! - C grants a lease only to an incarnation of N that is registered, not fenced, and not being
-//!   fenced by C. Both N and a majority of voters must also have acknowledged log messages that
-//!   C sent no longer than `word_age_max` before. So a deposed C stops granting leases within
-//!   `word_age_max`, and N acts for at most `lease + word_age_max` after either was cut off.
+//! - Node N requests a lease at `s` and the controller C responds at `h >= s`. N acts until `s + lease` at the latest.
+//! - C grants a lease only to an incarnation of N that is registered, not fenced, and not being fenced by C. Both N
+//!   and a majority of voters must also have acknowledged log messages that C sent no longer than `word_age_max`
+//!   before. So a deposed C stops granting leases within `word_age_max`, and N acts for at most
+//!   `lease + word_age_max` after N or C was cut off.
 //! - A controller grants leases only once it has applied its own
 //!   [`TakeControl`], so it knows of every node that earlier controllers fenced.
-//! - The leader of the log grants its own lease, which counts from
-//!   when it sent the last message that a majority acknowledged.
+//! - The leader of the log grants its own lease, which starts when it sent the last message
+//!   that a majority acknowledged.
 //!
 //! [`TakeControl`]: highwater_metadata::command::Command::TakeControl
 
@@ -35,14 +35,14 @@ use serde::{Deserialize, Serialize};
 use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::Image;
 
-/// A lease lasts for this many minimum election timeouts. This leaves time to elect a
-/// new leader of the log, and to ask that leader for a new lease, before leases expire.
+/// Lease duration, in minimum election timeouts. It leaves time to elect a new Raft leader and
+/// renew leases before they expire.
 const LEASE_FACTOR: u32 = 5;
 
 /// Durations of leases. They derive from the election timeout of the metadata log, which is the same on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Times {
-    /// How long a granted lease lasts, from when the node asked for it.
+    /// Duration of a granted lease, measured from the request.
     pub lease: Duration,
     /// The controller grants leases only while the last acknowledged log message is no older than this.
     pub word_age_max: Duration,
@@ -54,21 +54,21 @@ impl Times {
         Self { lease: patience.saturating_mul(LEASE_FACTOR), word_age_max: patience }
     }
 
-    /// Returns the expiry of a lease; `asked` is the time at which the node asked for it.
+    /// Returns the expiry of a lease requested at time `asked`.
     pub fn lease_of(&self, asked: Instant) -> Instant {
         asked + self.lease
     }
 }
 
-/// The call that asks the leader of the metadata log for a lease; answered with one byte, 1 for yes.
+/// The call that requests a lease from the Raft leader. The response is one byte: 1 if granted.
 pub const CALL_LEASE: u16 = 0x0304;
 
 const ASKING: Schema = Schema { name: "request for a lease", kind: CALL_LEASE, schema: 1 };
 
-/// A request for a lease, from one registration of a node.
+/// A lease request, tied to the node's registration epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Asking {
-    /// The node that asks for the lease.
+    /// The requesting node.
     pub node: NodeId,
     /// The node's registration epoch; the lease is refused unless it matches the metadata.
     pub epoch: RegistrationEpoch,
@@ -87,22 +87,22 @@ pub fn decode_asking(bytes: &[u8]) -> Result<Asking, EnvelopeError> {
     open(ASKING, bytes)
 }
 
-/// What the controller knows about its own leadership when a node asks it for a lease.
+/// The state of the controller's Raft leadership at the time of a lease request.
 #[derive(Clone, Copy, Debug)]
 pub struct Standing {
     /// The controller's node id.
     pub node: NodeId,
-    /// The term of the metadata log in which this node leads it.
+    /// The Raft term in which this node is the leader.
     pub term: u64,
     /// Time since the controller sent the last message that a majority
     /// of voters acknowledged; zero when it is the only voter.
     pub quorum_age: Duration,
-    /// Time since the controller sent the last message that the asking node acknowledged; zero when it asks itself.
+    /// Time since the controller sent the last message that the requesting node acknowledged; zero for
+    /// the controller's own lease.
     pub heard_age: Duration,
 }
 
-/// Whether the controller may grant the lease. `is_being_fenced`
-/// tells whether it has begun to fence the node that asks.
+/// Whether the controller may grant the lease. `is_being_fenced` is true if it has begun to fence the requesting node.
 pub fn may_grant(
     image: &Image,
     times: Times,

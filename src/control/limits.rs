@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Maximum number of requests that wait for an answer. Further ones are answered with
+/// Maximum number of pending requests. Further requests are answered with
 /// [`highwater_metadata::request::Why::TimedOut`], on which clients retry.
 pub const REQUESTS_MAX: usize = 4096;
 /// Maximum number of topics, partitions or resources in one request. Further ones are refused.
@@ -23,12 +23,12 @@ pub const STEP_PARTITIONS_MAX: usize = 1000;
 pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Timeout of requests that do not set one.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before the node tries again to store which shard owns which partition.
+/// Delay before retrying a failed write of the placements of partitions on shards.
 pub const KEEP_RETRY: Duration = Duration::from_secs(1);
 /// A shard that has not stopped this long after its deadline counts as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
-/// How long requests wait for a leader of the metadata log; about
-/// two elections. After that, they are refused until there is one.
+/// How long requests wait for a leader of the metadata log; about two elections. After that, they are
+/// refused until a leader is elected.
 pub const LEADER_WAIT: Duration = Duration::from_secs(4);
 /// First delay before the node retries its own proposals. It doubles with each failure, up to [`RETRY_MAX`].
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -40,7 +40,7 @@ pub const GATHER_MIN: usize = 8;
 pub const GATHER_ENOUGH: usize = 256;
 /// Longest time for which an entry waits for more requests.
 pub const GATHER_MAX: Duration = Duration::from_millis(1);
-/// After waits for more requests that timed out, at most this many entries are proposed without a wait.
+/// Maximum number of entries proposed without a batching delay after such delays have timed out.
 pub const GATHER_SKIPS_MAX: u32 = 1024;
 /// Maximum number of deltas that were sent to the shards and that some
 /// shard has not applied yet. Further changes are merged into one delta.
@@ -50,8 +50,8 @@ pub const DELTAS_MAX: usize = 16;
 pub const CHANGES_WAITING_MAX: usize = 10_000;
 /// How long a stopping node waits for other nodes to take over its leaderships.
 pub const LEAVE_MAX: Duration = Duration::from_secs(5);
-/// How long a stopping node stays up after it has handed over its leaderships, to
-/// tell clients who leads now. This is enough for a request in flight and one more.
+/// How long a stopping node stays up after it has handed over its leaderships, so that clients can learn the new
+/// leaders. This is enough for a request in flight and one more.
 pub const LINGER: Duration = Duration::from_millis(200);
 /// How long a node whose shards have stopped waits for its own fencing to be committed.
 pub const DEPART_MAX: Duration = Duration::from_secs(2);

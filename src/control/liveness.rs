@@ -1,19 +1,17 @@
-//! The failure detector: decides which nodes the controller fences. It uses hints of the gossip
-//! protocol, and the time since the leader of the metadata log last heard from each node.
+//! The failure detector: decides which nodes the controller fences. It uses gossip hints and each node's *silence*: the
+//! time since the Raft leader's last contact with the node.
 //!
 //! Control core of the node that leads the metadata log; pure. Neither source is authoritative:
 //! only the committed entry fences a node, and a fenced node that is alive unfences itself.
 //!
-//! 1. A node that the log's leader has not heard from for [`SILENCE_MAX`] is fenced, whatever gossip says.
-//! 2. A node that gossip calls dead is fenced once the log's leader has not heard from it
-//!    either, for at least a minimum election timeout. A node that the leader hears from is
-//!    not dead, whatever gossip says: the gossip path may be blocked. The fenced node's
-//!    lease may not have expired by then; [`super::lease`] says why nothing is lost by that.
+//! 1. A node that is silent for [`SILENCE_MAX`] is fenced, regardless of gossip.
+//! 2. A node that gossip reports dead is fenced once it has also been silent for a minimum election timeout. A node in
+//!    contact with the leader is alive regardless of gossip, whose path may be blocked. The fenced node's lease may not
+//!    have expired yet; [`super::lease`] explains why this is safe.
 //! 3. A node that announces that it is leaving is fenced without delay.
 //! 4. A hint concerns one incarnation of a node: it does not affect a later one that has registered.
-//! 5. A node that comes back in the same incarnation was not dead. With each such
-//!    return, gossip alone counts for less: the silence that rule 2 requires doubles,
-//!    up to that of rule 1, and halves again with each [`CALM`] without a fence.
+//! 5. A node that returns in the same incarnation was a false positive. Each such return doubles the silence that rule
+//!    2 requires, up to the limit of rule 1. Each [`CALM`] period without a fence halves it again.
 //! 6. No node is fenced twice within [`FENCE_AGAIN`], so that it does not flap between fenced and unfenced.
 
 use std::collections::BTreeMap;
@@ -24,14 +22,14 @@ use highwater_shards::time::Instant;
 
 use highwater_metadata::image::{Image, Incarnation};
 
-/// A node that the log's leader has not heard from for this long is fenced, even without a hint from gossip.
+/// A node without contact with the Raft leader for this long is fenced, even without a gossip hint.
 pub const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// Silence alone fences a node only after this many minimum election
 /// timeouts, even if they take longer than [`SILENCE_MAX`].
 const SILENCE_FACTOR: u32 = 4;
 /// Minimum time between two fences of one node.
 pub const FENCE_AGAIN: Duration = Duration::from_secs(5);
-/// Each time that a node is not fenced for this long, one wrong fence of it is forgotten.
+/// A node's count of false-positive fences drops by one for each period of this length without a fence.
 pub const CALM: Duration = Duration::from_secs(60);
 /// Maximum number of nodes that the failure detector tracks. The gossip protocol has the same limit.
 const NODES_MAX: usize = highwater_gossip::MEMBERS_MAX;
@@ -64,22 +62,21 @@ pub enum Sign {
     Changed,
 }
 
-/// For each node, the time since the leader of the metadata log last
-/// heard from it. Sent regularly, and soon after a hint that a node died.
+/// Time since the Raft leader's last contact with each node. Sent periodically, and soon after a hint that a node died.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Heard {
     /// Minimum election timeout of the metadata log.
     pub patience: Duration,
-    /// The members of the log, each with the time since the leader last heard from it.
+    /// `(node, time since the leader's last contact)` for each member of the metadata log.
     pub silent: Vec<(NodeId, Duration)>,
 }
 
 /// Why a node is to be fenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// The Raft leader has not heard from the node for this long, which suffices without a hint from gossip.
+    /// The Raft leader has had no contact with the node for this long, which suffices without a hint from gossip.
     Silent(Duration),
-    /// Gossip reports the node dead, and the Raft leader has not heard from it for this long.
+    /// Gossip reports the node dead, and the Raft leader has had no contact with it for this long.
     Died(Duration),
     /// The node announced that it is stopping.
     Left,
@@ -115,8 +112,8 @@ struct Known {
     gone: Option<Gone>,
     /// Time at which the node was last fenced.
     fenced_at: Option<Instant>,
-    /// How many times this incarnation was fenced because of a hint that it was dead.
-    /// Fences that were already forgotten at the time `fenced_at` do not count.
+    /// How often this incarnation was fenced because gossip reported it dead. The count decays over time; this
+    /// is its value at `fenced_at`.
     returns: u32,
     /// The node is not fenced again before this time; cleared when the proposal fails.
     not_before: Option<Instant>,
@@ -185,7 +182,7 @@ impl Liveness {
         self.decided.iter().any(|(decided, _)| *decided == node)
     }
 
-    /// Allows all nodes to be fenced again without delay, because the proposal that was to fence them failed.
+    /// Lets all nodes be fenced again immediately after a fencing proposal has failed.
     pub fn on_failed(&mut self) {
         self.nodes.values_mut().for_each(|known| known.not_before = None);
     }
@@ -219,7 +216,7 @@ impl Known {
         }
     }
 
-    /// Returns how many of the fences that hints of the node's death have caused still count at the time `now`.
+    /// Returns the number of gossip-triggered fences of the node, after decay up to `now`.
     fn returns_at(&self, now: Instant) -> u32 {
         let Some(at) = self.fenced_at else { return self.returns };
         let calm = now.since(at).as_nanos() / CALM.as_nanos();

@@ -1,15 +1,15 @@
-//! Reassigns the replicas of nodes that were dead when they were removed from the cluster, and adds replicas of committed
-//! offsets as nodes join.
+//! Reassigns the replicas of nodes that were dead when they were removed from the cluster, and adds replicas of
+//! `__consumer_offsets` as nodes join.
 //!
-//! Control core of the node that leads the metadata log; pure. Such a node stays in the image, fenced
-//! and with its replicas, so its partitions keep their replication factor and count as under-replicated.
-//! Each replica is reassigned as soon as another node can take it, by the placement rules of new
-//! partitions. A node without replicas leaves the image. Replicas of a node that lost its disk and comes
-//! back with another one are not reassigned: they wait for that node. Everything follows from the image
-//! and the members of the metadata log, so a new controller continues where the last one stopped.
+//! Control core of the node that leads the metadata log; pure. A removed dead node stays in the image, fenced and with
+//! its replicas, so its partitions keep their replication factor and count as under-replicated. Each replica is
+//! reassigned as soon as another node can take it, by the placement rules of new partitions. A node without replicas
+//! leaves the image. Replicas of a node that lost its disk and comes back with a new disk are not reassigned: they
+//! wait for that node. Everything follows from the image and the members of the metadata log, so a new controller
+//! continues where the last one stopped.
 //!
-//! The topic of committed offsets is created when the cluster may still be small. A replica that it lacks counts as one on
-//! a removed node that never was.
+//! `__consumer_offsets` may be created while the cluster is still small. Each missing replica is treated as a
+//! replica on a removed placeholder node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use highwater_metadata::groups::slots::{OFFSETS_TOPIC, REPLICAS};
 use highwater_metadata::image::{DiskId, Image, NodeInfo, PartitionState, Topic};
 use highwater_metadata::placement::{Placed, Placement};
 
-/// Stands for the nodes of replicas that a partition lacks.
+/// Placeholder node ids for a partition's missing replicas.
 const NOBODY: [NodeId; REPLICAS] = [NodeId(u32::MAX), NodeId(u32::MAX - 1), NodeId(u32::MAX - 2)];
 
 /// The controller's progress in reassigning the replicas of removed nodes.
@@ -38,8 +38,8 @@ pub struct Refill {
 }
 
 impl Refill {
-    /// Updates which nodes are gone and which can take replicas, and starts
-    /// over when that changed. `members` are the members of the metadata log.
+    /// Updates which nodes are gone and which can take replicas, and restarts the pass if either set changed. `members`
+    /// are the members of the metadata log.
     pub fn look(&mut self, members: impl Iterator<Item = NodeId>, image: &Image) {
         let members: BTreeSet<NodeId> = members.collect();
         let nodes = || image.nodes.values();
@@ -80,7 +80,7 @@ impl Refill {
     }
 
     /// Returns a command of at most `bytes_max` bytes with the next changes, or `None` when this call found nothing to
-    /// change. Later calls return what does not fit; [`Self::is_due`] says whether to call again.
+    /// change. Later calls return the remaining changes; [`Self::is_due`] reports whether to call again.
     pub fn next(&mut self, image: &Image, placement: &Placement, bytes_max: usize) -> Option<Command> {
         if let Some(node) = self.emptied(image) {
             return Some(Command::RemoveNode { node, force: false });

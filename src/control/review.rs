@@ -32,7 +32,7 @@ impl Review {
     }
 
     /// Returns a command of at most `bytes_max` bytes with the next elections, or `None` when this call found none.
-    /// Later calls return what does not fit; [`Self::is_due`] says whether to call again.
+    /// Later calls return the remaining elections; [`Self::is_due`] reports whether to call again.
     pub fn next(&mut self, image: &Image, bytes_max: usize) -> Option<Command> {
         const TOPIC_BYTES: usize = 22;
         const INDEX_BYTES: usize = 5;

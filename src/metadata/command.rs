@@ -76,8 +76,8 @@ pub enum Command {
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Begins the controlled shutdown of a node. Where another in-sync replica can lead, the node leaves the ISR and
-    /// gives up the leadership. Its other partitions stay as they are until it is fenced.
+    /// Begins the controlled shutdown of a node. For each partition that another in-sync replica can lead, the node
+    /// leaves the ISR and gives up the leadership. Its other partitions stay as they are until it is fenced.
     StopNode {
         /// The node that is shutting down.
         node: NodeId,
@@ -141,8 +141,8 @@ pub enum Command {
     /// Marks the disk of a node as lost, at an operator's request. With `returns`, the node will come back with another
     /// disk and keeps its replicas until then; otherwise it will not come back.
     ///
-    /// This is refused unless the node is fenced. With `returns`, it is also refused while no other
-    /// node has all records of one of its partitions. It requires [`FeatureLevel::LOST_DISKS`].
+    /// This is refused unless the node is fenced. With `returns`, it is also refused while the node holds the only
+    /// complete replica of any partition. It requires [`FeatureLevel::LOST_DISKS`].
     LoseDisk {
         /// The fenced node whose disk is lost.
         node: NodeId,
@@ -163,7 +163,7 @@ pub enum Command {
 pub struct RegisterNode {
     /// The node that registers.
     pub node: NodeId,
-    /// Numbers the starts of the node. It must be higher than at every earlier start.
+    /// The node's start counter, which must be higher than at every earlier start.
     pub incarnation: Incarnation,
     /// Id of the node's data directory. It must match the registered id, unless that is [`DiskId::ANY`].
     pub disk: DiskId,
@@ -181,8 +181,8 @@ pub struct RegisterNode {
     pub shard_peers: Vec<u16>,
     /// The highest feature level that the node supports. It must be at least the cluster's level.
     pub feature_level: FeatureLevel,
-    /// The last registration that the node ended with a clean stop, which flushes everything; `None` if there is none.
-    /// Unless this is the node's latest registration, records that were not flushed may be lost (R27).
+    /// Registration epoch of the node's last clean stop, which flushes everything; `None` if there was none. Unless
+    /// this is the node's latest epoch, unflushed records may have been lost (R27).
     pub clean_stop: Option<RegistrationEpoch>,
 }
 
@@ -216,7 +216,7 @@ pub struct NewIsr {
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch of the state that the proposal is based on.
     pub partition_epoch: PartitionEpoch,
-    /// The members of the ISR, each with the registration epoch that it gave to the leader.
+    /// The members of the ISR, each with the registration epoch that it reported to the leader.
     pub isr: Vec<(NodeId, RegistrationEpoch)>,
 }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::groups::{GroupUpdate, StoredGroup};
 use crate::placement::NodeLoad;
 
-/// Numbers the starts of a node: each start has a higher incarnation than the last.
+/// A node's start counter: each start has a higher incarnation than the last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation(pub u64);
@@ -92,7 +92,7 @@ pub struct Image {
     pub revision: Revision,
     /// The cluster id in the text form that Kafka clients see.
     pub cluster_id: Arc<str>,
-    /// The leader of the metadata log, as it last recorded itself in the log.
+    /// The Raft leader that most recently recorded itself as the controller in the metadata log.
     pub controller: Option<NodeId>,
     /// The latest term in which a node became the controller.
     pub controller_term: u64,
@@ -170,7 +170,7 @@ impl NodeInfo {
         self.is_active() && self.capabilities.leader
     }
 
-    /// Whether the node's replicas can be in sync.
+    /// Whether the node's replicas may be in an ISR: the node is neither fenced nor stopping.
     pub fn is_active(&self) -> bool {
         !self.fenced && !self.stopping
     }
@@ -275,7 +275,7 @@ impl Image {
         self.topics.get(&id)
     }
 
-    /// Whether the node's replicas can be in sync.
+    /// Whether the node's replicas may be in an ISR: the node is registered, and neither fenced nor stopping.
     pub fn is_active(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|info| info.is_active())
     }

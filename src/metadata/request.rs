@@ -45,7 +45,7 @@ pub enum Request {
         /// Whether to only validate the request and change nothing.
         validate_only: bool,
     },
-    /// Asks for an unused producer id, at epoch 0.
+    /// Requests an unused producer id, at epoch 0.
     NewProducerId,
     /// An operator's change to a node.
     ChangeNode {
@@ -93,9 +93,8 @@ pub enum NodeChange {
     Remove,
     /// Removes the node from the cluster and drops its replicas; refused if it holds the only replica of a partition.
     RemoveByForce,
-    /// Declares the node's disk lost. The node will come back under its id with another
-    /// disk, and keeps its replicas until then. This is refused unless the node is
-    /// fenced, and while no other node has all records of one of its partitions.
+    /// Declares the node's disk lost. The node will come back under its id with another disk, and keeps its replicas
+    /// until then. Refused if the node is not fenced, or if it holds the only complete replica of any partition.
     ReplaceDisk,
     /// Declares the node's disk lost. The node will not come back.
     GiveUpDisk,
@@ -140,8 +139,8 @@ pub enum Reply {
     ChangeNode(Result<(), Refusal>),
     /// One result per partition. Success does not mean that the new replicas have caught up.
     Reassign(Vec<Result<(), Refusal>>),
-    /// The result of each partition that the request names. If it names none, the results are those of all partitions
-    /// that needed an election. Only such a request can be refused as a whole.
+    /// One result per requested partition or, if the request has no partition list, per partition that needed an
+    /// election. Only a request without a list can be refused as a whole.
     ElectLeaders(Result<Elections, Refusal>),
     /// Whether the cluster now has the requested feature level.
     SetFeatureLevel(Result<(), Refusal>),
@@ -188,7 +187,7 @@ pub enum TopicRef {
     Id(TopicId),
 }
 
-/// A deleted topic, with both its id and its name, whichever the request gave.
+/// The id and name of a deleted topic, regardless of how the request identified it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeletedTopic {
     /// The id that the topic had.

@@ -1,7 +1,7 @@
 //! The settings of topics, the values that they allow, and the partition config that follows from them.
 //!
-//! Control core, pure. Client sessions use it too, to describe the settings. A value is accepted only if this node acts
-//! on it, if it is what the node does anyway, or if the setting's `doc` says that it has no effect.
+//! Control core, pure. Client sessions use it too, to describe the settings. A value is accepted only if this node
+//! honors it, if it matches the node's fixed behavior, or if the setting's `doc` says that it has no effect.
 
 use std::collections::BTreeMap;
 
@@ -29,9 +29,9 @@ const TIMESTAMP_AHEAD_MS: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_BEHIND_MS: &str = "message.timestamp.before.max.ms";
 const UNCLEAN: &str = "unclean.leader.election.enable";
 
-/// Settings that decide when records are acknowledged and which replicas can lead. Every node must
-/// use the same values, so a node ignores those in its own config file. Where the cluster has no
-/// value yet, the controller proposes the one in its config file as the cluster-wide default.
+/// Settings that decide when records are acknowledged and which replicas can lead. Every node must use the same values,
+/// so a node ignores those in its own config file. Where the cluster has no value yet, the controller proposes the
+/// value from its config file as the cluster-wide default.
 pub const CLUSTER_WIDE: [&str; 3] = [DURABILITY, ISR_MIN, UNCLEAN];
 
 /// The smallest segment that a topic can be set to have, in bytes. Kafka's tools and tests set small segments to see
@@ -45,7 +45,7 @@ pub struct TopicDefaults {
     pub partitions: u32,
     /// Replication factor of a topic whose creation request specifies none.
     pub replication_factor: u16,
-    /// The largest record batch that this node's journal and its request limit leave room for, in bytes.
+    /// The largest record batch that this node's journal and its request limit allow, in bytes.
     pub batch_bytes_limit: u32,
     settings: BTreeMap<String, String>,
 }
@@ -194,7 +194,7 @@ enum Allowed {
     OneOf(&'static [&'static str]),
     /// A comma-separated list of these words, which must not be empty.
     ListOf(&'static [&'static str]),
-    /// Only this value, because the node cannot behave in any other way. `instead` says in words what the node does.
+    /// Only this value, because the node cannot behave in any other way. `instead` describes the node's behavior.
     Only {
         value: &'static str,
         instead: &'static str,
@@ -385,8 +385,8 @@ pub fn feature_level(name: &str) -> FeatureLevel {
     }
 }
 
-/// Returns `current` with `changes` made to it. Appending to a list, or subtracting
-/// from it, starts from the value that `inherited` returns if `current` has none.
+/// Returns `current` with `changes` applied. If a list setting is absent from `current`, append and subtract start from
+/// the value that `inherited` returns.
 pub fn change(
     current: &BTreeMap<String, String>,
     changes: &[ConfigChange],
@@ -433,12 +433,12 @@ pub fn describe(topic: &Topic, image: &Image, defaults: &TopicDefaults) -> Vec<C
     SETTINGS.iter().map(|setting| entry(setting, Some(topic), image, defaults)).collect()
 }
 
-/// Returns all settings of a topic that has none of its own, sorted by name.
+/// Returns all settings of a topic without overrides, sorted by name.
 pub fn describe_cluster(image: &Image, defaults: &TopicDefaults) -> Vec<ConfigEntry> {
     SETTINGS.iter().map(|setting| entry(setting, None, image, defaults)).collect()
 }
 
-/// Returns the value of the setting `name` for a topic that has none of its own.
+/// Returns the value of the setting `name` for a topic that does not override it.
 pub fn inherited(name: &'static str, image: &Image, defaults: &TopicDefaults) -> String {
     value(setting(name).expect("callers pass names from the table"), None, image, defaults).0.to_owned()
 }
@@ -515,7 +515,7 @@ pub fn timestamp_ahead_ms_max(topic: &Topic, image: &Image, defaults: &TopicDefa
     value(setting, Some(topic), image, defaults).0.parse().unwrap_or(i64::MAX)
 }
 
-/// Returns the part of the config that is about the log. `value` returns the text of a setting.
+/// Returns the log's part of the partition config. `value` returns the text of a setting.
 fn log_config<'a>(value: impl Fn(&'static str) -> &'a str) -> LogConfig {
     let default = LogConfig::default();
     let millis = |name, unset: i64| value(name).parse().unwrap_or(unset);
@@ -610,7 +610,7 @@ impl Setting {
     }
 }
 
-/// Shortens a user's text to what an error message shows of it.
+/// Truncates user input for display in an error message.
 pub fn shorten(text: &str) -> String {
     const SHOWN_MAX: usize = 80;
     match text.char_indices().nth(SHOWN_MAX) {

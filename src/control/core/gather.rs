@@ -1,28 +1,28 @@
-//! Decides whether the next entry of the metadata log waits a moment for more requests.
+//! Decides whether to delay the next metadata log entry briefly to batch more requests.
 //!
 //! An entry costs much the same whatever its size: three logs are flushed for it, and three nodes are woken up. Clients
 //! often send another request as soon as they get an answer. If it arrives while an entry with the requests of other
 //! clients is in flight, the two groups take turns, and two entries do the work of one.
 //!
-//! Control core, pure. The number of expected requests is estimated from those that were just
-//! answered and those that wait already. After a wait that timed out, the next entry does not
-//! wait. Each further timeout in a row doubles the number of entries that do not wait.
+//! Control core, pure. The expected number of requests is estimated from the requests just answered and those already
+//! queued. After a delay times out, the next entry is proposed immediately. Each further consecutive timeout doubles
+//! the number of entries proposed without a delay.
 
 use crate::limits::{GATHER_ENOUGH, GATHER_MIN, GATHER_SKIPS_MAX};
 
 #[derive(Debug, Default)]
 pub(super) struct Gather {
-    /// The next entry is proposed once this many requests are queued; 0 when it does not wait.
+    /// The next entry is proposed once this many requests are queued; 0 means no delay.
     wanted: usize,
     /// How many of the next entries are proposed without a wait.
     skips: u32,
-    /// How many waits in a row have timed out, counted up to a limit.
+    /// Number of consecutive waits that timed out, up to a limit.
     in_vain: u32,
 }
 
 impl Gather {
-    /// Decides whether the next entry waits. The last one answered
-    /// `answered` requests, and `waiting` others are queued.
+    /// Decides whether to delay the next entry to batch more requests. `answered` counts the previous entry's requests;
+    /// `waiting` counts the queued requests.
     pub fn on_answered(&mut self, answered: usize, waiting: usize) {
         self.wanted = 0;
         if self.skips > 0 {
@@ -32,7 +32,7 @@ impl Gather {
         }
     }
 
-    /// Whether the next entry waits for more requests than the `waiting` ones that are queued.
+    /// Whether to keep delaying the next entry, given `waiting` queued requests.
     pub fn waits(&mut self, waiting: usize) -> bool {
         if waiting < self.wanted {
             return true;
@@ -44,7 +44,7 @@ impl Gather {
         false
     }
 
-    /// Ends a wait for requests that did not come.
+    /// Ends a wait that timed out before enough requests arrived.
     pub fn on_timeout(&mut self) {
         self.wanted = 0;
         self.skips = (1 << self.in_vain).min(GATHER_SKIPS_MAX);

@@ -1,6 +1,6 @@
 //! Connects the coordinator of consumer groups with the metadata log, the shards and the clients.
 //!
-//! Control core, pure. States of groups enter the next entry of the metadata log beside the node's other proposals.
+//! Control core, pure. Group state changes share the next metadata log entry with the node's other proposals.
 
 use highwater_shards::mail::{Answer, FromControl};
 use highwater_shards::time::Instant;
@@ -25,8 +25,8 @@ impl Draw for Entropy<'_> {
 }
 
 impl Control {
-    /// Tells the control core that the wall clock reads `wall_ms` (since the epoch) at `now`. A driver does so before the
-    /// first input, and at least every second while it runs, because the wall clock may be set at any time.
+    /// Records that the wall clock reads `wall_ms` (since the epoch) at `now`. The driver calls this before the first
+    /// input, and at least every second while it runs, because the wall clock may be set at any time.
     pub fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         self.wall = (now, wall_ms);
     }
@@ -36,7 +36,7 @@ impl Control {
         self.groups.offsets()
     }
 
-    /// Gives the coordinator the present time.
+    /// Updates the coordinator's clock.
     fn wind(&mut self) {
         let (at, wall_ms) = self.wall;
         let since_ms = i64::try_from(self.now.since(at).as_millis()).unwrap_or(0);
@@ -58,7 +58,7 @@ impl Control {
         self.groups.on_answer(number, answer);
     }
 
-    /// Lets the coordinator know of the committed metadata. `has_deleted` says whether topics were deleted.
+    /// Passes the committed metadata to the coordinator. `has_deleted` is true if topics were deleted.
     pub(super) fn look_at_groups(&mut self, has_deleted: bool) {
         let takes_part = match self.phase {
             Phase::Assigning { .. } | Phase::Joining { .. } | Phase::Serving | Phase::Leaving { .. } => true,
@@ -75,7 +75,7 @@ impl Control {
         }
     }
 
-    /// Does what the coordinator has to do now, and passes on its replies and operations.
+    /// Runs the coordinator's expired timers, and forwards its replies and shard operations.
     pub(super) fn work_groups(&mut self) {
         self.wind();
         if self.groups.poll_timeout().is_some_and(|at| at <= self.now) {
@@ -98,7 +98,7 @@ impl Control {
         }
     }
 
-    /// Returns a command with the states of groups that are to be stored.
+    /// Returns a command that stores pending group state changes.
     pub(super) fn group_command(&mut self, room: usize, is_first: bool) -> Option<Command> {
         let changes = self.groups.changes(&mut Entropy(&mut self.entropy), room, is_first);
         (!changes.is_empty()).then(|| Command::ChangeGroups { node: self.node(), changes })

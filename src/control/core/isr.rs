@@ -1,8 +1,8 @@
 //! Proposes the ISR changes of this node's partition leaders to the metadata log.
 //!
-//! Control core, pure. Proposals that arrive while an entry is in flight go into the next entry
-//! together, and only the latest one of each partition is kept. The committed ISR reaches the shard with
-//! the image. A shard is told directly only of proposals that will definitely not be committed (R10).
+//! Control core, pure. Proposals that arrive while an entry is in flight go into the next entry together, and only the
+//! latest one of each partition is kept. The committed ISR reaches the shard with the image. A shard is notified
+//! directly only of proposals that will definitely not be committed (R10).
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use highwater_metadata::command::{AlterIsr, Command, IsrOfTopic, NewIsr};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Refusal, Why};
 
-/// ISR proposals of this node. Each of its partitions has at most one that waits and one in flight.
+/// This node's ISR proposals: at most one pending and one in flight per partition.
 #[derive(Debug, Default)]
 pub(super) struct IsrProposals {
     waiting: BTreeMap<PartitionId, IsrChange>,
@@ -37,8 +37,8 @@ impl IsrProposals {
         self.waiting.is_empty()
     }
 
-    /// Returns a command with as many waiting proposals as fit into `bytes_max`. Proposals for an older state of a
-    /// partition than the one in the image are dropped, because their shards get the newer state.
+    /// Returns a command with as many pending proposals as fit into `bytes_max`. A proposal based on an outdated
+    /// partition state is dropped, because its shard receives the newer state from the image.
     pub(super) fn command(
         &mut self,
         node: NodeId,
@@ -80,7 +80,7 @@ impl IsrProposals {
         (!alter.topics.is_empty()).then_some(Command::AlterIsr(alter))
     }
 
-    /// Puts the proposals of a failed entry back, except where a newer one waits.
+    /// Requeues the proposals of a failed entry, except for partitions with a newer pending proposal.
     pub(super) fn on_failed(&mut self) {
         for change in std::mem::take(&mut self.proposed) {
             self.waiting.entry(change.partition).or_insert(change);

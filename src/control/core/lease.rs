@@ -1,4 +1,4 @@
-//! Keeps this node's leadership lease, and as the leader of the metadata log grants leases to other nodes.
+//! Renews this node's leadership lease. On the Raft leader, also grants leases to other nodes.
 
 use highwater_shards::mail::FromControl;
 use highwater_shards::time::Instant;
@@ -8,7 +8,7 @@ use crate::io::{LeaseId, Output};
 use crate::lease::{Asking, Standing, may_grant};
 
 impl Control {
-    /// Asks the leader of the metadata log for the next lease. If that is this node, it decides itself, by `standing`.
+    /// Requests a lease renewal from the Raft leader. If this node is the leader, it decides locally from `standing`.
     pub(super) fn renew_lease(&mut self, standing: Option<Standing>) {
         let Some(epoch) = self.this().filter(|info| !info.fenced).map(|info| info.epoch) else { return };
         let asking = Asking { node: self.node(), epoch };
@@ -35,7 +35,7 @@ impl Control {
         self.leads() && may_grant(&self.image, self.config.lease, standing, asking, is_being_fenced)
     }
 
-    /// Registers that the lease was granted which this node asked for at `asked`.
+    /// Records a granted lease. `asked` is the time at which this node requested it.
     pub(super) fn on_leased(&mut self, asked: Instant) {
         self.lease = self.lease.max(Some(self.config.lease.lease_of(asked)));
         self.tell_lease();

@@ -1,11 +1,11 @@
 //! The control core's state machine: it turns requests into proposals for the metadata log,
 //! applies committed entries to the image, and sends each shard the changes to its partitions.
 //!
-//! Control core, pure. At most one proposal is in flight; requests that arrive meanwhile share the next entry,
-//! and so its flush. Every node plans proposals on its own image, whichever node leads the log; conflicts are
-//! resolved when entries are applied. Before a shard is told that it owns a partition, this is stored durably.
-//! A request is answered once every shard has applied the change. The shard that the request came from is an
-//! exception: it handles messages in order, so it is enough to send it the change before the reply.
+//! Control core, pure. At most one proposal is in flight; requests that arrive meanwhile share the next entry, and so
+//! its flush. Every node plans proposals on its own image, whichever node leads the log; conflicts are resolved when
+//! entries are applied. A partition's placement is made durable before it is sent to the owning shard. A request is
+//! answered once every shard has applied the change. The shard that the request came from is an exception: it handles
+//! messages in order, so it is enough to send it the change before the reply.
 
 mod gather;
 mod groups;
@@ -82,8 +82,8 @@ pub struct ControlStats {
     pub commits: u64,
     /// Number of times that this node, as the controller, proposed to fence another node.
     pub fences: u64,
-    /// How many leader elections in existing partitions were committed
-    /// after this node's shards got their first assignments.
+    /// Number of leader elections committed for existing partitions since this node's shards
+    /// got their first assignments.
     pub elections: u64,
     /// Number of elections of a leader that may lack acknowledged records.
     pub elections_unclean: u64,
@@ -103,8 +103,7 @@ pub struct Control {
     /// All committed metadata, and the placement of this node's
     /// partitions on its shards. The placement may not be durable yet.
     image: Image,
-    /// Whether this incarnation has registered. If it has, but
-    /// the image does not contain the node, the node was removed.
+    /// Whether this incarnation has registered. A registered node that is missing from the image was removed.
     is_registered: bool,
     /// Leader of the metadata log; nothing is proposed while there is none.
     leader: Option<NodeId>,
@@ -124,7 +123,7 @@ pub struct Control {
     /// The wall clock, in ms since the epoch, and when it was read.
     wall: (Instant, i64),
     groups: Coordinator,
-    /// Who waits for a reply of the coordinator.
+    /// The sender of each pending request to the group coordinator.
     group_askers: BTreeMap<AskId, Asker>,
     group_ask_last: u64,
     liveness: Liveness,
@@ -132,11 +131,11 @@ pub struct Control {
     fencing: BTreeSet<NodeId>,
     load: ShardLoad,
     shards: Vec<Shard>,
-    /// How long the shards may take to stop; `None` until the node is told to stop.
+    /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// Requests that wait for a place in the next entry.
+    /// Requests queued for the next entry.
     queue: VecDeque<RequestNo>,
     /// Requests that wait for a producer id.
     id_queue: VecDeque<RequestNo>,
@@ -145,8 +144,8 @@ pub struct Control {
     proposal_next: ProposalId,
     retry: Retry,
     gather: Gather,
-    /// Replies that wait until the shards have applied a revision, indexed
-    /// by that revision. [`Self::is_known`] tells when they can be sent.
+    /// Replies that wait until the shards have applied a revision, indexed by that revision. [`Self::is_known`]
+    /// decides when they can be sent.
     replies: BTreeMap<Revision, Vec<(RequestNo, Reply)>>,
     publications: Publications,
     timers: TimerTable<Timer>,
@@ -173,7 +172,7 @@ enum Phase {
     Leaving {
         left: Option<Revision>,
     },
-    /// Stays up a moment longer, so that clients learn from this node who leads now.
+    /// Stays up a moment longer, so that clients can learn the new leaders from this node.
     Lingering,
     /// Waits until every shard has stopped. If `assigned` is false, the shards never got partitions and get none now,
     /// because the image may still describe an earlier incarnation of this node.
@@ -188,8 +187,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Partitions in the shard's recovered journal. `None` before the
-    /// recovery, and again after they were compared with the placements.
+    /// Partitions in the shard's recovered journal. `None` before recovery, and after
+    /// reconciliation with the placements.
     recovered: Option<Vec<PartitionId>>,
     applied: Revision,
     stopped: bool,
@@ -545,7 +544,7 @@ impl Control {
         }
     }
 
-    /// Answers the request; items without a result get the refusal.
+    /// Answers the request, using `refusal` for every item that has no result yet.
     fn give_up(&mut self, no: RequestNo, refusal: &Refusal) {
         let Some(asked) = self.requests.get_mut(&no) else { return };
         let reply = match asked.plan.take() {
@@ -636,8 +635,8 @@ impl Control {
         }
     }
 
-    /// Whether every shard acts on the revision by the time the reply reaches the client. The shard that the request
-    /// came from handles messages in order, so it is enough to send it the revision before the reply.
+    /// Whether every shard will have applied `revision` by the time the reply reaches the client. The shard that the
+    /// request came from handles messages in order, so it is enough to send it the revision before the reply.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.asker) {
             Some(Asker::Session { shard, .. }) => Some(shard),

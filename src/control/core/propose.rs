@@ -2,7 +2,7 @@
 //!
 //! Control core, pure. Commands are first applied to a copy of the image, the draft. So a request sees the changes of
 //! earlier ones in the same entry, and a request that changes nothing is answered without the log. Results from the
-//! draft count only if the entry is committed and then has the same outcomes.
+//! draft are valid only if the entry is committed with the outcomes that the draft predicted.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(super) struct Proposed {
     /// Whether a snapshot has arrived after the entry was proposed. If
     /// so, it may stay unknown whether the snapshot includes the entry.
     pub(super) in_doubt: bool,
-    /// Expected outcomes of the entry's commands. They are right unless an entry of another node is committed first.
+    /// Expected outcomes of the entry's commands. They hold unless an entry of another node is committed first.
     drafted: Vec<Outcome>,
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
@@ -52,17 +52,15 @@ enum Own {
     Fence,
 }
 
-/// A request that has commands in the entry, or whose results rely on it.
+/// A request that has commands in the entry, or whose results depend on the entry's outcome.
 #[derive(Debug)]
 struct InEntry {
     no: RequestNo,
     /// Whether earlier entries held other parts of the request.
     goes_on: bool,
-    /// The request's commands in the entry. Each is given by its index in the
-    /// entry, with the indexes of the request's items that it carries out.
+    /// `(index in the entry, indexes of the request items covered)` for each of the request's commands.
     steps: Vec<(usize, Vec<usize>)>,
-    /// Steps of the request that are left out of the entry, because they change nothing
-    /// if the entry has the expected outcomes. Each comes with its own expected outcome.
+    /// Steps omitted from the entry because they are no-ops if it commits as drafted, each with its expected outcome.
     held: Vec<(Step, Outcome)>,
 }
 
@@ -101,7 +99,7 @@ impl Draft {
         self.entry.commands.is_empty()
     }
 
-    /// Whether the step still fits into the entry. A first command always does: plans keep their commands small enough.
+    /// Whether the step still fits into the entry. The first command always fits: plans keep commands small enough.
     fn has_room(&self, step: &Step) -> bool {
         self.is_empty()
             || (self.bytes + step.weight <= ENTRY_BYTES_MAX
@@ -110,7 +108,7 @@ impl Draft {
 }
 
 impl Control {
-    /// Starts the next proposal when none is in flight and something waits.
+    /// Starts the next proposal when none is in flight and work is pending.
     pub(super) fn propose_next(&mut self) {
         let over = matches!(self.phase, Phase::Stopping { .. } | Phase::Over);
         if self.proposal.is_some() || self.leader.is_none() || over {
@@ -258,7 +256,7 @@ impl Control {
         self.publications.changes_waiting() >= CHANGES_WAITING_MAX
     }
 
-    /// Plans waiting requests against the draft, as many as the entry has room for.
+    /// Plans queued requests against the draft until the entry is full.
     fn take_requests(&mut self, draft: &mut Draft, proposed: &mut Proposed) {
         while let Some(&no) = self.queue.front() {
             let goes_on = self.requests[&no].plan.is_some();
@@ -281,7 +279,7 @@ impl Control {
         }
     }
 
-    /// Adds the steps of a request to the draft. Returns `false` when the entry is full before all are in it.
+    /// Adds the steps of a request to the draft. Returns `false` if they do not all fit into the entry.
     fn take_request(&mut self, draft: &mut Draft, part: &mut InEntry) -> bool {
         let node = self.node();
         let asked = self.requests.get_mut(&part.no).expect("what is queued was not answered");
@@ -460,7 +458,7 @@ impl Control {
         self.wait_to_retry(now);
     }
 
-    /// Delays the node's own proposals after a failure, longer after each one.
+    /// Delays the node's own proposals after a failure, with increasing backoff.
     fn wait_to_retry(&mut self, now: Instant) {
         let wait = RETRY_MIN.saturating_mul(1 << self.retry.failures.min(10)).min(RETRY_MAX);
         // The jitter adds up to half of the delay, so that nodes do not all retry at the same time.

@@ -1,8 +1,8 @@
 //! Sends the shards their partitions: all of them at the start, then what each committed entry changes.
 //!
-//! Control core, pure. Before a shard is told that it owns a partition, this is stored durably.
-//! Changes that wait for the storage, or for shards that have not applied earlier changes, are
-//! merged. This bounds the backlog, and every shard still sees revisions in order.
+//! Control core, pure. A partition's placement is made durable before it is sent to the owning shard. Pending changes
+//! are merged while placements are being stored or shards have yet to apply earlier changes. This bounds the backlog,
+//! and every shard still sees revisions in order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,16 +23,15 @@ use highwater_metadata::topic_config::{TopicDefaults, partition_config};
 struct Batch {
     view: Arc<Image>,
     assign: BTreeSet<PartitionId>,
-    /// Partitions to give up, each with the shard that does so.
-    /// Several shards may hold an old log of the same partition.
+    /// Partitions to unassign, each with its shard. Several shards may hold an old log of the same partition.
     unassign: BTreeSet<(PartitionId, ShardId)>,
     /// Placements that must be durable before the batch is sent.
     keep: Placements,
 }
 
 impl Batch {
-    /// Merges a later batch into this one. A single message cannot give up a partition
-    /// and assign it again, so a later batch that would cause this is returned.
+    /// Merges `later` into this batch. Returns `Err(later)` if it assigns a partition that this batch unassigns,
+    /// because one message cannot do both.
     fn merge(&mut self, later: Self) -> Result<(), Self> {
         if self.unassign.iter().any(|(id, _)| later.assign.contains(id)) {
             return Err(later);
@@ -113,9 +112,9 @@ impl Control {
         self.push_publication(all, strays.into_iter().collect(), changes);
     }
 
-    /// Compares placements with the logs that the shards hold. The logs decide: a log can outlive a placement that
-    /// was never stored, and logs move to other shards when the node starts with another number of shards. Logs of
-    /// partitions that have no replica on this node any more, such as those of deleted topics, are given up.
+    /// Compares placements with the logs that the shards hold. The logs take precedence: a log can outlive a placement
+    /// that was never stored, and logs move to other shards when the node starts with a different number of shards.
+    /// Logs of partitions that have no replica on this node any more, such as those of deleted topics, are unassigned.
     fn reconcile(&mut self) -> Result<Reconciled, ControlFatal> {
         let mut changes = Vec::new();
         let mut held: BTreeMap<PartitionId, Vec<ShardId>> = BTreeMap::new();
@@ -350,7 +349,7 @@ impl Control {
     }
 }
 
-/// Changed placements, and the partitions that shards give up.
+/// Changed placements, and the partitions to unassign from shards.
 #[derive(Debug, Default)]
 struct Moved {
     changes: Placements,

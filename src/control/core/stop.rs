@@ -1,16 +1,16 @@
 //! Stops a node in four steps:
 //!
 //! 1. It hands leadership over to other nodes.
-//! 2. It stays up a moment to tell clients who leads now.
+//! 2. It stays up a moment so that clients can learn the new leaders.
 //! 3. It stops its shards, which flush.
 //! 4. It fences itself, so that the other nodes need not detect its absence.
 //!
-//! Without the second step, clients hear of the new leaders only from other nodes, together
-//! with the news that this node is gone. librdkafka 2 then forgets the node and all partitions
-//! that it believes to be there, and asks for their new leaders only a second later.
+//! Without the second step, clients learn of the new leaders only from other nodes, together with the news that this
+//! node is gone. librdkafka 2 then forgets the node and all partitions that it believes to be there, and requests their
+//! new leaders only a second later.
 //!
-//! Control core, pure. Each step has a time limit. What the log does not
-//! commit in time is left to the other nodes, which fence a silent node.
+//! Control core, pure. Each step has a timeout. If a step is not committed in time, the other nodes complete the work
+//! by fencing the unresponsive node.
 
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ impl Control {
         }
     }
 
-    /// Ends the control core and reports which shards are late.
+    /// Stops the control core and reports which shards missed the shutdown deadline.
     pub(super) fn end(&mut self) {
         let late: Vec<_> = self.shard_ids().filter(|id| !self.shards[usize::from(id.0)].stopped).collect();
         // If another incarnation has registered, this one must not report a clean stop.

@@ -52,8 +52,8 @@ impl Founders {
         self.0.iter().find(|member| member.node == node)
     }
 
-    /// Returns the id of the cluster that these founders create. It follows
-    /// from their ids and disks, so each of them computes the same one.
+    /// Returns the id of the cluster that these founders create. It is derived from their node and disk ids, so every
+    /// founder computes the same id.
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId(self.hash(b"highwater-cluster", |_, _| {}))
     }
@@ -69,8 +69,8 @@ impl Founders {
         }))
     }
 
-    /// Hashes the members without a secret key. Disk ids are random, and a node
-    /// that can choose one knows the cluster's secret, so 128 bits suffice.
+    /// Hashes the members without a secret key. 128 bits suffice: disk ids are random, and any node that could choose
+    /// its disk id already knows the cluster's secret.
     fn hash(&self, purpose: &[u8], more: impl Fn(&mut SipHasher24, &Member)) -> u128 {
         let mut hasher = SipHasher24::new();
         hasher.write(purpose);

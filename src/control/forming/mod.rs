@@ -1,24 +1,24 @@
 //! Cluster formation: a node with an empty disk founds a cluster together with all other seeds, or joins one.
 //!
-//! Control core, pure: it resolves no names and opens no connections. It never founds a second cluster.
-//! [`Forming`] asks the seeds who they are, round after round, until one of three things is certain:
+//! Control core, pure: it resolves no names and opens no connections. It never founds a second cluster. [`Forming`]
+//! requests the seeds' identities in rounds, until one of three things is certain:
 //!
-//! - A seed is in a cluster: join it. If this very disk is among that
-//!   cluster's founders, take part in founding it, with the same members.
-//! - All seeds answered, know no cluster, and *propose exactly the same founders as this node
-//!   did before it asked*: found the cluster with them. One round to learn who is there is not
-//!   enough. If a seed's disk is wiped between its answers to two other seeds, one of them
-//!   knows the old disk and the other the new one, and each would found a cluster of its own.
+//! - A seed is in a cluster: join it. If this node's current disk is among that cluster's founders, take part in
+//!   founding it, with the same members.
+//! - All seeds answered, are in no cluster, and *propose exactly the same founders as this node did before sending
+//!   its requests*: found the cluster with them. A single discovery round is not enough. If a seed's disk is wiped
+//!   between its answers to two other seeds, one of them knows the old disk and the other the new one, and each
+//!   would found a cluster of its own.
 //! - No further round can help: the result is [`Fatal`].
 //!
-//! Why at most one cluster is founded: a node proposes one set of founders at a time, and counts only answers
-//! to questions that it asked after it began to propose that set. Suppose node x founded a cluster with the
-//! set S, and node y another one with the set T, both on disks that still exist. Then x saw y propose S after
-//! x had switched to S for good, and y saw x propose T after y had switched to T for good. So y switched to T
-//! after x had switched to S, and x switched to S after y had switched to T: a contradiction. Sets that
-//! contain a disk from before a wipe, or from after it, are ordered in the same way.
+//! Why at most one cluster is founded: a node proposes one set of founders at a time, and counts only responses to
+//! requests that it sent after it began to propose that set. Suppose node x founded a cluster with the set S, and node
+//! y another one with the set T, both on disks that still exist. Then x saw y propose S after x had switched to S for
+//! good, and y saw x propose T after y had switched to T for good. So y switched to T after x had switched to S, and x
+//! switched to S after y had switched to T: a contradiction. Sets that contain a disk from before a wipe, or from after
+//! it, are ordered in the same way.
 //!
-//! No state of a formation has to survive a crash: a restarted node proposes anew. Only its result is stored.
+//! No formation state has to survive a crash: a restarted node proposes anew. Only the result is stored.
 
 mod identity;
 mod rounds;
@@ -48,19 +48,19 @@ pub const SEEDS_MAX: usize = 9;
 pub const HOST_BYTES_MAX: usize = 253;
 /// Maximum number of addresses of one seed. Answers from further addresses are ignored.
 pub const ADDRESSES_MAX: usize = 16;
-/// Time limit of a round. The driver's limit for a single question is shorter.
+/// Timeout of a round. The driver's timeout for a single request is shorter.
 pub const ROUND_TIME_MAX: Duration = Duration::from_secs(5);
-/// Time limit of a request to join; a leader may have to be elected first.
+/// Timeout of a join request; a leader may have to be elected first.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
-/// The first pause between rounds. It doubles after each round, up to [`PAUSE_MAX`].
-/// The actual pause is random, from half of this length to all of it.
+/// Initial backoff between rounds. It doubles after each round, up to [`PAUSE_MAX`]. With jitter, the actual
+/// pause is 50 to 100 % of the backoff.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a node retries when it is rejected because the cluster knows it with
-/// another disk. Some seeds may not have heard yet that the old disk is lost.
+/// How long a node retries after being rejected for a disk id mismatch. Some seeds may not
+/// know yet that the old disk is lost.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
-/// Time until a node first reports what it waits for, and minimum time between two reports that differ.
+/// Delay before a node first reports why it is waiting; also the minimum interval between differing reports.
 const SAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum time until a node repeats an unchanged report.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
@@ -98,13 +98,13 @@ pub enum Standing {
 pub struct FormingConfig {
     /// This node, with its advertised address. A seed with the same address is this node itself.
     pub member: Member,
-    /// The configured seeds. This node may be missing among them: it is a seed when all others name it.
+    /// The configured seeds. Even if the list omits this node, it counts as a seed when all other seeds list it.
     pub seeds: Vec<Endpoint>,
     /// Seeds the jitter between rounds and the choice of the member to join through.
     pub seed: u64,
 }
 
-/// Identifies a question to a peer; never reused within one incarnation of a node.
+/// Identifies a request to a peer; never reused within one incarnation of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CallId(pub u64);
 
@@ -114,7 +114,7 @@ pub enum Input {
     /// The time that `poll_timeout` returned has come.
     Timeout,
     /// The result of [`Output::Ask`]: one [`Heard`] for each address that the name resolves to now, at most
-    /// [`ADDRESSES_MAX`] of them. If the name has no address, the text says why.
+    /// [`ADDRESSES_MAX`] of them. If the name has no address, the error gives the reason.
     Heard {
         /// The id from the [`Output::Ask`] that is answered.
         call: CallId,
@@ -130,11 +130,11 @@ pub enum Input {
     },
     /// Another node sent [`wire::CALL_WHO`] to this node, which shows that the sender is running.
     AskedBy(NodeId),
-    /// An operator names another node to join through, besides the seeds. Only the last one named counts.
+    /// An operator supplied an address to join through, besides the seeds. It replaces any address supplied earlier.
     JoinThrough(Endpoint),
 }
 
-/// The result of asking one address.
+/// The result of an identity request to one address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Heard {
     /// The node at the address answered with its identity.
@@ -143,7 +143,7 @@ pub enum Heard {
     Myself,
     /// The nodes authenticated each other, and one of them refused to continue.
     Rejected(Rejection),
-    /// The node was not reached, or its answer was not understood; the text says why.
+    /// The node was unreachable or its response was invalid, for the given reason.
     Failed(String),
 }
 
@@ -152,7 +152,7 @@ pub enum Heard {
 pub enum Rejection {
     /// The other node has the same id as this node, but another disk.
     SameNodeId,
-    /// The cluster knows this node with another disk.
+    /// The cluster has a different disk id on record for this node.
     DiskReplaced,
 }
 
@@ -163,7 +163,7 @@ pub enum Output {
     Ask {
         /// The id to pass back in [`Input::Heard`].
         call: CallId,
-        /// The host and port to ask.
+        /// The host and port to query.
         seed: Endpoint,
     },
     /// Send [`wire::CALL_JOIN`]; answer with [`Input::JoinAnswered`].
@@ -193,7 +193,7 @@ pub enum Output {
         /// The nodes that created the cluster; empty if a standalone node created it.
         founders: Founders,
     },
-    /// Log what this node waits for. The rate of this output is limited.
+    /// Log why this node is waiting. This output is rate-limited.
     Waiting(String),
     /// The node must not go on. This is the last output.
     Fatal(Fatal),
@@ -215,7 +215,7 @@ pub enum Fatal {
         /// The other node's address.
         at: Endpoint,
     },
-    /// The cluster knows this node with another disk: the data directory was emptied or replaced.
+    /// The cluster has a different disk id on record for this node: the data directory was emptied or replaced.
     #[error(
         "{} knows node {node} with another disk: this data directory was emptied or replaced. Put the old one back; or, if it \
          is lost, accept this one with `highwater cluster replace {node}` on a running node, then start this node again",
@@ -271,7 +271,7 @@ enum Phase {
     Pausing,
     /// Waits until all seeds have answered, or for the timer.
     Asking(Vec<AskedNode>),
-    /// Waits for the answer to the request to join, or for the timer.
+    /// Waits for the join response, or for the timer.
     Joining {
         call: CallId,
         cluster: ClusterId,
@@ -293,11 +293,11 @@ pub struct Forming {
     rng: Xoshiro256PlusPlus,
     phase: Phase,
     timer: Instant,
-    /// The founders that this node proposes to nodes that ask; changes only between rounds.
+    /// The founders that this node proposes in its responses; changes only between rounds.
     proposal: Option<Founders>,
     pause: Duration,
-    /// Nodes that answered in the last round, or sent a question to this node after it. Both require the cluster's
-    /// secret, so there are no more of them than the cluster has nodes.
+    /// Nodes that responded in the last round or have since sent this node a request. Both require the cluster's
+    /// secret, so the set is bounded by the cluster's size.
     heard: BTreeSet<NodeId>,
     call_next: u64,
     outputs: VecDeque<Output>,

@@ -1,4 +1,4 @@
-//! Evaluates one round of questions to the seeds. Pure: the verdict depends on the answers alone.
+//! Evaluates one round of identity requests to the seeds. Pure: the verdict depends only on the responses.
 
 use highwater_shards::ids::NodeId;
 
@@ -6,13 +6,13 @@ use super::identity::{ClusterId, Digest, Founders, Member, show};
 use super::{CallId, Fatal, Heard, Rejection, SEEDS_MAX, Standing, Who};
 use highwater_metadata::image::Endpoint;
 
-/// An address that is asked in this round, and the answers from it.
+/// An address queried in this round, and its responses.
 #[derive(Debug)]
 pub(super) struct AskedNode {
     target: Endpoint,
     /// Whether the address is a seed. Any other address was named by an operator, and serves only for joining.
     is_seed: bool,
-    /// The question that was sent, or `None` if the address is that of this node, which does not ask itself.
+    /// Id of the request sent; `None` for this node's own address, which is not queried.
     pub(super) call: Option<CallId>,
     heard: Option<Result<Vec<Heard>, String>>,
 }
@@ -52,27 +52,27 @@ impl AskedNode {
 #[derive(Debug)]
 pub(super) enum Verdict {
     Fatal(Fatal),
-    /// Other nodes have already created a cluster, and this node is among its founders with this very disk.
+    /// Other nodes have already created a cluster, and this node is among its founders with its current disk.
     Founded {
         cluster: ClusterId,
         founders: Founders,
     },
-    /// There is a cluster to join. The nodes in `through` are in it.
+    /// A cluster exists, and can be joined through the members in `through`.
     Formed {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed answered, and none is in a cluster. `agree` is the
-    /// proposal of the other seeds, if all of them make the same one.
+    /// Every seed answered, and none is in a cluster. `agree` is the proposal of the other
+    /// seeds, if they are unanimous.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,
     },
-    /// Another round is needed. The text says what keeps this node out of a cluster.
+    /// Another round is needed. The text explains why this node is not in a cluster yet.
     Waiting(String),
 }
 
-/// `may_found` says whether this node may be a founder if its own seeds leave it out.
+/// Evaluates a round. `may_found` allows this node to be a founder even if its own seed list omits it.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
@@ -121,7 +121,7 @@ fn mistaken_identity(me: &Member, who: &Who) -> Option<Fatal> {
     }
 }
 
-/// Decides what to do when a node that answered is in a cluster; `None` when none is.
+/// Returns the verdict if any responding node is already in a cluster; otherwise `None`.
 fn join_or_found_with(me: &Member, asked: &[AskedNode]) -> Option<Verdict> {
     let formed = asked.iter().flat_map(AskedNode::nodes).filter_map(|who| match &who.standing {
         Standing::Formed { cluster, founders } => Some((who, *cluster, founders)),
@@ -202,8 +202,8 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     }
 }
 
-/// Returns the only node that a seed's name leads to, and the node's proposal.
-/// The error says why this seed cannot take part in founding a cluster.
+/// Returns the only node that a seed's name resolves to, and the node's proposal. The error explains why this seed
+/// cannot take part in founding a cluster.
 fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Member, Option<Digest>), String> {
     let name = show(&asked.target);
     let mut found: Option<(&Member, Option<&Who>)> = None;
@@ -262,7 +262,7 @@ fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Memb
     Ok((member.clone(), *proposes))
 }
 
-/// Returns the seeds and `node`, which may be among them already.
+/// Returns `seeds` with `node` added, unless it is already listed.
 fn with(seeds: &[Endpoint], node: &Endpoint) -> Vec<Endpoint> {
     seeds.iter().chain(Some(node).filter(|node| !seeds.contains(node))).cloned().collect()
 }

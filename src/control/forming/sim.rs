@@ -14,11 +14,11 @@ use highwater_metadata::image::DiskId;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Planted {
     Nothing,
-    /// Every answer repeats the asker's own proposal, so that nodes create a cluster after one round.
+    /// Every response echoes the requester's proposal, so that nodes create a cluster after one round.
     AgreeAtOnce,
     /// A node knows only those seeds that run when it starts.
     FewerSeeds,
-    /// A node in a cluster answers as if it were in none, with the asker's own proposal.
+    /// A cluster member responds as if it were in no cluster, and echoes the requester's proposal.
     FormedLooksFresh,
 }
 
@@ -62,7 +62,7 @@ struct Node {
     formed: Option<(ClusterId, Founders)>,
     /// When and why the node last ended with an error.
     fatal: Option<(Instant, Fatal)>,
-    /// Questions that the driver still waits for, each with the node that it went to.
+    /// The driver's requests in flight, each with its destination node.
     open: BTreeMap<CallId, usize>,
     /// Time for which the driver's only timer is set.
     wake: Option<Instant>,
@@ -175,7 +175,7 @@ impl World {
         (self.quiet || !lost).then_some(delay)
     }
 
-    /// Runs with faults, then without them, and says what is wrong.
+    /// Runs with faults, then without them, and returns any violation found.
     pub(super) fn run(&mut self) -> Result<(), String> {
         let faults_end = Instant::ZERO + self.plan.late + 12 * SECOND;
         self.run_until(faults_end)?;
@@ -464,7 +464,7 @@ impl World {
         self.nodes.iter().all(|node| node.formed.is_some())
     }
 
-    /// Returns the times at which a node reported what it waits for, with the reports.
+    /// Returns `(time, text)` for each of the node's reports of why it is waiting.
     pub(super) fn waited(&self, node: usize) -> &[(Instant, String)] {
         &self.nodes[node].waited
     }

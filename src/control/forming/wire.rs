@@ -1,6 +1,6 @@
-//! Messages between nodes about forming a cluster and joining it, as bytes.
+//! The wire format of the messages for forming and joining a cluster.
 //!
-//! Pure. Every body is in an envelope; what a peer sent is bounded and checked before anyone acts on it.
+//! Pure. Every body is in an envelope; a peer's input is bounded and validated before use.
 
 use highwater_shards::ids::NodeId;
 use serde::de::DeserializeOwned;
@@ -11,9 +11,9 @@ use super::{HOST_BYTES_MAX, SEEDS_MAX, Who};
 use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::{DiskId, Endpoint};
 
-/// The call that asks a node who it is. It has no body, and is answered with a [`Who`].
+/// The call that requests a node's identity. It has no body, and is answered with a [`Who`].
 pub const CALL_WHO: u16 = 0x0201;
-/// The call that asks to join a cluster. Its body is a [`Joining`] of the caller, and the answer is a [`JoinAnswer`].
+/// The join request. Its body is the caller's [`Joining`], and the response is a [`JoinAnswer`].
 pub const CALL_JOIN: u16 = 0x0202;
 /// A [`CALL_JOIN`] that its receiver forwards to the leader.
 pub const CALL_JOIN_FORWARDED: u16 = 0x0203;
@@ -25,10 +25,10 @@ const WHO: Schema = Schema { name: "answer about a node's identity", kind: 0x020
 const JOINING: Schema = Schema { name: "request to join", kind: 0x0202, schema: 1 };
 const ANSWER: Schema = Schema { name: "answer to a request to join", kind: 0x0203, schema: 1 };
 
-/// A request of a node to join the cluster, or a member's report of its current address. Sending it again does no harm.
+/// A node's request to join the cluster, or a member's report of its current address. Safe to retry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Joining {
-    /// The id, disk and current address of the node that asks.
+    /// The id, disk and current address of the requesting node.
     pub member: Member,
     /// Whether the node may vote.
     pub voter: bool,
@@ -39,7 +39,7 @@ pub struct Joining {
 /// The answer to a [`Joining`]. New variants are added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum JoinAnswer {
-    /// The node is a member now, with the disk that it named.
+    /// The node is a member now, with the disk id from its request.
     Welcome {
         /// The cluster that admitted the node.
         cluster: ClusterId,
@@ -48,7 +48,7 @@ pub enum JoinAnswer {
     },
     /// The request cannot be handled for the time being: there is no leader, or another change is in progress.
     NotNow(String),
-    /// The node will not become a member, however often it asks.
+    /// The node is refused permanently; retrying will not help.
     Refused(Refused),
 }
 

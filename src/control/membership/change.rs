@@ -15,12 +15,12 @@ pub const CALL_CHANGE: u16 = 0x0302;
 const CHANGE: Schema = Schema { name: "change of the members", kind: 0x0302, schema: 1 };
 const CHANGED: Schema = Schema { name: "answer to a change of the members", kind: 0x0303, schema: 1 };
 
-/// A change that an operator asks for. Repeating it does no harm. New variants are added at the end.
+/// A membership change that an operator requests. Safe to retry. New variants are added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
     /// Sent to a node that is in no cluster: join the cluster of the node at this address.
     JoinThrough(Endpoint),
-    /// Remove the node. This takes several steps, which go on after the answer.
+    /// Remove the node. This takes several steps, which continue after the response.
     Remove(NodeId),
     /// Transfer the leadership of the metadata log to this voter or, with `None`, to any other one.
     TransferLeader(Option<NodeId>),
@@ -30,7 +30,7 @@ pub enum Change {
     Replace(NodeId),
 }
 
-/// The answer to a [`Change`]: a text that says what was done, or why nothing was done.
+/// The response to a [`Change`]: a description of the action taken, or the reason for refusal.
 pub type Changed = Result<String, Unchanged>;
 
 /// Why a [`Change`] was not made.

@@ -1,4 +1,4 @@
-//! Decides how the leader of the metadata log should change the log's members next, above all which of them vote.
+//! Decides the Raft leader's next membership change for the metadata log, mainly which nodes are voters.
 //!
 //! Control core of the leader, pure. [`next`] looks at the current members and returns one change, or none when nothing
 //! is to be done; the driver makes the change and calls [`next`] again. The result depends on the arguments alone, so a
@@ -6,11 +6,11 @@
 //!
 //! Rules, the most important one first:
 //!
-//! 1. A node that is asked to leave, leaves.
+//! 1. A node whose removal was requested leaves.
 //! 2. A leader whose disk is full lets another voter lead, because it accepts no changes itself.
-//! 3. The vote of a dead voter goes to a live node.
-//! 4. The number of voters is odd, because an even one tolerates no more failures than the odd one below it.
-//! 5. Otherwise, nobody's vote changes.
+//! 3. A live node replaces a dead voter.
+//! 4. The number of voters is odd, because `2n` voters tolerate no more failures than `2n - 1`.
+//! 5. Otherwise, the voters stay unchanged.
 
 pub mod change;
 
@@ -25,13 +25,13 @@ use highwater_metadata::image::{DiskId, Endpoint};
 
 /// Maximum number of nodes in a cluster, voters or not.
 pub const NODES_MAX: usize = 1024;
-/// A node that the leader has not heard from for this long counts as dead, and its vote may go to another node.
+/// A node without contact with the leader for this long counts as dead, and may be replaced as a voter.
 pub const DEAD_AFTER: Duration = Duration::from_secs(30);
-/// A node gets a vote or the leadership only if the leader has heard from it within this time.
+/// A node becomes a voter or the leader only if its last contact with the current leader is at most this old.
 pub const HEARD_WITHIN: Duration = Duration::from_secs(3);
-/// A node gets a vote only if its log is at most this many entries behind.
+/// A node becomes a voter only if its log is at most this many entries behind.
 pub const BEHIND_MAX: u64 = 1000;
-/// In a cluster of up to this many nodes, 3 vote by default; in a larger one, 5 do.
+/// Clusters of up to this many nodes have 3 voters by default; larger clusters have 5.
 const SMALL_CLUSTER: usize = 4;
 
 /// A member of the metadata log, as its leader sees it.
@@ -49,7 +49,7 @@ pub struct Node {
     pub may_vote: bool,
     /// Number of log entries that the node does not have yet; `None` while that is unknown.
     pub behind: Option<u64>,
-    /// Time since the leader last heard from the node; zero for the leader itself.
+    /// Time since the leader's last contact with the node; zero for the leader itself.
     pub silent: Duration,
 }
 
@@ -74,7 +74,7 @@ pub struct View {
     pub is_changing: bool,
     /// Whether an earlier leader left a change unfinished: the log is in joint consensus, and two sets of voters count.
     pub is_joint: bool,
-    /// How many nodes should vote; `None` lets the size of the cluster decide.
+    /// Target number of voters; `None` derives it from the cluster size.
     pub voters: Option<u32>,
     /// Nodes that are to leave the cluster.
     pub leaving: BTreeSet<NodeId>,
@@ -89,7 +89,7 @@ pub enum Step {
     SetVoters(BTreeSet<NodeId>),
     /// Transfers leadership to this voter, because the leader is to leave or has no space left.
     TransferLeader(NodeId),
-    /// Removes a node without a vote from the cluster.
+    /// Removes a learner from the cluster.
     Remove(NodeId),
 }
 
@@ -111,7 +111,7 @@ pub enum Obstacle {
     /// The node cannot lead, because it is a learner.
     #[error("node {0} does not vote on metadata, so it cannot lead; choose a voter")]
     NoVoter(NodeId),
-    /// The node cannot lead, because the leader has not heard from it within [`HEARD_WITHIN`].
+    /// The node cannot lead, because the leader has had no contact with it within [`HEARD_WITHIN`].
     #[error("node {0} has not been heard from lately, so it cannot become the leader; choose another voter")]
     Silent(NodeId),
 }
@@ -121,7 +121,7 @@ impl View {
         self.nodes.iter().filter(|(_, node)| node.votes).map(|(id, _)| *id).collect()
     }
 
-    /// Returns how many nodes should vote, if there are enough.
+    /// Returns the target number of voters, assuming enough eligible nodes.
     fn goal(&self) -> usize {
         let staying = self.nodes.keys().filter(|id| !self.leaving.contains(id)).count();
         match self.voters {
@@ -169,7 +169,7 @@ impl View {
         }
     }
 
-    /// Returns the voter that takes over leadership when no other was named: the one whose log is least behind.
+    /// Returns the default target of a leadership transfer: the voter whose log lags least.
     pub fn successor(&self) -> Option<NodeId> {
         let others = self.nodes.iter().filter(|(id, node)| {
             **id != self.leader && node.votes && node.silent < HEARD_WITHIN && !self.leaving.contains(id)
@@ -177,9 +177,9 @@ impl View {
         others.min_by_key(|(id, node)| (node.behind.unwrap_or(u64::MAX), **id)).map(|(id, _)| *id)
     }
 
-    /// Returns a voter that can replace a leader without disk space. Only a voter that has all
-    /// log entries can: this shows that it has space itself. Returns `None` unless a majority of
-    /// the voters has all entries, since otherwise a new leader could not commit anything either.
+    /// Returns a voter to replace a leader whose disk is full. The voter must have all log entries, which shows
+    /// that it has disk space. Returns `None` unless a majority of voters has all entries, since otherwise a new
+    /// leader could not commit either.
     fn successor_with_space(&self) -> Option<NodeId> {
         let has_space = |(id, node): &(&NodeId, &Node)| {
             **id != self.leader && node.votes && node.silent < HEARD_WITHIN && node.behind == Some(0)
@@ -270,8 +270,7 @@ pub enum Admission {
     Refuse(Refused),
 }
 
-/// Decides about a request to join. `was_here` tells whether a node of this id has
-/// ever been in the cluster. If it has and is no longer a member, it was removed, and
+/// Decides whether to admit a joining node. `was_here` is true if its id has ever been in the cluster. A removed member
 /// is refused: it may have voted, and with an empty disk it would vote a second time.
 pub fn admit(
     cluster: ClusterId,

@@ -36,14 +36,14 @@ pub struct Basis<'a> {
     pub node: NodeId,
 }
 
-/// What the control core needs to know of every request. A new kind of
-/// request is described here, and turned into commands in [`Plan::new`].
+/// The properties common to all requests. A new kind of request is described here, and turned
+/// into commands in [`Plan::new`].
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
     pub timeout: Duration,
     /// Whether the request is only to be validated, without any change.
     pub validate_only: bool,
-    /// The number of items that get a result each.
+    /// Number of items in the request; each gets its own result.
     items: usize,
     /// Makes the reply from the results of all items.
     reply: fn(Results) -> Reply,
@@ -132,15 +132,14 @@ pub struct Plan {
     slots: Vec<Option<Result<Done, Refusal>>>,
     /// Indexes of the items whose results rely on an entry that is not committed yet.
     tentative: Vec<usize>,
-    /// For an election, the partition of each item, or `None` while the partitions of a
-    /// request that names none are not known. `None` for other requests.
+    /// The partition of each item of an election request. `None` for other requests, and for an election without a
+    /// partition list until its partitions are determined.
     partitions: Option<Vec<PartitionRef>>,
     /// Steps that are still to be proposed, in order.
     steps: VecDeque<Step>,
 }
 
-/// One command of a plan. `slots` has the indexes of the request's items
-/// to which the command's results belong, in the order of the results.
+/// One command of a plan. `slots[i]` is the index of the request item that gets the command's `i`th result.
 #[derive(Debug)]
 pub struct Step {
     pub command: Command,
@@ -244,8 +243,8 @@ impl Plan {
         self.steps.pop_front()
     }
 
-    /// Puts back steps that would have changed nothing after an expected entry.
-    /// That entry did not come as expected, so they may change something after all.
+    /// Requeues steps that were no-ops in the draft. The entry did not commit as drafted, so
+    /// they may now have an effect.
     pub fn put_back(&mut self, held: Vec<(Step, Outcome)>) {
         for (step, _) in held.into_iter().rev() {
             self.steps.push_front(step);
@@ -430,7 +429,7 @@ fn resolve(topic: &TopicRef, image: &Image) -> Result<TopicId, Refusal> {
     Ok(id)
 }
 
-/// Refuses to delete or extend the topic of committed offsets, without which no group would find its own.
+/// Refuses to delete `__consumer_offsets` or add partitions to it: groups would no longer find their offsets.
 fn check_internal(id: TopicId, image: &Image) -> Result<(), Refusal> {
     if image.topic_by_id(id).is_some_and(|topic| &*topic.name == OFFSETS_TOPIC) {
         let words = format!("'{OFFSETS_TOPIC}' holds the offsets of consumer groups and stays as it is");
@@ -483,8 +482,8 @@ fn alter_configs(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_>) 
     pack.finish(plan);
 }
 
-/// Makes the checks that are not repeated when the change is applied: whether
-/// this node has room for the value, and whether every node knows the setting.
+/// Makes the checks that are not repeated when the change is applied: whether the value is within this node's limits,
+/// and whether every node supports the setting.
 fn check_values(changes: &[ConfigChange], basis: &Basis<'_>) -> Result<(), Refusal> {
     for change in changes {
         if let ConfigOp::Set(value) = &change.op {
@@ -499,12 +498,12 @@ fn level_of<'a>(settings: impl Iterator<Item = &'a String>) -> FeatureLevel {
     settings.map(|name| feature_level(name)).max().unwrap_or(FeatureLevel::FIRST)
 }
 
-/// Refuses a setting that not every node of the cluster knows.
+/// Refuses a setting unless every node of the cluster supports it.
 fn check_known_by_all(name: &str, image: &Image) -> Result<(), Refusal> {
     check_level(feature_level(name), &format!("'{name}'"), image)
 }
 
-/// Refuses `what`, a feature of this level, unless every node runs a release that knows it.
+/// Refuses the feature `what` unless every node's release supports feature level `level`.
 fn check_level(level: FeatureLevel, what: &str, image: &Image) -> Result<(), Refusal> {
     let Some(old) = image.nodes.values().find(|node| node.feature_level < level) else { return Ok(()) };
     let words = format!(

@@ -54,7 +54,7 @@ pub(super) fn elect(plan: &mut Plan, kind: ElectionKind, basis: &Basis<'_>) {
     plan.partitions = Some(all);
 }
 
-/// Returns the partitions that need an election, at most [`ITEMS_MAX`]; clients ask again for the rest.
+/// Returns the partitions that need an election, at most [`ITEMS_MAX`]; clients repeat the request for the rest.
 fn all_to_elect(kind: ElectionKind, image: &Image) -> Vec<PartitionRef> {
     let mut all = Vec::new();
     for topic in image.topics() {

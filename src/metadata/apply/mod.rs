@@ -79,7 +79,7 @@ impl Image {
     /// Applies `entry`, which makes this the image at `revision`. Returns what changed and the result of each command.
     ///
     /// # Panics
-    /// When `revision` is not the next one after the image's own, because an entry was lost or came twice.
+    /// When `revision` does not directly follow the image's revision, because an entry was lost or duplicated.
     pub fn apply(&mut self, revision: Revision, entry: &Entry) -> (Delta, Vec<Outcome>) {
         assert_eq!(revision.0, self.revision.0 + 1, "metadata entries are applied one after the other");
         let mut delta = Delta { from: self.revision, to: revision, ..Delta::default() };
@@ -252,8 +252,8 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the replica sets that the node `by` has staged for the topic, followed by those
-    /// in `rest`. What the node has staged is dropped, even if this function returns an error.
+    /// Returns the replica sets that the node `by` has staged for the topic, followed by those in `rest`. The node's
+    /// staged sets are removed from the image even on error.
     fn take_staged_sets(
         &mut self,
         by: NodeId,
@@ -339,8 +339,8 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the state of a new partition, led by the first replica that can. It has no
-    /// records yet, so every active replica is in sync.
+    /// Returns the initial state of a partition. The first replica that can lead is the leader. There are no records
+    /// yet, so every active replica is in sync.
     fn first_state(&self, replicas: &[NodeId], settings: Settings) -> PartitionState {
         let all =
             PartitionState { replicas: replicas.to_vec(), isr: replicas.to_vec(), ..Default::default() };
@@ -385,8 +385,8 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the value of a setting for a topic that has none of its own. This
-    /// node's config file is ignored, so that every node gets the same value.
+    /// Returns the value of a setting for a topic that does not override it. This node's config file is ignored, so
+    /// that every node gets the same value.
     fn inherited_anywhere(&self, name: &'static str) -> String {
         topic_config::inherited(name, self, &TopicDefaults::default())
     }

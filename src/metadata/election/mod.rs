@@ -30,7 +30,7 @@ pub struct Target {
     pub isr: Vec<NodeId>,
     /// A replica that may have lost acknowledged records, and so cannot stay eligible.
     pub lost: Option<NodeId>,
-    /// The last leader of a partition that has none now: see [`PartitionState::last_leader`].
+    /// The last leader of a currently leaderless partition: see [`PartitionState::last_leader`].
     pub last_leader: Option<NodeId>,
     /// The rule that decides whether the leader is replaced.
     pub elect: Elect,
@@ -61,16 +61,16 @@ impl Target {
 /// The rule that decides whether the leader is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Elect {
-    /// Replaces the leader only if it cannot go on.
+    /// Replaces the leader only if it can no longer lead.
     IfNeeded,
     /// Replaces the leader by the first replica, if that is in sync and can lead.
     Preferred,
-    /// Replaces the leader if it cannot go on. As a last resort, any replica that can lead is elected. An operator
-    /// asked for this, so it overrides the topic's settings.
+    /// Replaces the leader if it can no longer lead. As a last resort, any replica that can lead is elected. An
+    /// operator requested the election, so it overrides the topic's settings.
     Unclean,
 }
 
-/// The settings and nodes by which leaders are elected, from the image.
+/// The topic settings and node states that govern an election, taken from the image.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules<'a> {
     /// The topic's `min.insync.replicas`, not yet capped at the partition's replica count.
@@ -86,7 +86,7 @@ pub struct Rules<'a> {
 enum Fitness {
     /// The node is gone, fenced, or not meant to lead.
     Unfit,
-    /// The node is stopping: it keeps partitions that no one else can lead, and gets no others.
+    /// The node is stopping: it keeps leading partitions that no other node can lead, but gets no new leaderships.
     Leaving,
     Fit,
 }
@@ -158,7 +158,8 @@ impl Rules<'_> {
     }
 }
 
-/// Ends a reassignment by removing the old replicas, if all new replicas and at least one that stays are in sync.
+/// Completes a reassignment by removing the old replicas, once all added replicas are in sync and the
+/// removal would not empty the ISR.
 fn complete_reassignment(new: &mut PartitionState) {
     let all_in_sync = new.adding.iter().all(|node| new.isr.contains(node));
     let stays = |node: &NodeId| !new.removing.contains(node);

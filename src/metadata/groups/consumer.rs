@@ -1,4 +1,4 @@
-//! Groups with the consumer protocol (KIP-848) as the metadata log holds them.
+//! The state of consumer-protocol groups (KIP-848), as stored in the metadata log.
 //!
 //! The group epoch grows with every change to the members, their subscriptions, or the partitions of their topics. The
 //! coordinator then computes a target assignment. Each member reconciles independently: it first revokes the partitions
@@ -16,7 +16,7 @@ pub type Partitions = BTreeMap<TopicId, BTreeSet<u32>>;
 /// The partitions of a member by topic, each with the epoch in which the member got it.
 pub type Assigned = BTreeMap<TopicId, BTreeMap<u32, i32>>;
 
-/// The epoch of a static member that has left and may come back until its session ends.
+/// The epoch of a static member that has left and may rejoin within its session timeout.
 pub const AWAY: i32 = -2;
 
 /// The stored state of a group that uses the consumer protocol (KIP-848).
@@ -43,11 +43,11 @@ pub struct ConsumerMember {
     pub client_id: String,
     /// The client's IP address in Kafka's notation, such as `/10.0.0.1`.
     pub client_host: String,
-    /// How long the member may take to give up partitions.
+    /// How long the member may take to revoke partitions.
     pub rebalance_timeout_ms: u32,
     /// The names of the topics to which the member is subscribed.
     pub topics: BTreeSet<String>,
-    /// A regular expression for the names of further topics. Empty for none.
+    /// A regular expression for further subscribed topics; empty if unset.
     pub pattern: String,
     /// The server-side assignor that the member requests; `None` means no preference.
     pub assignor: Option<Assignor>,

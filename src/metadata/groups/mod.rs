@@ -1,8 +1,8 @@
-//! Consumer groups as the metadata log holds them, their slots, and the requests that groups get. Control core, pure.
+//! The stored state of consumer groups, their slots, and group requests. Control core, pure.
 //!
-//! Every group has a *slot*: a partition of the internal topic of committed offsets, chosen by the group's name. The
-//! leader of that partition coordinates the group. The metadata log holds the members and assignments of each group, and
-//! the partition holds its committed offsets. So whoever is elected leader finds both, and the members go on.
+//! Every group has a *slot*: a partition of `__consumer_offsets`, chosen by the group's name. The leader of that
+//! partition coordinates the group. The metadata log holds the members and assignments of each group, and the partition
+//! holds its committed offsets. A newly elected leader therefore has both, and the members can continue.
 
 pub mod consumer;
 pub mod request;
@@ -79,7 +79,7 @@ impl ClassicGroup {
 }
 
 /// A change of one group. It is refused unless the proposing node leads the group's slot in `leader_epoch`.
-/// So a coordinator that was replaced changes nothing any more.
+/// This fences deposed coordinators.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupChange {
     /// The group's name (`group.id`).

@@ -113,7 +113,7 @@ pub struct Join {
     pub protocols: Vec<(String, Bytes)>,
     /// Whether a new member must first learn its id and then join with it (KIP-394).
     pub needs_id: bool,
-    /// Whether a leader may be told to keep the present assignment (KIP-814).
+    /// Whether the response may instruct the group leader to keep the current assignment (KIP-814).
     pub may_skip_assignment: bool,
 }
 
@@ -216,7 +216,7 @@ pub struct ListFilter {
     pub types: Vec<String>,
 }
 
-/// The coordinator's reply to a [`GroupRequest`], in the variant that is named like the request's.
+/// The coordinator's reply to a [`GroupRequest`], in the variant of the same name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GroupReply {
     /// The generation that the member joined, or why it could not join.
@@ -227,13 +227,13 @@ pub enum GroupReply {
     Heartbeat(Result<(), GroupError>),
     /// The member's epoch and any change to its assignment.
     ConsumerHeartbeat(Result<MemberState, GroupError>),
-    /// One result for each member that the request names, or the error for all.
+    /// One result per requested member, or an error for the whole request.
     Leave(Result<Vec<Result<(), GroupError>>, GroupError>),
     /// One result for all partitions.
     CommitOffsets(Result<(), GroupError>),
     /// The committed offsets, or an error for the whole group.
     FetchOffsets(Result<FetchedOffsets, GroupError>),
-    /// One result for each partition that the request names, or the error for all.
+    /// One result per requested partition, or an error for the whole request.
     DeleteOffsets(Result<Vec<Result<(), GroupError>>, GroupError>),
     /// The groups that this node coordinates and that match the filters.
     List(Result<Vec<Listed>, GroupError>),
@@ -246,7 +246,7 @@ pub enum GroupReply {
 }
 
 impl GroupReply {
-    /// Turns a reply to a member into `error`, for use when the group change that it reports could not be stored.
+    /// Replaces a reply to a member with `error`. Used when the group change behind the reply could not be stored.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),

@@ -1,4 +1,4 @@
-//! The slots of consumer groups: the topic of committed offsets, and who coordinates which group.
+//! Maps each consumer group to its slot, a partition of `__consumer_offsets`, and so to its coordinator.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ pub const SLOTS: u32 = 50;
 /// Replication factor of the offsets topic, if the cluster has enough nodes.
 pub const REPLICAS: usize = 3;
 
-/// Returns the topic of committed offsets as it is created when it is first needed.
+/// Returns the definition from which the offsets topic is created on first use.
 pub fn new_offsets_topic(image: &Image) -> NewTopic {
     let nodes = image.nodes.values().filter(|node| node.takes_replicas()).count();
     let setting = |name: &str, value: &str| (name.to_owned(), Some(value.to_owned()));
@@ -28,7 +28,7 @@ pub fn new_offsets_topic(image: &Image) -> NewTopic {
     }
 }
 
-/// Returns the slot of a group in a topic of `slots` partitions. Kafka's tools compute the same one.
+/// Returns the slot of a group in a topic of `slots` partitions. Kafka's tools compute the same partition.
 pub fn slot_of(group: &str, slots: usize) -> PartitionIndex {
     let hash = group.encode_utf16().fold(0_i32, |hash, c| hash.wrapping_mul(31).wrapping_add(i32::from(c)));
     let slots = u32::try_from(slots).unwrap_or(u32::MAX).max(1);
@@ -47,7 +47,7 @@ pub struct Slot {
 }
 
 impl Image {
-    /// Returns the topic of committed offsets, once the cluster has one and may store groups.
+    /// Returns the offsets topic, if it exists and the cluster's feature level allows groups.
     pub fn offsets_topic(&self) -> Option<&Arc<Topic>> {
         self.topic(OFFSETS_TOPIC).filter(|_| self.feature_level >= FeatureLevel::GROUPS)
     }

@@ -119,8 +119,8 @@ impl Board {
         set.iter().filter(|other| self.racks.get(**other) == Some(&rack)).count()
     }
 
-    /// Chooses the node for one more replica beside `set`: the one with the lowest rank in the least
-    /// used racks. Nodes for which `only` is false are left out.
+    /// Chooses the node for the next replica of `set`: the lowest `rank` within the racks that `set` uses least. Skips
+    /// nodes for which `only` is false.
     pub(super) fn pick<R: Ord>(
         &self,
         set: &[usize],
@@ -135,8 +135,8 @@ impl Board {
     /// Compares the node's load with a band around the mean. Returns
     /// 0 below the band, 1 within it, and 2 or more above it.
     ///
-    /// The band ends 10 % above the mean of all `total` replicas, those still to be placed included. It begins 10 % and
-    /// one replica below the mean of those placed so far, because all nodes are empty at first.
+    /// The upper bound is 10 % above the mean load once all `total` replicas are placed. The lower bound is 10 % plus
+    /// one replica below the current mean load, because all nodes start empty.
     pub(super) fn band(&self, node: usize, total: u64) -> u32 {
         let (load, nodes) = (u64::from(self.load[node]), self.len() as u64);
         if (load + 1) * 10 * nodes < 9 * self.total {
@@ -173,9 +173,9 @@ impl Board {
 
     /// Returns which nodes or racks the next partition must use, so that all of the `left` partitions fit.
     ///
-    /// A node or rack can use at most `left` of its room, one replica per partition. The partitions fit
-    /// as long as the usable room of all together is at least `left * factor`. Any room beyond that is
-    /// slack. Passing over a node or rack with room for all partitions costs one unit of slack.
+    /// A node or rack takes one replica per partition, so its usable capacity is at most `left`. The partitions fit
+    /// while the total usable capacity is at least `left * factor`; any excess is slack. Skipping a node or rack with
+    /// capacity for all partitions costs one unit of slack.
     pub(super) fn must_take(&self, left: usize, factor: usize) -> MustTake {
         if !self.bounded {
             return MustTake { of: Of::None, count: 0 };
@@ -220,8 +220,8 @@ enum Of {
 }
 
 impl MustTake {
-    /// Returns a filter that says which nodes may take a partition's next replica. `set` are
-    /// the nodes chosen so far, and `left` is the number of replicas that still need a node.
+    /// Returns a filter for the nodes that may take a partition's next replica. `set` are the nodes chosen so far, and
+    /// `left` is the number of replicas that still need a node.
     pub(super) fn narrows<'a>(
         &'a self,
         board: &'a Board,

@@ -18,8 +18,8 @@ pub(super) fn choose(sets: &mut [Vec<usize>], leads: &mut [u32]) {
 
 /// Evens out how many partitions each node leads, as far as the replica sets allow.
 ///
-/// Leaderships move along chains: each node hands one to the next, so that only the counts at the two ends change. Once
-/// no chain makes the counts more even, nothing does (a balanced orientation by augmenting paths).
+/// Leaderships move along chains: each node hands one leadership to the next node, so only the counts at the two ends
+/// change. The balance is optimal once no chain improves it (a balanced orientation by augmenting paths).
 pub(super) fn even_out(sets: &mut [Vec<usize>], leads: &mut [u32]) {
     let mut offers = Offers::new(sets, leads.len());
     // Nodes at which no chain can begin. This stays true for such a node `n`: all nodes that
@@ -42,8 +42,8 @@ pub(super) fn even_out(sets: &mut [Vec<usize>], leads: &mut [u32]) {
     }
 }
 
-/// The partitions whose leadership one node could hand over to another, indexed by the leader
-/// and the node that would lead next. An entry is void once its partition has another leader.
+/// Partitions whose leadership could move, indexed by current leader and candidate leader. An entry is stale once its
+/// partition's leader has changed.
 struct Offers {
     by_leader: Vec<BTreeMap<usize, Vec<u32>>>,
 }

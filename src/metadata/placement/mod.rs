@@ -262,8 +262,8 @@ pub enum PlacementError {
 impl Placement {
     /// Chooses the nodes of new partitions: `factor` distinct ones for each, the preferred leader first.
     ///
-    /// Preferred leaders are spread over the nodes as evenly as the replica sets allow. [`Strategy::RoundRobin`] balances
-    /// only the topic's own ones. The other strategies balance the preferred leaders of all topics together.
+    /// Preferred leaders are spread over the nodes as evenly as the replica sets allow. [`Strategy::RoundRobin`]
+    /// balances them only within the topic. The other strategies balance the preferred leaders of all topics together.
     pub fn place(
         &self,
         nodes: &[NodeView],
@@ -334,8 +334,8 @@ impl Placement {
     /// Replaces the nodes in `gone`, which do not come back, by other
     /// nodes. Returns the new replicas of each of `partitions`.
     ///
-    /// A new replica is the last in the order of preference as leader. Where no other node can take a replica, it stays
-    /// where it is. `load` counts all replicas that the nodes hold, not only those of `partitions`.
+    /// A new replica comes last in the leader preference order. A replica that no other node can take stays in place.
+    /// `load` counts all replicas that the nodes hold, not only those of `partitions`.
     pub fn refill(
         &self,
         nodes: &[NodeView],
@@ -353,8 +353,8 @@ impl Placement {
         Board::new(nodes, load, self.rack_aware)
     }
 
-    /// Returns the order in which partitions prefer nodes. `turn` is the number of
-    /// partitions placed before: strategies that take nodes in turn continue from it.
+    /// Returns the order in which partitions prefer nodes. `turn` is the number of partitions placed before:
+    /// round-robin orders continue from that position.
     fn order(&self, board: &Board, turn: u64) -> Order {
         match self.strategy {
             Strategy::ConsistentHash => Order::Ring(Ring::new(board.all_ids(), self.virtual_nodes)),
@@ -365,7 +365,7 @@ impl Placement {
     }
 }
 
-/// The order in which a partition prefers nodes that are otherwise equal.
+/// A partition's tie-breaking order among otherwise equal nodes.
 enum Order {
     /// Nodes lead in turn. After each round over all nodes, the followers are one step further from their leader, so
     /// that a leader does not always have the same followers. Kafka does the same.

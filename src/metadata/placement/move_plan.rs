@@ -1,7 +1,7 @@
 //! A plan that moves replicas between nodes. It can be shown before it is carried out, and carried out in steps.
 //!
-//! Control core, pure data. Within one plan, a node only gains or only loses replicas.
-//! So if the whole plan exceeds the capacity of no node, none of its steps does.
+//! Control core, pure data. Within one plan, a node only gains or only loses replicas. So if the final state is within
+//! every node's capacity, so is every step.
 
 use std::fmt;
 
@@ -78,8 +78,8 @@ impl MovePlan {
         self.partitions.is_empty()
     }
 
-    /// Returns the plan in steps of at most `moves_max` copies each. The change of one
-    /// partition is never split, so one that needs more copies is a step of its own.
+    /// Splits the plan into steps of at most `moves_max` replica copies. A partition's change is never split; if it
+    /// exceeds `moves_max`, it gets a separate step.
     pub fn batches(&self, moves_max: usize) -> impl Iterator<Item = &[PartitionChange]> {
         let mut rest = &self.partitions[..];
         std::iter::from_fn(move || {

@@ -64,8 +64,8 @@ struct Work<'a> {
     board: Board,
     order: Order,
     partitions: &'a [Placed],
-    /// The nodes of each partition, as indexes. Those below the board's length are
-    /// nodes on the board. The others are nodes in `outside`, which take no replicas.
+    /// Each partition's replicas, as node indexes. Indexes below the board's length refer to the board; the rest refer
+    /// to the nodes in `outside`, which take no replicas.
     sets: Vec<Vec<usize>>,
     outside: Vec<NodeId>,
     /// The topic of each partition, as a number.
@@ -126,8 +126,8 @@ impl<'a> Work<'a> {
         })
     }
 
-    /// Moves all replicas of the removed nodes `ids` to other nodes: to the node `with`, if one is given and can take
-    /// them. Returns the number of replicas that no other node can take.
+    /// Moves all replicas of the removed nodes `ids` to other nodes, preferring `with` if given. Returns the number of
+    /// replicas that no other node can take.
     fn clear(&mut self, ids: &[NodeId], with: Option<usize>) -> Result<u64, PlacementError> {
         if let Some(id) = ids.iter().find(|id| self.board.index(**id).is_some()) {
             return Err(PlacementError::StillThere(*id));
@@ -356,6 +356,6 @@ struct Offers {
     /// Offers as (effect on the spread over racks, rank for the strategy,
     /// partition). Lower is better, and the best offer is last.
     first: Vec<(i64, i64, usize)>,
-    /// Partitions of topics of which the newcomer already has its share. They are offered only when `first` is empty.
+    /// Partitions offered only once `first` is empty, because the newcomer already has its share of their topics.
     later: Vec<usize>,
 }

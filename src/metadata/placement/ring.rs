@@ -1,10 +1,10 @@
 //! A hash ring of virtual nodes (Karger et al., "Consistent Hashing and Random Trees", 1997).
 //!
-//! Control core, pure. The points of a node depend only on its id, so a node that comes back has the same ones.
+//! Control core, pure. The points of a node depend only on its id, so a node that comes back gets the same points.
 
 use highwater_shards::ids::NodeId;
 
-/// A bijection of 64 bits that spreads its input over all of them: the finalizer of splitmix64.
+/// The splitmix64 finalizer: a bijection that spreads its input over all 64 bits.
 pub(super) fn mix(x: u64) -> u64 {
     let x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -28,8 +28,7 @@ impl Ring {
         Self { points, nodes: ids.len() }
     }
 
-    /// Sets `positions` to the rank of each node in the order in
-    /// which a walk along the ring from `point` meets the nodes.
+    /// Sets `positions` to each node's rank by first appearance on the ring, starting from `point`.
     pub(super) fn positions(&self, point: u64, positions: &mut [u32]) {
         positions.fill(u32::MAX);
         let start = self.points.partition_point(|(at, _)| *at < point);
