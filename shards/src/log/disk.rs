@@ -126,24 +126,24 @@ impl fmt::Display for FileName {
     }
 }
 
-/// Identifies a disk operation. The log chooses the number, and the event that answers the operation carries it too.
+/// Identifies a disk operation. The log assigns the number, and the completion event echoes it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpNo(pub u64);
 
-/// A disk operation that the log requests. Exactly one [`DiskEvent`] answers it, with the same number.
+/// A disk operation that the log requests. It completes with exactly one [`DiskEvent`] that carries its number.
 #[derive(Clone, Debug)]
 pub enum DiskOp {
     /// Lists the numbers and sizes of the journal files. Deletes files whose creation was interrupted;
     /// they have another suffix.
     List {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
     },
     /// Creates a journal file of `size` zero bytes, with its blocks allocated and written once. When
     /// [`DiskEvent::Prepared`] arrives, the file and its name are durable. An existing file of that number is replaced
     /// atomically. The zeros are written piece by piece, so that other operations can run in between.
     Prepare {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The journal file to create.
         file: FileNo,
@@ -154,7 +154,7 @@ pub enum DiskOp {
     /// stay as they are. When [`DiskEvent::Prepared`] arrives, the new name is durable. No file with the
     /// number `to` may exist before.
     Recycle {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The file's current number.
         from: FileNo,
@@ -168,7 +168,7 @@ pub enum DiskOp {
     /// writes may not be. On a copy-on-write file system, even overwriting needs free space. If there is none, the
     /// event is [`DiskEvent::Unwritten`].
     Write {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The journal file to write to.
         file: FileNo,
@@ -184,7 +184,7 @@ pub enum DiskOp {
     /// folder. When [`DiskEvent::Written`] arrives, neither the bytes nor the file's name are durable yet. If
     /// `position` lies past the end of the file, zeros fill the gap.
     Put {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The segment or index to write to.
         file: FileName,
@@ -196,14 +196,14 @@ pub enum DiskOp {
     /// Makes durable all writes to `file` that had completed when this operation
     /// was issued. The file's length becomes durable too, but not its name.
     Sync {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The file to make durable.
         file: FileName,
     },
     /// Makes the partition's folder durable, with the names of the files in it.
     SyncFolder {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The partition whose folder is made durable.
         partition: PartitionId,
@@ -211,7 +211,7 @@ pub enum DiskOp {
     /// Reads `len` bytes starting at `position`, or fewer if the file
     /// ends earlier. Neither `position` nor `len` needs to be aligned.
     Read {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The file to read from.
         file: FileName,
@@ -223,7 +223,7 @@ pub enum DiskOp {
     /// Atomically replaces the checkpoint with a file that consists of `parts`. The new file is durable when
     /// [`DiskEvent::Done`] arrives.
     Replace {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The checkpoint file to replace.
         file: FileName,
@@ -233,25 +233,25 @@ pub enum DiskOp {
     /// Reads a whole file that was written by [`DiskOp::Replace`]. [`DiskEvent::Loaded`] has `None` if
     /// the file does not exist.
     Load {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The file to read.
         file: FileName,
     },
-    /// Truncates a segment or an index to `len` bytes. A missing or shorter file is left as it is. The
-    /// answer is [`DiskEvent::Done`].
+    /// Truncates a segment or an index to `len` bytes. A missing or shorter file is left as it is. The completion event
+    /// is [`DiskEvent::Done`].
     Cut {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The segment or index to truncate.
         file: FileName,
         /// Number of bytes to keep.
         len: u64,
     },
-    /// Deletes a file; a missing file is no error. Until the folder is synced, the file may reappear after a crash.
-    /// Operations in progress on the file continue. The answer is [`DiskEvent::Done`].
+    /// Deletes a file; a missing file is not an error. Until the folder is synced, the file may reappear after a crash.
+    /// Operations in progress on the file continue. The completion event is [`DiskEvent::Done`].
     Remove {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The file to delete.
         file: FileName,
@@ -259,7 +259,7 @@ pub enum DiskOp {
     /// Deletes a partition's folder with everything in it. The rules of [`DiskOp::Remove`] apply to
     /// the folder and its files.
     RemoveFolder {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The partition whose folder is deleted.
         partition: PartitionId,
@@ -267,14 +267,14 @@ pub enum DiskOp {
     /// Lists the segments and indexes in the partition's folder, with their sizes. Deletes files with any other name.
     /// The list is empty if the folder does not exist.
     ListFolder {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
         /// The partition whose folder is listed.
         partition: PartitionId,
     },
     /// Lists the partitions that have a folder on this node, whichever shard owns them.
     ListFolders {
-        /// Identifies the operation in the event that answers it.
+        /// Identifies the operation in its completion event.
         op: OpNo,
     },
 }
@@ -285,73 +285,73 @@ pub const PUT_PARTS_MAX: usize = 1024;
 /// The result of a [`DiskOp`].
 #[derive(Clone, Debug)]
 pub enum DiskEvent {
-    /// Answers [`DiskOp::List`].
+    /// The result of [`DiskOp::List`].
     Listed {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// Each journal file with its size in bytes, in any order.
         result: Result<Vec<(FileNo, u64)>, DiskError>,
     },
-    /// Answers [`DiskOp::Prepare`] or [`DiskOp::Recycle`].
+    /// The result of [`DiskOp::Prepare`] or [`DiskOp::Recycle`].
     Prepared {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// `Ok` means that the journal file is durable under its new name.
         result: Result<(), DiskError>,
     },
-    /// Answers [`DiskOp::Write`] or [`DiskOp::Put`].
+    /// The result of [`DiskOp::Write`] or [`DiskOp::Put`].
     Written {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// `Ok` means that all bytes were written. Only a write with `sync` is also known to be durable.
         result: Result<(), DiskError>,
     },
-    /// The disk had no space for a [`DiskOp::Write`]. As after a crash, any bytes of this write may be in the
-    /// file, durable or not. The event returns the write's `parts`, so that the same write can be repeated.
+    /// The disk had no space for a [`DiskOp::Write`]. As after a crash, any bytes of this write may be in the file,
+    /// durable or not. The event returns the write's `parts`, so that the same write can be retried.
     Unwritten {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// The buffers of the failed write, returned for a retry.
         parts: Vec<Bytes>,
     },
-    /// Answers [`DiskOp::Sync`] or [`DiskOp::SyncFolder`].
+    /// The result of [`DiskOp::Sync`] or [`DiskOp::SyncFolder`].
     Synced {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// `Ok` means that the file's completed writes, or the folder's entries, are durable.
         result: Result<(), DiskError>,
     },
-    /// Answers [`DiskOp::Read`].
+    /// The result of [`DiskOp::Read`].
     Read {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// The bytes that were read: fewer than requested if the file ends earlier.
         result: Result<Bytes, DiskError>,
     },
-    /// Answers [`DiskOp::Load`].
+    /// The result of [`DiskOp::Load`].
     Loaded {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// The file's whole content, or `None` if the file does not exist.
         result: Result<Option<Bytes>, DiskError>,
     },
-    /// Answers [`DiskOp::Replace`], [`DiskOp::Cut`], [`DiskOp::Remove`] or [`DiskOp::RemoveFolder`].
+    /// The result of [`DiskOp::Replace`], [`DiskOp::Cut`], [`DiskOp::Remove`] or [`DiskOp::RemoveFolder`].
     Done {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// `Ok` means that the change was made. Only a replacement is also known to be durable.
         result: Result<(), DiskError>,
     },
-    /// Answers [`DiskOp::ListFolder`].
+    /// The result of [`DiskOp::ListFolder`].
     FolderListed {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// Each segment and index in the folder, with its size in bytes.
         result: Result<Vec<(FileName, u64)>, DiskError>,
     },
-    /// Answers [`DiskOp::ListFolders`].
+    /// The result of [`DiskOp::ListFolders`].
     FoldersListed {
-        /// The number of the operation that this event answers.
+        /// The number of the completed operation.
         op: OpNo,
         /// The partitions that have a folder on this node.
         result: Result<Vec<PartitionId>, DiskError>,
@@ -359,7 +359,7 @@ pub enum DiskEvent {
 }
 
 impl DiskEvent {
-    /// Returns the number of the operation that this event answers.
+    /// Returns the number of the completed operation.
     pub fn op(&self) -> OpNo {
         match self {
             Self::Listed { op, .. }

@@ -30,8 +30,8 @@ use disk::{DiskError, FileName, FileNo};
 
 use crate::ids::{Offset, PartitionId};
 
-/// Identifies a log within its shard. No slot is reused while the process runs, so the slot of a deleted log
-/// never leads to another log.
+/// Identifies a log within its shard. Slots are not reused while the process runs, so a deleted log's slot never refers
+/// to another log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(pub u32);
 

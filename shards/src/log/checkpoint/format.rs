@@ -68,7 +68,7 @@ const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 32;
 /// Length of the part of a record before its varints, in bytes.
 const RECORD_HEADER_BYTES: usize = 24;
-/// The length field of a record does not count this many bytes at the record's start.
+/// Size of a record's CRC and length fields, which the stored length excludes.
 const RECORD_PREFIX_BYTES: usize = 8;
 const TRAILER_BYTES: usize = 36;
 const FROM: u32 = 1;
@@ -308,8 +308,8 @@ impl Checkpoint {
     }
 }
 
-/// Checks the CRC that `bytes` stores at position `at`. It is computed with the previous
-/// CRC, `before`, in the place of the stored one. Returns the CRC if it is correct.
+/// Verifies the CRC stored at `at` in `bytes`, and returns it if it is correct. The CRC is computed with its field set
+/// to `before`, the previous CRC in the chain.
 fn check(bytes: &[u8], at: usize, before: u32) -> Option<u32> {
     let digest_of = |parts: [&[u8]; 3]| {
         let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);

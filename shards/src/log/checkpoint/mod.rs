@@ -1,4 +1,4 @@
-//! A shard's checkpoint: what its segments hold, and where in the journal the rest begins. Floor 1, pure.
+//! A shard's checkpoint: the state of its segments, and the position where journal replay starts. Floor 1, pure.
 //!
 //! `format.rs` defines the bytes: [`Encoder`] writes them log by log, [`Checkpoint::parse`] reads them.
 
@@ -50,7 +50,7 @@ pub struct LogState {
     pub segments: Vec<SegmentMeta>,
     /// Leader epochs with their start offsets, ascending.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
-    /// The idempotent producers that the partition remembers, ordered by id.
+    /// The idempotent producers that the partition tracks, ordered by id.
     pub producers: Vec<ProducerState>,
     /// Producer states to restore if the batches that replaced them are truncated, ordered by the
     /// offsets of these batches.

@@ -4,7 +4,7 @@ use super::super::segment::SegmentMeta;
 use crate::ids::Offset;
 use crate::mail::LogConfig;
 
-/// The closed part of a log, and how much of it may be compacted.
+/// A log's closed segments, and the offsets that bound their compaction.
 #[derive(Clone, Copy, Debug)]
 pub struct Sealed<'a> {
     /// The closed segments, oldest first.
@@ -24,8 +24,8 @@ pub struct Due {
     pub dirty_from: Offset,
     /// End offset of the last segment to compact.
     pub upto: Offset,
-    /// Share of the bytes to compact that no compaction has processed yet,
-    /// in thousandths. The log with the largest share is compacted first.
+    /// Dirty ratio of the segments to compact, in thousandths of their bytes. The log with the highest ratio is
+    /// compacted first.
     pub dirty_permille: u32,
 }
 
@@ -33,9 +33,9 @@ pub struct Due {
 /// is compacted, and if enough of its compactable bytes are dirty, which means that no
 /// compaction has processed them yet. A segment counts as dirty even if only a part of it is.
 ///
-/// The compactable part ends before the first segment that reaches beyond `stable`, or that has a
-/// record younger than the compaction lag. A record with a timestamp in the future counts as young, and
-/// holds back all records after it, as in Kafka. The caller ensures that no timestamp does so forever.
+/// The compactable part ends before the first segment that extends past `stable` or has a record younger than the
+/// compaction lag. As in Kafka, a record with a future timestamp counts as young and blocks compaction of all later
+/// records. The caller ensures that no timestamp blocks compaction forever.
 pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
     if !config.compact {
         return None;

@@ -21,20 +21,20 @@ use crate::ids::{Map, Offset, PartitionId, ProducerId};
 /// The owner calls [`Self::poll_op`] after [`Self::new`], and after each call of [`Self::credit`],
 /// [`Self::handle`] and [`Self::cancel`], until it returns `None`. The job is then in one of these states:
 ///
-/// - A disk operation is under way.
-/// - The job has ended, and [`Self::outcome`] says how.
-/// - [`Self::wants_credit`] is true. The job does nothing until the owner gives it credit, at its own pace.
+/// - A disk operation is in flight.
+/// - The job has ended, and [`Self::outcome`] returns its result.
+/// - [`Self::wants_credit`] is true. The job is paused until the owner grants credit, a byte budget that sets its rate.
 ///
 /// Work on the CPU is done within [`Self::poll_op`], one window at a time, and costs credit, too.
 #[derive(Debug)]
 pub struct Cleaning {
     partition: PartitionId,
-    /// The segments to compact. After the first pass, these are only the segments that it has reached.
+    /// The segments to compact. When the first pass ends, segments that it did not reach are dropped from the list.
     segments: Vec<SegmentMeta>,
     segment_bytes: u64,
     window_bytes: usize,
-    /// Base offset of the newest batch of each idempotent producer that
-    /// the partition remembers. At least the header of this batch is kept.
+    /// Base offset of the newest batch of each idempotent producer that the partition tracks. At least the header of
+    /// this batch is kept.
     producers: Map<ProducerId, Offset>,
     rule: Rule,
     phase: Phase,
@@ -54,7 +54,7 @@ pub struct Cleaning {
     /// Bytes that the job may still process. If the number is negative,
     /// the job has processed too many and must wait for more credit.
     credit: i64,
-    /// Bytes that may be processed before the owner turns to its other work.
+    /// Bytes that the job may still process before it yields to the owner's other work.
     turn: usize,
     done: Done,
     outcome: Option<Outcome>,
@@ -176,7 +176,7 @@ impl Cleaning {
         }
     }
 
-    /// Returns the next disk operation, and takes its number from `next`. At most one operation is under way at a time.
+    /// Returns the next disk operation, and takes its number from `next`. At most one operation is in flight at a time.
     pub fn poll_op(&mut self, next: &mut dyn FnMut() -> OpNo) -> Option<DiskOp> {
         if self.under_way.is_some() {
             return None;
@@ -201,8 +201,8 @@ impl Cleaning {
         None
     }
 
-    /// Handles the result of the operation under way. If the event
-    /// belongs to another operation, returns `false` and does nothing.
+    /// Handles the result of the operation in flight. If the event belongs to another operation, returns `false` and
+    /// does nothing.
     ///
     /// # Panics
     /// If the event is of another kind than the operation, which is a bug of the driver.
@@ -231,8 +231,8 @@ impl Cleaning {
         true
     }
 
-    /// Gives the job credit to read, write and unpack this many more bytes, and lets it continue.
-    /// If a window costs more than the credit, the difference is taken from the next credit.
+    /// Grants the job credit to read, write and decompress `bytes` more bytes, and lets it continue. If a window costs
+    /// more than the remaining credit, the deficit is deducted from the next grant.
     pub fn credit(&mut self, bytes: u64) {
         self.credit = self.credit.saturating_add_unsigned(bytes);
         self.turn = self.window_bytes;
@@ -243,8 +243,8 @@ impl Cleaning {
         self.credit <= 0
     }
 
-    /// Whether the job waits for [`Self::credit`] and for nothing else. Unless
-    /// [`Self::owes`] is true, a credit of 0 bytes is enough to let it go on.
+    /// Whether the job is blocked only on a call to [`Self::credit`]. Unless [`Self::owes`] is true, granting 0 bytes
+    /// is enough to resume it.
     pub fn wants_credit(&self) -> bool {
         self.outcome.is_none()
             && self.under_way.is_none()
@@ -454,7 +454,7 @@ impl Cleaning {
         }
     }
 
-    /// Writes what is kept of a batch, in the second pass.
+    /// Writes the retained part of a batch, in the second pass.
     fn copy(&mut self, frame: &Frame, batch: &[u8]) {
         let group = self.groups.front().expect("a segment that is read belongs to a group").clone();
         let is_last = self.source.segment + 1 == group.end

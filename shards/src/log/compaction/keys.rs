@@ -22,8 +22,7 @@ pub(super) struct KeyMap {
 }
 
 impl KeyMap {
-    /// Creates a map that takes up `bytes` bytes. Keys can fill
-    /// three quarters of it, and there is room for at least one.
+    /// Creates a map of `bytes` bytes, with a maximum load factor of 3/4 and room for at least one key.
     pub fn new(bytes: usize, seed: u64) -> Self {
         let slots = (bytes / size_of::<Slot>()).max(2);
         Self {
@@ -46,8 +45,8 @@ impl KeyMap {
         (at, hash)
     }
 
-    /// Stores `offset` as that of the newest record of `key`. Offsets must
-    /// ascend. Returns `false` if the map is full and does not have the key.
+    /// Records `offset` as the newest offset of `key`. Offsets must ascend. Returns `false` if the key is new and the
+    /// map is full.
     pub fn note(&mut self, key: &[u8], offset: Offset) -> bool {
         let (at, hash) = self.find(key);
         if self.slots[at][2] == 0 {

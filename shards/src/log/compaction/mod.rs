@@ -10,8 +10,8 @@
 //! - The second pass reads all segments up to the end of the dirty part, and writes what is kept
 //!   to new segments of the next generation. Small segments that follow each other are merged.
 //!
-//! The existing files of the log are only read. A crash leaves the log as it was, until the
-//! owner has replaced the old segments with the new ones and a checkpoint names the latter.
+//! The log's existing files are only read. A crash leaves the log unchanged until the owner has swapped in the new
+//! segments and a checkpoint references them.
 //!
 //! The following is kept:
 //!
@@ -21,12 +21,12 @@
 //!   key. The first job that keeps a tombstone and removes all older values of its key sets the horizon of its batch
 //!   to now + `tombstone_ms`. This happens only once for each batch. Attribute bit 6 marks a batch with a horizon.
 //!   Its base timestamp is the horizon, and the timestamp deltas of its records are relative to it (KIP-534).
-//! - Control batches, and intact batches whose records cannot be read (see [`Done::kept_whole`]). Since
-//!   a batch of the second kind may hold values of any key, no horizon is set for later tombstones.
-//! - The header of a batch whose records are all removed, if it is the newest batch of a producer
-//!   that the partition remembers, or the last batch of a new segment. So a log that is read from
-//!   its start still shows the state of its producers and its end. The timestamps of such a header
-//!   are -1, so that no search for a timestamp finds it. (Kafka keeps the largest timestamp.)
+//! - Control batches, and intact batches whose records cannot be read (see [`Done::kept_whole`]). Since an unreadable
+//!   batch may hold values of any key, no horizon is set for later tombstones.
+//! - The header of a batch whose records are all removed, if it is the newest batch of a producer that the partition
+//!   tracks, or the last batch of a new segment. So a log that is read from its start still shows the state of its
+//!   producers and its end. The timestamps of such a header are -1, so that no search for a timestamp finds it. (Kafka
+//!   keeps the largest timestamp.)
 //!
 //! A batch keeps its base offset, last offset delta, leader epoch, producer and
 //! sequence. A batch in which nothing changes is copied as it is. So the offsets
@@ -35,10 +35,10 @@
 //! The header of a new segment is written when everything else in it is durable. So a file with a valid
 //! header is complete. A file with zeros in place of the header is unfinished, and belongs to no log.
 //!
-//! The last batch of a new segment ends where the replaced segments end, so that it covers them completely. If
-//! two segments with valid headers overlap, a rebuild without a checkpoint takes the one of the later generation.
+//! A new segment has the same end offset as the segments it replaces, so it covers them completely. If two segments
+//! with valid headers overlap, a rebuild without a checkpoint uses the later generation.
 //!
-//! Records of aborted transactions are not looked for, because the data plane accepts no transactions.
+//! Compaction does not check for aborted transactions, because the data plane accepts no transactions.
 //!
 //! Source: Apache Kafka, log cleaner; KIP-534.
 
@@ -76,8 +76,8 @@ pub struct CleanerLimits {
     /// Largest size of a batch's records when decompressed, in bytes.
     /// Batches with more are kept whole, without being examined.
     pub decompressed_bytes_max: usize,
-    /// Largest size of a rewritten batch, in bytes. A batch that would become larger, because its records were
-    /// compressed better before, is kept whole. The limit must not be below the largest batch that the journal takes.
+    /// Maximum size of a rewritten batch, in bytes. A batch that would exceed it because its records recompress less
+    /// well is kept whole. The limit must be at least the journal's maximum batch size.
     pub batch_bytes_max: usize,
 }
 
@@ -104,8 +104,8 @@ pub struct Job {
     pub dirty_from: Offset,
     /// Offset at which the compaction ends. Segments that end after it are left alone.
     pub upto: Offset,
-    /// The idempotent producers that the partition remembers. The newest
-    /// batch of each producer before `upto` is kept, at least its header.
+    /// The idempotent producers that the partition tracks. Compaction keeps at least the header of each producer's
+    /// newest batch before `upto`.
     pub producers: Vec<ProducerState>,
     /// How long a tombstone is kept once its delete horizon is set, in ms (Kafka's `delete.retention.ms`).
     pub tombstone_ms: i64,
@@ -113,7 +113,7 @@ pub struct Job {
     pub now_ms: i64,
     /// Largest size of a segment that is merged from small ones, in bytes.
     pub segment_bytes: u64,
-    /// A number that clients do not know. It is the seed of the hash, so that clients cannot make keys that collide.
+    /// Seed of the key hash. It is secret so that clients cannot craft colliding keys.
     pub seed: u64,
     /// Limits on the job's memory, read size and batch sizes.
     pub limits: CleanerLimits,

@@ -58,7 +58,7 @@ pub(super) struct Output {
     name: SegmentName,
     begun_ms: i64,
     seed: Seed,
-    /// Frames that are not written yet. Their place in the file begins at `written`.
+    /// Buffered frames, to be written at file position `written`.
     buffer: BytesMut,
     /// Position in the file up to which the segment is written.
     written: u64,

@@ -30,8 +30,8 @@ pub(super) enum Fate {
     Anew { records: u32 },
     /// The batch is removed.
     Gone,
-    /// The batch is copied as it is, although some of its records might have to be
-    /// removed. Either they cannot be read, or the new batch would be too large.
+    /// The batch is copied unchanged, although it may hold obsolete records. Either its records cannot be read, or the
+    /// rewritten batch would be too large.
     Whole,
 }
 

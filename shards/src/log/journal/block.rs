@@ -12,17 +12,15 @@ use crate::log::disk::SECTOR;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// A chunk begins in a block only if at least this many bytes are left in the block, since the chunk
-/// would be too small otherwise.
+/// Minimum free space in a block for a new chunk to start there, in bytes. It avoids undersized chunks.
 const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of used-up blocks that are kept for reuse. Their pages are already mapped, and mapping the pages of a
 /// new block costs more than copying the batches into it.
 const USED_MAX: usize = 1024;
-/// If more used-up blocks than this are kept, one that has no
-/// readers is freed each time another block begins to be filled.
+/// While more than this many used-up blocks are kept, each switch to another block frees one block without readers.
 const FREE_MAX: usize = 32;
-/// Maximum number of used-up blocks that are tried when one is to be reused, oldest first. Several are tried, so that
-/// one long-lived reader does not prevent all reuse.
+/// Maximum number of used-up blocks to check for reuse, oldest first. Checking several keeps one long-lived reader from
+/// preventing all reuse.
 const ASKED_MAX: usize = 4;
 
 /// The block that is being filled, and the used-up blocks that are kept for reuse.

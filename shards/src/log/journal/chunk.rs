@@ -59,8 +59,8 @@
 //! rejected if its header reached the disk but its entries are still those of an earlier incarnation.
 //!
 //! A file that is no longer needed is recycled: it gets a higher number, and new chunks overwrite the old ones. Every
-//! file header and chunk header names its file. A header that names another file than the one in which it lies is a
-//! *leftover* and is ignored.
+//! file header and chunk header stores the file number. A header whose number differs from the file's current number is
+//! a *leftover* and is ignored.
 
 use bytes::{BufMut, BytesMut};
 
@@ -320,7 +320,7 @@ pub(super) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec
 }
 
 /// Reads the entry at the start of `bytes` and returns it with its length, or `None` if it is damaged. `at` is the
-/// entry's position in its chunk. `crc` holds the CRC of the previous entry and is replaced by the CRC of this one.
+/// entry's position in its chunk. `crc` is advanced from the previous entry's CRC to this entry's CRC.
 fn read_entry(bytes: &[u8], at: usize, crc: &mut u32) -> Option<(Entry, usize)> {
     let h: &[u8; ENTRY_HEADER_BYTES] = bytes.first_chunk()?;
     let word = |at: usize| u32::from_be_bytes(h[at..at + 4].try_into().expect("four bytes"));
@@ -378,8 +378,7 @@ mod tests {
         chunk_of(0)
     }
 
-    /// Returns a chunk of three batches and three notes. Only the records of the batches depend on
-    /// `value`, and with them the CRCs.
+    /// Returns a chunk of three batches and three notes. `value` affects only the records and the CRCs.
     fn chunk_of(value: u8) -> (ChunkHeader, Vec<u8>) {
         let mut out = BytesMut::new();
         let mut crc = ChunkHeader::seed(3, 9);

@@ -22,8 +22,8 @@ pub enum OnDamage {
 pub struct JournalConfig {
     /// The shard that owns the journal.
     pub shard: ShardId,
-    /// The id that the journal gets if it is created now. The driver draws a number that clients cannot guess.
-    /// Because of the id, recovery accepts neither files of another journal nor record bytes that imitate a chunk.
+    /// The id for a newly created journal. The driver draws a number that clients cannot guess. The id lets recovery
+    /// reject files of another journal and record bytes that imitate a chunk.
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,

@@ -6,10 +6,9 @@
 //! - *begun*: it holds a chunk.
 //! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.
 //!
-//! Each file's header names the oldest file that was needed when that header was written. Recovery without a
-//! checkpoint starts at that file. So a spare is neither recycled nor removed before a header that names a later file
-//! is durable. Otherwise recovery after a crash would miss the spare and report a lost file. A removed file that
-//! reappears after a crash is a spare again.
+//! Each file header records the oldest file that was needed when the header was written. Recovery without a checkpoint
+//! starts at that oldest file. So a spare is recycled or removed only once a durable header points past it. Otherwise
+//! recovery after a crash would report the spare as lost. A removed file that reappears after a crash is a spare again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -34,8 +33,8 @@ pub(super) struct Begun {
 
 #[derive(Debug)]
 pub(super) struct FoundFiles {
-    /// The file `oldest` and all later files, with their sizes in bytes. Files
-    /// after the log's end may have another size than the configured one.
+    /// The file `oldest` and all later files, with their sizes in bytes. Files after the log's end may differ from the
+    /// configured size.
     pub ready: BTreeMap<FileNo, u64>,
     /// The `ready` files that hold chunks of the log, ordered by number.
     pub begun: Vec<Begun>,
@@ -68,8 +67,8 @@ pub(super) struct Files {
     misfits: BTreeSet<FileNo>,
     making: Option<Making>,
     removing: Option<(OpNo, FileNo)>,
-    /// When to try again after a file could not be created; `None` if the last attempt succeeded. No new file becomes
-    /// available before an attempt succeeds.
+    /// When to retry a failed file creation; `None` if the last attempt succeeded. No new file becomes available until
+    /// a retry succeeds.
     again_at: Option<Instant>,
 }
 
@@ -139,7 +138,7 @@ impl Files {
         (self.ready.len() + self.spares.len()) as u64
     }
 
-    /// Records that `file` gets its first chunk, which has this sequence.
+    /// Records that chunk `sequence` is the first chunk of `file`.
     pub fn begin(&mut self, file: FileNo, sequence: u64) {
         self.push_begun(Begun { file, sequence, oldest: self.oldest });
     }
@@ -163,9 +162,9 @@ impl Files {
         }
     }
 
-    /// Returns the file at which recovery must start in order to replay the chunk `sequence`. This is the last file
-    /// that begins with this chunk or an earlier one, or else the oldest file. Only files whose first chunk is durable
-    /// count. Returns `None` if there is no such file.
+    /// Returns the file at which recovery must start to replay chunk `sequence`: the last file whose first chunk is at
+    /// or before `sequence`, or else the oldest file. Only files whose first chunk is durable qualify; returns `None`
+    /// if there are none.
     pub fn resume_from(&self, sequence: u64, flushed: u64) -> Option<Resume> {
         let begins = |max: u64| self.begun.iter().rev().find(|(b, _)| b.sequence <= max);
         let oldest = || self.begun.front().filter(|(b, _)| b.sequence <= flushed);
@@ -237,7 +236,7 @@ impl Files {
         }
     }
 
-    /// Returns the oldest spare that may be reused and for which `suits(its size, size of a new file)` holds.
+    /// Returns the oldest reusable spare that satisfies `suits(spare size, configured file size)`.
     fn free_spare(&self, suits: impl Fn(u64, u64) -> bool) -> Option<FileNo> {
         let mut free = self.spares.range(..self.free_below);
         free.find(|&(_, &bytes)| suits(bytes, self.bytes)).map(|(&file, _)| file)
@@ -263,7 +262,7 @@ impl Files {
         self.again_at.is_some()
     }
 
-    /// Returns the time at which to try again to create `wanted`, or `None` if no retry is pending.
+    /// Returns when to retry creating `wanted`, or `None` if no retry is pending.
     pub fn make_again_at(&self, wanted: FileNo) -> Option<Instant> {
         self.again_at.filter(|_| self.making.is_none() && self.way_to_make(wanted).is_some())
     }

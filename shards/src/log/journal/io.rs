@@ -129,9 +129,9 @@ pub struct RecoveryReport {
     pub cut: Option<Cut>,
 }
 
-/// Where recovery truncated the journal, because the next chunk was not found there.
-/// After a crash, this place mostly holds the torn end of a write that was never reported
-/// flushed, or old content of a recycled file. Damage to the last chunk looks the same.
+/// The position where recovery truncated the journal because the next chunk was not found. After a crash, the bytes
+/// there are usually a torn write that was never reported flushed, or stale content of a recycled file. Damage to the
+/// last chunk cannot be distinguished from these cases.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cut {
     /// The file in which the valid part of the journal ends.
@@ -161,14 +161,13 @@ pub enum CutReason {
     Misplaced,
     /// The chunk's sequence does not follow that of the chunk before.
     Sequence,
-    /// The chunk has an earlier incarnation than the chunk before it, because a previous recovery had truncated it.
+    /// The chunk is stale: a previous recovery truncated it, so its incarnation is lower than the preceding chunk's.
     EarlierLife,
     /// An entry of the chunk is damaged.
     Entry,
 }
 
-/// Every disk operation of a journal has a higher number than this. The other operations of the
-/// shard's log have lower numbers.
+/// Splits the disk operation numbers: the journal uses higher numbers, and the rest of the shard's log uses lower ones.
 pub const OPS_FROM: OpNo = OpNo(1 << 63);
 
 /// Assigns numbers to the disk operations of one journal.

@@ -231,7 +231,7 @@ impl Journal {
     }
 
     /// Releases the files before `resume` for reuse. `resume` comes from [`Journal::resume_from`] or [`Journal::end`],
-    /// and a checkpoint that names it must be durable.
+    /// and must already be recorded in a durable checkpoint.
     pub fn release(&mut self, resume: Resume) {
         if let Some(writer) = &mut self.writer {
             writer.release(resume);
@@ -244,8 +244,7 @@ impl Journal {
         self.writer.as_ref().map_or(0, |writer| writer.live_bytes())
     }
 
-    /// Returns the position of the last entry, or a higher one that no
-    /// entry will get. Every later entry gets a higher position than this.
+    /// Returns a position that is at or after the last entry, and before every future entry.
     pub fn last_lsn(&self) -> Lsn {
         match (&self.phase, &self.writer) {
             (Phase::Recovering(recovery), _) => recovery.last_lsn(),
@@ -271,9 +270,9 @@ impl Journal {
         self.writer.as_ref().map_or_else(JournalStats::default, |writer| writer.stats())
     }
 
-    /// Whether answers to appends with [`Urgency::Lazy`] should wait for [`JournalEvent::BacklogCleared`]. This
-    /// is `true` while too many bytes are not durable yet, while the disk has no space, and while bytes wait for
-    /// a file that is not ready.
+    /// Whether responses to appends with [`Urgency::Lazy`] should wait for [`JournalEvent::BacklogCleared`]. This is
+    /// `true` while too many bytes are not durable yet, while the disk has no space, and while bytes wait for a file
+    /// that is not ready.
     pub fn over_backlog(&self) -> bool {
         match (&self.phase, &self.writer) {
             (Phase::Running, Some(writer)) => writer.over_backlog(),
@@ -281,7 +280,7 @@ impl Journal {
         }
     }
 
-    /// Whether the last attempt to create a file failed, so that the journal soon refuses entries or does so already.
+    /// Whether the last file creation failed. If so, the journal is refusing entries or soon will.
     pub fn cannot_grow(&self) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())
     }

@@ -3,28 +3,27 @@
 //! Floor 1, pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
 //!
 //! The log extends from its beginning as long as the chunks are whole, their sequences are consecutive and their
-//! incarnations never fall. It continues in the next file if that file begins with the expected chunk. It ends at the
-//! first chunk that fails these checks. This chunk is dropped as a whole, since it had not been reported flushed.
+//! incarnations never decrease. It continues in the next file if that file begins with the expected chunk. It ends at
+//! the first chunk that fails these checks. This chunk is dropped as a whole, since it had not been reported flushed.
 //!
 //! Where the log begins depends on the checkpoint:
-//! - Without a checkpoint: each file's header names the oldest file that was needed when the header was written.
-//!   The log begins in the newest of the files named in this way, with that file's first chunk. The file must
-//!   exist, since an incarnation gives up a file only once a header that names a later file is durable.
-//! - With [`Resume::From`]: the log begins with the first chunk of the file that the checkpoint names. This chunk was
-//!   durable when the checkpoint was made.
+//! - Without a checkpoint: each file header records `oldest`, the oldest file that was needed when it was written. The
+//!   log begins at the first chunk of the highest `oldest` file. That file must exist, since a file is recycled or
+//!   removed only once a durable header points past it.
+//! - With [`Resume::From`]: the log begins with the first chunk of the file that the checkpoint references. This chunk
+//!   was durable when the checkpoint was made.
 //! - With [`Resume::Clean`]: the log begins where it ended when the checkpoint was made. If no later incarnation has
 //!   written anything at this place, nothing else is read; see below.
 //!
 //! Files before the one in which the log begins are *spares*. They are not needed, and nothing in them is replayed.
 //!
-//! When new chunks are written to a recycled file, old bytes remain after them. Chunks among the old bytes
-//! name another file, since no file number is used twice. They are *leftovers*: they do not belong to the log
-//! and prove nothing. If a leftover or zeros follow the log, its end is certain. Other bytes may be the
-//! middle of a leftover, or a torn or damaged chunk. Recovery assumes a torn or damaged chunk and reports it.
+//! In a recycled file, stale bytes remain after the new chunks. Stale chunks carry a different file number, since
+//! numbers are never reused. They are *leftovers*: they are neither part of the log nor evidence of damage. If a
+//! leftover or zeros follow the log, its end is certain. Any other bytes may be the middle of a leftover, or a torn or
+//! damaged chunk. Recovery assumes a torn or damaged chunk and reports it.
 //!
-//! Chunks after the end of the log may also name the file in which they lie. They stay on disk but must
-//! never be replayed. Three rules ensure this, no matter whether zeros, leftovers or chunks of earlier
-//! incarnations precede them:
+//! Chunks after the end of the log may also carry their file's current number. They stay on disk but must never be
+//! replayed. Three rules ensure this, whether zeros, leftovers or chunks of earlier incarnations precede them:
 //! - Recovery searches everything after the end for the headers of such chunks. The new incarnation is higher than all
 //!   incarnations in these headers, in the file headers and in the checkpoint.
 //! - The new incarnation first writes an empty chunk at the end, the *barrier*, and writes nothing else until the
@@ -39,20 +38,19 @@
 //! After a clean stop, nothing past the end has to be read. The incarnation that stopped had made all its chunks
 //! durable, and every other chunk in the files had an earlier incarnation. So the checkpoint names the highest
 //! incarnation of all. A later incarnation writes its barrier exactly at the end, and writes nothing else until the
-//! barrier is durable. A torn barrier is written again with the same bytes. If there is anything else at the end than
+//! barrier is durable. A torn barrier is written again with the same bytes. If there is anything at the end other than
 //! zeros, a leftover or a whole barrier, the barrier may be damaged, and recovery reads everything after it as usual.
 //! This is rare, since a clean stop writes zeros after its last chunk.
 //!
 //! Recovery itself writes nothing. So a crash during recovery, or before the barrier is durable, changes nothing.
 //!
 //! Damage: a chunk after the end of the log proves that flushed bytes were lost if all of this is true:
-//! - It names the file in which it lies.
+//! - It carries its file's current number.
 //! - It has the incarnation of the last good chunk or a later one. A chunk of an earlier incarnation proves nothing:
 //!   the chunks that it records as durable were truncated by a recovery, before the last good chunk was written.
 //! - It records that the missing chunk was durable.
 //!
-//! Flushed bytes were also lost if a checkpoint names the file and the chunk with which the log begins,
-//! and one of them is missing.
+//! Flushed bytes were also lost if the starting file or chunk that the checkpoint references is missing.
 //!
 //! After damage under [`OnDamage::Truncate`], the sequences of the lost chunks are used again, and the checkpoint names
 //! a position that no longer exists. `storage` has to replace the checkpoint before anything new is acknowledged.
@@ -76,8 +74,8 @@ use crate::log::{FatalReason, Lsn};
 
 /// Size of the reads with which recovery goes through the log, in bytes.
 const READ_BYTES: u64 = 1024 * 1024;
-/// Size of a read that only examines one place, in bytes. At the start of
-/// a file, it covers the file's header and the header of the first chunk.
+/// Size of a read that probes a single position, in bytes. At the start of a file, it covers the file header and the
+/// first chunk's header.
 const PEEK_BYTES: u64 = 2 * SECTOR as u64;
 
 /// State from which a recovered journal continues.
@@ -139,7 +137,7 @@ pub(super) struct Recovery {
     /// Files whose chunks may not be durable, each with the sequence of its last chunk.
     unsynced: VecDeque<(FileNo, u64)>,
     report: RecoveryReport,
-    /// Total size of the chunks after the log's end that name the file in which they lie, in bytes.
+    /// Total size in bytes of the chunks after the log's end that carry their file's current number.
     bytes_after: u64,
     /// End of the last chunk that counts in `bytes_after`.
     after: Place,
@@ -151,18 +149,17 @@ pub(super) struct Recovery {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Listing,
-    /// Without a checkpoint, recovery reads the headers of all files from the last to the
-    /// first. The headers of the file with this index and of all later files are read already.
+    /// Without a checkpoint, recovery reads all file headers, last file first. Headers from this index on have been
+    /// read.
     Headers(usize),
-    /// After a clean stop, recovery reads the start of the first file and continues at this
-    /// position, where the log ended.
+    /// After a clean stop, recovery reads the start of the first file, then skips to the given end of the log.
     Front(LogPosition),
     /// Recovery reads the start of the file with this index in `files`.
     File(usize),
     /// Recovery reads the chunk at this place.
     Chunk(Place),
-    /// The end of the log is found. Recovery searches the bytes after it for evidence
-    /// of damage and for the highest incarnation, and has come to this place.
+    /// Recovery has found the log's end and scans the bytes after it for evidence of damage and for the highest
+    /// incarnation. `Place` is the scan position.
     Behind(Place, End),
     Syncing(End),
 }
@@ -174,7 +171,7 @@ struct Place {
     position: u64,
 }
 
-/// Where the log ends, and why it ends there if something other than zeros or a leftover follows.
+/// The log's end position. `reason` is set if anything other than zeros or a leftover follows it.
 #[derive(Clone, Copy, Debug)]
 struct End {
     place: Place,
@@ -381,8 +378,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Makes `file` the one in which the log begins, and moves the files before it to the spares.
-    /// Returns whether `file` exists.
+    /// Sets `file` as the log's first file and turns earlier files into spares. Returns whether `file` exists.
     fn begin_with(&mut self, file: FileNo) -> bool {
         self.first = file;
         let before = self.files.partition_point(|&(f, _)| f < file);
@@ -390,8 +386,8 @@ impl Recovery {
         self.files.first().is_some_and(|&(f, _)| f == file)
     }
 
-    /// Handles a checkpoint that names a missing place in the journal. If the configuration accepts the loss, the log
-    /// continues in a new file after all others.
+    /// Handles a checkpoint whose resume position is missing from the journal. If the configuration accepts the loss,
+    /// the log continues in a new file after all existing files.
     fn begin_is_lost(&mut self) -> Result<(), FatalReason> {
         self.damaged = true;
         let end = End {
@@ -473,7 +469,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Whether a file header belongs to the file in which it lies.
+    /// Whether `header` matches this shard, this journal and the number of the file at `index`.
     fn is_own(&self, header: &FileHeader, index: usize) -> bool {
         header.file == self.files[index].0
             && header.shard == self.config.shard
@@ -570,7 +566,7 @@ impl Recovery {
         (file.first, file.incarnation) == (header.sequence, header.incarnation)
     }
 
-    /// Whether a chunk header lies in the file and at the position that it names.
+    /// Whether a chunk header's journal id, file number and position match where it was read.
     fn belongs_here(&self, header: &ChunkHeader, at: Place) -> bool {
         header.file == self.files[at.index].0
             && header.position == at.position
@@ -625,8 +621,8 @@ impl Recovery {
         self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
     }
 
-    /// Handles a place at which the log does not continue. The log may continue in the next file. If recovery has
-    /// already tried this, the log ended in the file before.
+    /// Handles the end of the valid chunks at `place` by checking whether the log continues in the next file. If that
+    /// check is what failed at `place`, the log ends in the previous file.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0

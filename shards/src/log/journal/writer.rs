@@ -14,9 +14,9 @@
 //! `recovery.rs` explains why. The barrier is written only once an entry is appended, so an incarnation that
 //! appends nothing writes nothing.
 //!
-//! On a copy-on-write file system, even overwriting may find no space. The chunk is then written again in the same
-//! place every second, and appends are refused until this succeeds. Meanwhile the chunk is missing or torn on disk, as
-//! after a crash. That is safe, because neither this chunk nor any later one was reported flushed.
+//! On a copy-on-write file system, even an overwrite can fail because the disk is full. The write is then retried at
+//! the same position every second, and appends are refused until it succeeds. Meanwhile the chunk is missing or torn on
+//! disk, as after a crash. That is safe, because neither this chunk nor any later one was reported flushed.
 //!
 //! Entries with [`Urgency::Lazy`] are written without sync once they add up to [`LAZY_WRITE_BYTES`]. They must become
 //! durable when the oldest has waited for `flush_interval`, or when the backlog exceeds its limit.
@@ -47,10 +47,10 @@ use crate::time::Instant;
 
 /// Once the entries with [`Urgency::Lazy`] add up to this many bytes, they are written without waiting for their flush.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
-/// Size of the end of the last journal file that is kept for notes while no further file can be created. A deleted
-/// topic and expired records begin with a note, and it is they that free the space for the next file.
+/// Bytes reserved for notes at the end of the last journal file while no new file can be created. Topic deletion and
+/// retention must write a note before they can free space for the next file.
 const KEPT_FOR_NOTES: u64 = 256 * 1024;
-/// Delay before a write that found no space on the disk is repeated.
+/// Delay before retrying a write that failed because the disk was full.
 const ROOM_RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -61,8 +61,8 @@ pub(super) struct Writer {
     files: Files,
     /// Position and sequence of the chunk at which recovery must start while no file in use has a durable chunk.
     begins: (LogPosition, u64),
-    /// Position of the open chunk or, without one, the position after the last chunk. The next chunk goes there if it
-    /// fits into the file. At position 0, the file's header has to be written first.
+    /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
+    /// into the file. At position 0, the file's header has to be written first.
     next: LogPosition,
     /// Sequence of the next chunk to be opened.
     sequence: u64,
@@ -70,9 +70,9 @@ pub(super) struct Writer {
     open: Option<Open>,
     /// The sealed chunks that were not reported durable yet. Their sequences are consecutive.
     chunks: VecDeque<Chunk>,
-    /// Index into `chunks`. All chunks before this index were handed to the disk.
+    /// Index into `chunks`. The writes of all earlier chunks have been issued.
     issued: usize,
-    /// When to repeat a write that found no space on the disk; `None` while there is space.
+    /// When to retry a write that failed because the disk was full; `None` while there is space.
     room_at: Option<Instant>,
     /// Writes in progress, with the sequences of their chunks.
     writing: Vec<(OpNo, u64)>,
@@ -89,7 +89,7 @@ pub(super) struct Writer {
     stop: Stop,
     /// `true` until a later chunk records that the last chunk with entries is durable.
     unconfirmed: bool,
-    /// Whether the empty chunk with which this incarnation begins is still to be opened.
+    /// Whether the barrier, this incarnation's empty first chunk, has yet to be opened.
     barrier_due: bool,
     /// Sequence of the empty chunk with which this incarnation begins. Later chunks are not
     /// written until it is durable.
@@ -102,7 +102,7 @@ enum Stop {
     No,
     /// The appended entries are becoming durable.
     Draining,
-    /// The last chunk is being written. It is empty and tells recovery that everything before it is durable.
+    /// The final chunk is being written. It is empty and records for recovery that all earlier chunks are durable.
     Closing,
     Done,
 }
@@ -221,8 +221,8 @@ impl Writer {
         Ok(Noted { marker: Marker(lsn.chunk), lsn })
     }
 
-    /// Checks that an entry of `need` bytes may be appended, and makes room for it in the open chunk. If no further file
-    /// can be created, the entry must leave `kept` bytes of the last one. Returns the CRC of the previous entry.
+    /// Checks that an entry of `need` bytes may be appended, and makes room for it in the open chunk. If no new file
+    /// can be created, `kept` bytes of the last file must stay free. Returns the CRC of the previous entry.
     fn open_for(&mut self, now: Instant, need: usize, kept: u64) -> Result<u32, AppendRefused> {
         if self.stop != Stop::No {
             return Err(AppendRefused::NotReady);
@@ -273,8 +273,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether the files that are ready have a place for `need` more bytes and `kept` bytes after them. The bytes go
-    /// into the open chunk if it `fits`, and otherwise into the next one.
+    /// Whether the ready files have room for `need` more bytes plus a reserve of `kept` bytes. `fits` is true if the
+    /// entry goes into the open chunk, and false if it starts a new chunk.
     fn has_place(&self, fits: bool, need: usize, kept: u64) -> bool {
         let (at, len) = match &self.open {
             Some(open) if fits => (open.at, open.len + need),
@@ -451,8 +451,8 @@ impl Writer {
         Some(DiskOp::Write { op, file: chunk.file, position: chunk.position, parts, sync })
     }
 
-    /// Returns the operation that syncs the oldest file with written but not yet durable chunks of the group commit.
-    /// Returns `None` while other chunks of the group are still to be written to this file.
+    /// Returns a sync of the oldest file that holds written but unsynced chunks of the current group commit. Returns
+    /// `None` while the group still has pending writes to that file.
     fn next_sync(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
         let group = self.group?;
         if self.syncing.is_some() {
@@ -478,8 +478,8 @@ impl Writer {
         Some(DiskOp::Sync { op, file: FileName::Journal(file) })
     }
 
-    /// Returns the next file to create: the first file that is not ready, among
-    /// those that unwritten chunks need, the current file and the one after it.
+    /// Returns the first needed file that is not ready. The writer needs the files of unwritten chunks, the current
+    /// file and the next file.
     fn missing_file(&self) -> Option<FileNo> {
         let waiting = self.chunks.get(self.issued).map(|c| c.file);
         let first = waiting.unwrap_or(self.next.file).0;
@@ -751,8 +751,7 @@ impl Writer {
         self.files.cannot_be_made()
     }
 
-    /// Whether some bytes cannot be written before another journal file is ready. They may belong to any chunk
-    /// that the disk was not given.
+    /// Whether any chunk whose write has not been issued is waiting for its journal file to become ready.
     fn waits_for_file(&self) -> bool {
         let unwritten = self.chunks.get(self.issued).map(|chunk| chunk.file);
         let first = unwritten.or_else(|| self.open.as_ref().map(|open| open.at.file));

@@ -66,7 +66,7 @@ impl Cursors {
         self.all.contains_key(&(partition, next))
     }
 
-    /// Drops the cursors that lead to `position` or to a later position in the segment `name`.
+    /// Drops the cursors that point at or past `position` in the segment `name`.
     pub fn forget(&mut self, name: SegmentName, position: u64) {
         self.forget_where(name.partition, |c| c.name == name && c.position >= position);
     }

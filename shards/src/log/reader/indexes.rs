@@ -1,8 +1,7 @@
 //! Keeps the indexes of segments in memory, within a budget. Floor 1, pure.
 //!
-//! An index in memory grows beyond its file in two ways: `note_moved` adds entries for newly written frames, and reads
-//! add the frames that they scan. So a missing or wrong index is rebuilt by the reads that need it, and no frame is
-//! scanned twice for this purpose.
+//! A cached index can gain entries that its file lacks: `note_moved` adds entries for newly written frames, and reads
+//! add the frames that they scan. So a missing or wrong index is rebuilt on demand, without scanning any frame twice.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -156,12 +155,12 @@ impl Indexes {
         }
     }
 
-    /// Returns the segments whose indexes are in memory or being loaded, among those in the range `within`.
+    /// Returns the segments in `within` whose indexes are cached or being loaded.
     pub fn of_log(&self, within: Range<SegmentName>) -> Vec<SegmentName> {
         self.all.range(within).map(|(name, _)| *name).collect()
     }
 
-    /// Changes an index in memory. If that exceeds the budget, the least recently used other indexes are dropped.
+    /// Modifies a cached index. If the budget is then exceeded, evicts other indexes, least recently used first.
     fn change(&mut self, name: SegmentName, change: impl FnOnce(&mut Known)) {
         let Some(State::Ready(known)) = self.all.get_mut(&name) else { return };
         change(known);
@@ -175,7 +174,7 @@ impl Indexes {
         }
     }
 
-    /// Returns the memory that all indexes take up, in bytes, as the budget counts it.
+    /// Returns the memory that all indexes take up, in bytes, as charged to the budget.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -1,4 +1,4 @@
-//! A read or a search on its way through the segments of a log. Floor 1, pure.
+//! The state of one read or timestamp search over a log's segments. Floor 1, pure.
 //!
 //! A job scans as far as the data in memory allows, and then reports what it needs.
 //!
@@ -29,8 +29,8 @@ use crate::log::Slot;
 pub(super) const SEGMENTS_MAX: usize = 4;
 /// Segments up to this size are scanned instead of loading their index.
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
-/// Minimum number of bytes to fetch ahead. If less is left at the end of a segment, nothing is fetched ahead, since
-/// the segment may still grow.
+/// Minimum number of bytes to prefetch. If less is left at the end of a segment, nothing is prefetched, since the
+/// segment may still grow.
 const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 
 /// State that all jobs of a reader share: cached knowledge about the files, window sizes and counters.
@@ -74,8 +74,8 @@ pub(super) struct Job {
     need: usize,
     /// The index entry that led to `position`, until its frame is checked.
     hint: Option<IndexEntry>,
-    /// An index entry at whose position no frame with its offset was found. The entry may be
-    /// wrong, or the frame damaged.
+    /// A suspect index entry that did not point to a frame with the expected offset. Either the entry is wrong or the
+    /// frame is damaged.
     doubted: Option<IndexEntry>,
     /// How often the scan of the current segment restarted because of a wrong `hint`.
     restarts: u32,
@@ -172,7 +172,7 @@ impl Job {
         self.segments.iter().find(|s| self.name(s) == name).map_or(0, |s| s.bytes)
     }
 
-    /// Whether the job's disk reads are issued without delay, instead of giving way to writes.
+    /// Whether the job's disk reads are issued without delay, instead of yielding to writes.
     pub fn is_urgent(&self) -> bool {
         matches!(self.goal, Goal::Read { is_urgent: true, .. })
     }
@@ -246,7 +246,7 @@ impl Job {
         }
     }
 
-    /// Returns the window to fetch ahead for the next read, if this one continued an earlier read.
+    /// Returns the window to prefetch for the next read, if this job is a sequential read.
     pub fn ahead(&self, known: &mut Known) -> Option<(Place, u32)> {
         let Goal::Read { bytes_max, .. } = self.goal else { return None };
         if !self.is_sequential || self.bytes == 0 || self.next >= self.below {
@@ -467,7 +467,7 @@ impl Job {
     }
 
     /// Returns an upper bound for the timestamps of a frame's records:
-    /// - the largest timestamp that the batch's header names, if it names one;
+    /// - the max timestamp in the batch header, if it is set;
     /// - otherwise, if the records may match the search, their largest timestamp;
     /// - otherwise the largest timestamp of the segment.
     ///
@@ -497,7 +497,7 @@ impl Job {
         }
     }
 
-    /// Restarts the scan of the current segment, since the index led to no frame, or to a frame with another offset.
+    /// Restarts the scan of the current segment after an index entry pointed to an invalid frame or the wrong offset.
     fn begin_anew(&mut self, known: &mut Known, name: SegmentName) -> Next {
         self.restarts += 1;
         self.doubted = self.hint.take();

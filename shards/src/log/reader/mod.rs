@@ -4,9 +4,9 @@
 //! sparse index, or from a *cursor*, which remembers where an earlier read ended. Then it reads the file in *windows*
 //! of up to a MiB and checks their frames one by one. The returned batches share the memory of the windows.
 //!
-//! For a sequential reader, the next window is fetched before it is requested. Reads of windows give way to writes
-//! (`pace.rs`) unless they are urgent. Small reads do not wait for windows, and windows are read in the order in
-//! which they were requested.
+//! For a sequential reader, the next window is fetched before it is requested. Reads of windows yield to writes
+//! (`pace.rs`) unless they are urgent. Small reads do not wait for windows, and windows are read in the order in which
+//! they were requested.
 //!
 //! The reader never writes. It returns no batch that fails its checksum, and none from a removed file or from the
 //! truncated part of a file. Windows and indexes never exceed their memory budgets.
@@ -54,12 +54,12 @@ pub struct ReaderConfig {
     /// Window size that replaces `read_bytes` while the shard writes, in bytes. It should be smaller, since a write may
     /// have to wait for one such read at the disk. Urgent reads keep the full window size.
     pub read_bytes_beside_writes: u32,
-    /// Reads of at least this many bytes give way to writes.
+    /// Reads of at least this many bytes yield to writes.
     pub bulk_bytes_min: u32,
-    /// Maximum time that a read which gives way to writes waits after the one before it.
+    /// Maximum pause between two bulk reads, which are the reads that yield to writes.
     pub bulk_pause_max: Duration,
-    /// Memory budget for windows of files that are kept or fetched ahead, in bytes. One log gets up to an eighth of it.
-    /// With 0, nothing is kept or fetched ahead.
+    /// Memory budget for cached and prefetched windows, in bytes. One log gets up to an eighth of it. 0 disables
+    /// caching and prefetching.
     pub ahead_bytes_max: usize,
     /// Memory budget for indexes, in bytes.
     pub index_bytes_max: usize,
@@ -95,8 +95,8 @@ pub struct SegmentRead<'a> {
     pub slot: Slot,
     /// The partition whose segments are read.
     pub partition: PartitionId,
-    /// Offset at which the read begins. The first returned batch holds this offset or, if compaction left a
-    /// gap there, is the next one.
+    /// Offset at which the read begins. The first returned batch contains this offset, or follows it if compaction left
+    /// a gap there.
     pub from: Offset,
     /// Only batches that end at or before this offset are returned.
     pub below: Offset,
@@ -104,7 +104,7 @@ pub struct SegmentRead<'a> {
     pub bytes_max: usize,
     /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
     pub first_whole: bool,
-    /// Whether the read is issued without delay, instead of giving way to writes.
+    /// Whether the read is issued without delay, instead of yielding to writes.
     pub is_urgent: bool,
     /// The log's segments, ordered by base offset.
     pub segments: &'a [SegmentMeta],
@@ -139,7 +139,7 @@ pub struct ReadOutput {
     /// this offset, and its value says why:
     /// - `below`: nothing in the segments matches.
     /// - `from`: the next batch ends after `below` or is larger than `bytes_max`.
-    /// - An offset in between: the search is incomplete. Repeat the request from this offset.
+    /// - An offset in between: the search is incomplete. Retry the request from this offset.
     pub next: Offset,
 }
 
@@ -147,8 +147,8 @@ pub struct ReadOutput {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadFault {
-    /// A file that the read needed was removed, truncated or replaced meanwhile. Repeat the request
-    /// with the current segments.
+    /// A file that the read needed was removed, truncated or replaced meanwhile. Retry the request with the current
+    /// segments.
     #[error("a segment was removed, truncated or replaced during the read")]
     Gone,
     /// The queue of waiting reads has reached [`ReaderConfig::waiting_max`].
@@ -193,7 +193,7 @@ pub struct Done {
 pub struct ReaderStats {
     /// Reads and searches that were begun.
     pub reads: u64,
-    /// Reads that did not give way to writes.
+    /// Reads that did not yield to writes.
     pub urgent_reads: u64,
     /// Bytes of the batches that were returned.
     pub bytes: u64,
@@ -203,9 +203,9 @@ pub struct ReaderStats {
     pub disk_bytes: u64,
     /// Windows that were already in memory when a read needed them.
     pub window_hits: u64,
-    /// Windows that were fetched ahead of their readers.
+    /// Windows that were prefetched.
     pub ahead_reads: u64,
-    /// Windows that were fetched ahead and then used by a reader.
+    /// Windows that were prefetched and then used by a reader.
     pub ahead_hits: u64,
     /// Reads that continued where an earlier one had ended.
     pub cursor_hits: u64,
@@ -228,13 +228,13 @@ pub struct Reader {
     turns: Turns,
     /// Number of jobs that are being served; at most `reads_in_flight_max`.
     active: usize,
-    /// Small and urgent disk reads that are to be issued, including windows to fetch ahead for urgent readers. Reads
-    /// that are no longer needed are skipped.
+    /// Queued disk reads that are small or urgent, including prefetches for urgent readers. Reads that are no longer
+    /// needed are skipped.
     asked: VecDeque<Fetch>,
-    /// Disk reads that are still to be issued, with a lower priority than writes.
+    /// Queued bulk reads, which have a lower priority than writes.
     asked_bulk: VecDeque<Fetch>,
     pace: Pace,
-    /// Disk reads of windows that are to be fetched ahead of their readers, within the memory budget.
+    /// Queued window prefetches, within the memory budget.
     asked_ahead: VecDeque<Fetch>,
     /// The disk reads in flight, at most `reads_in_flight_max`.
     in_flight: Map<OpNo, Fetch>,
@@ -249,7 +249,7 @@ struct Fetch {
     what: What,
     serial: u64,
     is_ahead: bool,
-    /// Whether the read gives way to writes.
+    /// Whether the read yields to writes.
     is_bulk: bool,
 }
 
@@ -331,8 +331,8 @@ impl Reader {
         self.known.indexes.note_moved(name, part, max_timestamp_ms, entries);
     }
 
-    /// Drops everything in memory about a segment whose file was removed or replaced. Reads that need the file end
-    /// with [`ReadFault::Gone`].
+    /// Drops the cached data of a segment whose file was removed or replaced. Reads that need the file end with
+    /// [`ReadFault::Gone`].
     pub fn forget(&mut self, name: SegmentName) {
         self.end_where(|job| job.needs(name));
         self.known.windows.forget(name, 0);
@@ -341,9 +341,8 @@ impl Reader {
         self.give_turns();
     }
 
-    /// Drops everything in memory about the part of a segment after its first `bytes`
-    /// bytes, because the file was truncated to this length. Call this before the
-    /// file grows again. Reads that need the file end with [`ReadFault::Gone`].
+    /// Invalidates a segment's cached data past `bytes`, after its file was truncated to that length. Call this before
+    /// the file grows again. Reads that need the file end with [`ReadFault::Gone`].
     pub fn cut(&mut self, name: SegmentName, bytes: u64) {
         self.end_where(|job| job.needs(name));
         self.known.windows.forget(name, bytes);
@@ -357,7 +356,7 @@ impl Reader {
         self.give_turns();
     }
 
-    /// Drops everything in memory about all segments of a log, as [`Self::forget`] does for one.
+    /// Drops the cached data of all segments of a log; see [`Self::forget`].
     pub fn forget_log(&mut self, partition: PartitionId) {
         self.end_where(|job| job.partition == partition);
         self.known.windows.forget_log(names_of(partition));
@@ -413,12 +412,12 @@ impl Reader {
         ReaderStats { ahead_hits: self.known.windows.ahead_hits, ..self.known.stats }
     }
 
-    /// Returns the memory that windows and indexes take up, in bytes, as their budgets count it.
+    /// Returns the memory that windows and indexes take up, in bytes, as charged to their budgets.
     pub fn bytes_kept(&self) -> usize {
         self.known.windows.bytes() + self.known.indexes.bytes()
     }
 
-    /// Whether no read or search is in progress or waits to be served. Windows may still be fetched ahead.
+    /// Whether no read or search is in progress or waits to be served. Windows may still be prefetched.
     pub fn is_idle(&self) -> bool {
         self.jobs.is_empty()
     }
@@ -515,8 +514,7 @@ impl Reader {
         self.done.push_back(Done { ticket: job.ticket, result });
     }
 
-    /// Ends all jobs that the predicate `is` accepts, because their
-    /// files have changed. Their result is [`ReadFault::Gone`].
+    /// Fails the jobs that match the predicate `is` with [`ReadFault::Gone`], because their files have changed.
     fn end_where(&mut self, is: impl Fn(&Job) -> bool) {
         let gone: Vec<JobId> = self.jobs.iter().filter(|(_, job)| is(job)).map(|(id, _)| *id).collect();
         for id in gone {
@@ -639,8 +637,8 @@ impl Reader {
         }
     }
 
-    /// Returns the time at which the next disk read that gives way to writes may begin.
-    /// Returns `None` if no such read is queued, or if another disk operation must end first.
+    /// Returns when the next bulk read may begin. Returns `None` if no bulk read is queued, or if another disk
+    /// operation must complete first.
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
         let waits = !self.asked_bulk.is_empty() || !self.asked_ahead.is_empty();
         if waits { self.pace.due(now) } else { None }

@@ -1,26 +1,26 @@
-//! Decides when bulk reads may be issued, so that they give way to writes. A bulk read is a large disk read that is
-//! not urgent. Floor 1, pure.
+//! Decides when bulk reads may be issued, so that they yield to writes. A bulk read is a large disk read that is not
+//! urgent. Floor 1, pure.
 //!
 //! A single large read hardly slows the journal's writes. Several at a time fill the queue of the disk, and every write
 //! waits behind all of them. So while the shard writes, one bulk read is in flight at a time, followed by a pause. The
 //! pause is a multiple of the time that the read took, and is even longer if the read was slower than the fastest
 //! recent one. So there are few bulk reads while the disk is busy with writes.
 //!
-//! While the shard is behind with moving batches from the journal to the segments, each pause has the maximum
-//! length. Reads always continue after it. While nothing is written, only the limits of the reader apply.
+//! While the shard is behind with moving batches from the journal to the segments, each pause has the maximum length,
+//! so reads slow down but never stop. While there are no writes, only the reader's limits apply.
 
 use std::time::Duration;
 
 use crate::time::Instant;
 
-/// Time after a write during which the shard still counts as writing. Producers that wait for an answer before they
-/// send again pause for about as long.
+/// Time after a write during which the shard still counts as writing. It is about the gap between the requests of a
+/// producer that waits for each response.
 const WRITES_GO_ON: Duration = Duration::from_millis(5);
-/// Length of the pause after a bulk read that was no slower than the fastest recent one, as a multiple of the
-/// time that the read took.
+/// Ratio of the pause after a bulk read to the read's duration. A read slower than the fastest recent read gets a
+/// longer pause.
 const PAUSE_FACTOR: u32 = 2;
-/// Controls how fast the fastest bulk read is forgotten. With each further read, its remembered duration grows by the
-/// fraction 1 / `FASTEST_FADES`. So it reflects the last few hundred reads.
+/// Decay of the recorded fastest read time: it grows by the fraction 1 / `FASTEST_FADES` with each bulk read, so it
+/// reflects the last few hundred reads.
 const FASTEST_FADES: u32 = 64;
 
 #[derive(Debug)]

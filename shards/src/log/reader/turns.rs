@@ -1,5 +1,4 @@
-//! The order in which waiting reads are served. The logs take turns, and the reads of one log stay
-//! in order. Floor 1, pure.
+//! Schedules waiting reads: round-robin across logs, and FIFO within each log. Floor 1, pure.
 
 use std::collections::{BTreeMap, VecDeque};
 

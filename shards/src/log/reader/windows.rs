@@ -3,9 +3,8 @@
 //! A *window* is the part of a segment file that one disk read returns. It begins at a frame. When memory is needed,
 //! windows that their readers have finished are dropped first, then the least recently used ones.
 //!
-//! A window that was fetched ahead is kept for its reader for a while. So if the budget has
-//! room for fewer windows than there are sequential readers, nothing is fetched ahead for
-//! some of them. Otherwise the windows of all readers would be dropped before they are used.
+//! A prefetched window is protected from eviction for a while. So if the budget holds fewer windows than there are
+//! sequential readers, some readers get no prefetch. Otherwise every reader's window would be evicted before use.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,12 +15,11 @@ use super::super::disk::SegmentName;
 use super::JobId;
 use crate::ids::PartitionId;
 
-/// Minimum that the budget counts for a window, in bytes, since windows at the growing end of a log can be very small.
+/// Minimum bytes charged to the budget per window, since windows at the end of a log can be very small.
 const CHARGE_MIN: usize = 4096;
 /// The windows of one log may take up the whole budget divided by this number.
 const LOG_SHARE: usize = 8;
-/// A window that was fetched ahead and not used yet is kept for
-/// its reader until other windows were used this many times.
+/// An unread prefetched window is protected from eviction for this many accesses to other windows.
 const UNREAD_KEPT_USES: u64 = 1024;
 
 /// The file and the position at which a window begins.
@@ -46,7 +44,7 @@ impl Window {
 pub(super) struct Coming {
     pub serial: u64,
     pub len: u32,
-    /// Whether the window is fetched ahead of its reader. If so, the budget already counts it before it is in memory.
+    /// Whether this is a prefetch. A prefetch is charged to the budget before its read completes.
     pub is_ahead: bool,
     pub is_issued: bool,
     pub waiters: Vec<JobId>,
@@ -56,12 +54,11 @@ pub(super) struct Coming {
 struct Here {
     bytes: Bytes,
     age: Age,
-    /// Whether the window was fetched ahead and not used yet.
+    /// Whether the window was prefetched and not used yet.
     is_unread: bool,
 }
 
-/// Determines the order in which windows are dropped, lowest first. The flag is `false` if the window's reader has
-/// finished it. The number grows with each use of a window.
+/// Eviction order of a window, lowest first: `(still needed by its reader, access counter at its last use)`.
 type Age = (bool, u64);
 
 /// The result of [`Windows::find`].
@@ -79,7 +76,7 @@ pub(super) enum Found {
 pub(super) struct Windows {
     all: BTreeMap<Place, Window>,
     by_age: BTreeMap<Age, Place>,
-    /// Number of bytes that the budget counts for each log.
+    /// Bytes charged to the budget for each log.
     per_log: BTreeMap<PartitionId, usize>,
     uses: u64,
     bytes: usize,
@@ -130,8 +127,8 @@ impl Windows {
         }
     }
 
-    /// Whether a window begins at this place, or begins earlier and reaches past this place. An
-    /// earlier window does not count if it is `through`, the one that its reader has just finished.
+    /// Whether a window starts at or spans `position`. `through` is the window that the reader has just finished; it
+    /// counts only if it starts at `position`.
     pub fn has(&self, (name, position): Place, through: Option<Place>) -> bool {
         let before = self.all.range((name, 0)..=(name, position)).next_back();
         before.is_some_and(|(place, window)| {
@@ -140,15 +137,15 @@ impl Windows {
         })
     }
 
-    /// Adds a window that is to be read and for which `job` waits. If there is already
-    /// a window at this place, which is too short for the job, it is replaced.
+    /// Registers a pending window read that `job` waits for. Any existing window at `place` is too short for the job
+    /// and is replaced.
     pub fn expect(&mut self, place: Place, serial: u64, len: u32, job: JobId) {
         self.remove(place);
         let coming = Coming { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
         self.all.insert(place, Window::Coming(coming));
     }
 
-    /// Adds a window that is to be fetched ahead of its reader. Returns `false` if the budget has no room for it.
+    /// Registers a pending prefetch. Returns `false` if the budget has no room for it.
     pub fn expect_ahead(&mut self, place: Place, serial: u64, len: u32) -> bool {
         assert!(!self.all.contains_key(&place), "a window is fetched ahead only when it is not there");
         if !self.make_room(place.0.partition, len as usize) {
@@ -179,8 +176,8 @@ impl Windows {
         (!coming.is_issued).then_some((coming.serial, coming.len))
     }
 
-    /// Handles the end of the read of a window. `bytes` is `None` if the read failed. Otherwise the bytes are kept if
-    /// the budget has room for them. Returns the jobs that waited for the window.
+    /// Completes a window read and returns the jobs that waited for it. `bytes` is `None` if the read failed; otherwise
+    /// the bytes are cached if the budget has room.
     pub fn arrive(&mut self, place: Place, bytes: Option<&Bytes>) -> Vec<JobId> {
         let Some(Window::Coming(coming)) = self.all.remove(&place) else {
             unreachable!("only what is on its way arrives")
@@ -225,7 +222,7 @@ impl Windows {
         }
     }
 
-    /// Returns the memory that all windows take up, in bytes, as the budget counts it.
+    /// Returns the memory that all windows take up, in bytes, as charged to the budget.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -280,7 +277,7 @@ impl Windows {
         true
     }
 
-    /// Drops a window to make room. Returns `false` if there is none, or if it is kept for its reader.
+    /// Evicts `window`. Returns `false` if it is `None`, or an unread prefetch that is still protected.
     fn give_up(&mut self, window: Option<(Age, Place)>) -> bool {
         let Some((age, place)) = window else { return false };
         let Some(Window::Here(here)) = self.all.get(&place) else {

@@ -42,7 +42,7 @@ use crate::log::disk::SegmentName;
 pub const SEGMENT_HEADER_BYTES: usize = 64;
 /// Length of the frame header in front of each batch, in bytes.
 pub const FRAME_HEADER_BYTES: usize = 8;
-/// Length of the two headers with which each frame begins, in bytes: the frame's own and that of its batch.
+/// Combined length of the frame header and the batch header that begin each frame, in bytes.
 pub const FRAME_PREFIX_BYTES: usize = FRAME_HEADER_BYTES + HEADER_BYTES;
 /// The first bytes of a segment file.
 pub const SEGMENT_MAGIC: [u8; 4] = *b"HWSG";

@@ -32,7 +32,7 @@ pub const INDEX_ENTRY_BYTES: usize = 28;
 pub const INTERVAL_BYTES: u64 = 64 * 1024;
 /// The first bytes of an index file.
 pub const INDEX_MAGIC: [u8; 4] = *b"HWIX";
-/// Value that stands for a missing timestamp.
+/// Sentinel for a missing timestamp.
 pub const NO_TIMESTAMP: i64 = -1;
 
 /// An entry of the sparse index, which locates one batch in its segment.
@@ -43,7 +43,7 @@ pub struct IndexEntry {
     /// Position of the batch's frame in the segment.
     pub position: u64,
     /// Largest timestamp of all earlier batches in the segment, in ms; [`NO_TIMESTAMP`] if there are none. It never
-    /// falls from one entry to the next.
+    /// decreases from one entry to the next.
     pub timestamp_before_ms: i64,
 }
 
@@ -99,7 +99,7 @@ impl IndexEntry {
     }
 }
 
-/// Chooses which batches of a growing segment get an index entry.
+/// Chooses which batches of a active segment get an index entry.
 #[derive(Clone, Copy, Debug)]
 pub struct IndexBuilder {
     /// Position of the last indexed batch's frame, or of the segment's first frame if no batch is indexed.
@@ -260,8 +260,8 @@ impl Index {
         self.before(|e| e.timestamp_before_ms < timestamp_ms)
     }
 
-    /// Returns the position of the last entry that the predicate `is` accepts, or of the first frame if
-    /// it accepts none. If the predicate accepts an entry, it must also accept all entries before it.
+    /// Returns the position of the last entry that matches the predicate `is`, or of the first frame if none matches.
+    /// The matching entries must form a prefix of the index.
     fn before(&self, is: impl Fn(&IndexEntry) -> bool) -> u64 {
         match self.entries.partition_point(is) {
             0 => FIRST_FRAME,

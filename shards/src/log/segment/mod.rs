@@ -8,7 +8,7 @@ mod tests;
 
 use crate::ids::Offset;
 
-/// What a log knows about one of its segments without reading the file.
+/// A segment's metadata, available without reading its file.
 ///
 /// The segments of a log are ordered by `base`; each ends at or before the base offset of the next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

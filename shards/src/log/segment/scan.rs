@@ -46,7 +46,7 @@ impl Frame {
         self.position + FRAME_HEADER_BYTES as u64 + u64::from(self.header.len)
     }
 
-    /// Returns the offset after the batch's last one.
+    /// Returns the batch's last offset plus one.
     pub fn end(&self) -> Offset {
         self.base.plus(self.header.offsets())
     }
@@ -217,7 +217,7 @@ fn read_prefix(
 }
 
 /// Checks that the frames of a segment, read from its beginning, follow each other correctly. Offsets begin at the
-/// segment's base and have no gaps unless the segment was compacted; leader epochs never fall.
+/// segment's base and have no gaps unless the segment was compacted; leader epochs never decrease.
 #[derive(Clone, Copy, Debug)]
 pub struct Order {
     gaps: bool,

@@ -21,9 +21,8 @@ pub struct StorageConfig {
     /// Memory budget for recent batches, in bytes, including the journal's headers around them. While
     /// it is exceeded, the oldest batches leave memory as soon as they are written to a segment.
     pub tail_bytes_max: u64,
-    /// Soft limit on the size of the batches that are not yet written to a segment,
-    /// in bytes. Above it, the oldest ones are written without delay. Producers are
-    /// throttled only after a further quarter of the way to `unmoved_bytes_max`.
+    /// Soft limit on the batch bytes not yet written to a segment. Above it, the oldest batches are written without
+    /// delay. Producer throttling starts a quarter of the way from this limit to `unmoved_bytes_max`.
     pub unmoved_bytes_soft: u64,
     /// Limit on the size of the batches that are not yet written to a segment, in bytes. At
     /// this limit, appends are refused, and recovery pauses until enough batches are written.
@@ -34,8 +33,7 @@ pub struct StorageConfig {
     /// Limit on the journal bytes that no checkpoint has released yet. Above half
     /// of this limit, producers are throttled. At the limit, appends are refused.
     pub journal_bytes_max: u64,
-    /// Flushed batches of a log are written to a segment once they
-    /// have this size together, in bytes, or can fill a segment.
+    /// A log's flushed batches are written to a segment once they total this many bytes or can fill a segment.
     pub move_bytes: u64,
     /// Limit on the number of logs whose files are written at the same time. It applies during
     /// recovery and while segments are far behind the journal. Otherwise a lower limit applies.
@@ -50,7 +48,7 @@ pub struct StorageConfig {
     pub reader: ReaderConfig,
     /// Limits of a single compaction.
     pub cleaner: CleanerLimits,
-    /// Bytes that compactions may read, unpack and write per second; at least 1.
+    /// Bytes that compactions may read, decompress and write per second; at least 1.
     pub compaction_bytes_per_second: u64,
     /// The partitions of this shard. Their logs are rebuilt from their folders if the checkpoint is missing or damaged.
     pub owned: Owned,
@@ -120,7 +118,7 @@ pub struct ReadRequest {
     pub bytes_max: usize,
     /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
     pub first_whole: bool,
-    /// Whether the read is issued without delay. Other reads give way to writes.
+    /// Whether the read is issued without delay. Other reads yield to writes.
     pub is_urgent: bool,
 }
 
@@ -184,8 +182,8 @@ pub enum StorageEvent {
         /// The end of the last durable journal chunk.
         upto: Marker,
     },
-    /// [`super::Storage::over_backlog`] has become false, so answers to appends
-    /// with [`crate::log::journal::Urgency::Lazy`] need not wait any more.
+    /// [`super::Storage::over_backlog`] has become false, so responses to appends with
+    /// [`crate::log::journal::Urgency::Lazy`] need not wait any more.
     BacklogCleared,
     /// The disk has space again, after the journal refused appends as [`crate::log::journal::AppendRefused::Full`].
     Room,

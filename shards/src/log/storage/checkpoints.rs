@@ -24,21 +24,21 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one turn.
 const LOGS_PER_TURN: usize = 256;
-/// Limit on concurrent syncs while the journal has enough room. It keeps the disk free for the
-/// journal, because the disk serves requests in turn. With 10,000 files, a journal flush took
-/// five times as long beside 32 syncs as alone, but only one and a half times as long beside 2.
+/// Limit on concurrent syncs while the journal has enough room, so that journal writes do not queue behind them at the
+/// disk. With 10,000 files, a journal flush took 5 times as long with 32 concurrent syncs as with none, but only 1.5
+/// times as long with 2.
 const SYNCS_AT_EASE: usize = 2;
-/// Time between two checkpoints while the journal stays above `checkpoint_bytes`, but
-/// hardly grows. The second one releases what was appended while the first one was made.
+/// Interval between checkpoints while the journal stays above `checkpoint_bytes` but hardly grows. Each checkpoint
+/// releases the entries appended during the previous checkpoint.
 const REST_MAX: Duration = Duration::from_secs(5);
-/// Longest time for which files that compaction has replaced are
-/// kept. After it, a checkpoint is made only to remove them.
+/// Maximum time that files replaced by compaction are kept before a checkpoint is forced to remove them.
 const DOOMED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
     state: State,
-    /// Number of the checkpoint under way, or of the last one if none is under way. The first checkpoint has number 1.
+    /// Number of the checkpoint in progress, or of the last one if none is in progress. The first checkpoint has number
+    /// 1.
     number: u64,
     /// Size of the journal after the last checkpoint, in bytes.
     live_then: u64,
@@ -48,18 +48,18 @@ pub(super) struct Checkpoints {
     ended: Instant,
     /// When the next checkpoint is due even if the journal hardly grows; see [`REST_MAX`].
     rest_at: Option<Instant>,
-    /// Whether the checkpoint under way is the clean one that ends a stop.
+    /// Whether the checkpoint in progress is the clean one that ends a stop.
     is_last: bool,
     /// Whether appends are refused until the next checkpoint is complete.
     is_needed: bool,
     /// Whether the clean checkpoint of a stop is complete.
     is_clean: bool,
-    /// Partitions whose log was dropped after the checkpoint under way had encoded
-    /// it. A new log of such a partition is not encoded in this checkpoint.
+    /// Partitions whose log was dropped after the checkpoint in progress had encoded it. A new log of such a partition
+    /// is not encoded in this checkpoint.
     replaced: BTreeSet<PartitionId>,
-    /// Segments that compaction has replaced, but that the last checkpoint still names.
+    /// Segments that compaction has replaced, but that the last checkpoint still references.
     doomed: Vec<Doomed>,
-    /// Replaced segments that the checkpoint under way no longer names. They are removed when it is complete.
+    /// Replaced segments that the checkpoint in progress no longer references. They are removed when it is complete.
     removable: Vec<Doomed>,
     /// When the oldest segment of `doomed` was added.
     doomed_since: Option<Instant>,
@@ -91,7 +91,7 @@ struct Syncing {
     noted: Lsn,
     /// Slot of the next log to examine.
     next: usize,
-    /// Logs whose syncs are under way.
+    /// Logs whose syncs are in flight.
     open: BTreeMap<Slot, Open>,
     /// Syncs that are not issued yet.
     todo: VecDeque<UnderWay>,
@@ -101,13 +101,13 @@ struct Syncing {
     failed: bool,
 }
 
-/// The state that a log had when the syncs of its files were asked for. It is encoded when they are done.
+/// A snapshot of a log's state, taken when its syncs were requested and encoded once they complete.
 #[derive(Debug)]
 struct Open {
     state: LogState,
     /// Number of syncs that are not done yet.
     left: usize,
-    /// The value of [`Log::changes`] when the syncs were asked for.
+    /// The value of [`Log::changes`] when the syncs were requested.
     changes: u32,
 }
 
@@ -155,24 +155,23 @@ impl Checkpoints {
         self.removable.retain(|old| old.name.partition != partition);
     }
 
-    /// Schedules the removal of a segment that compaction has replaced. The removal
-    /// follows once no checkpoint names the segment. `end` is the segment's end offset.
+    /// Schedules the removal of a segment that compaction has replaced. The removal follows once no checkpoint
+    /// references the segment. `end` is the segment's end offset.
     pub fn doom(&mut self, now: Instant, name: SegmentName, end: Offset) {
         self.doomed.push(Doomed { name, end });
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Returns the replaced files that can be removed without waiting for a checkpoint,
-    /// because a [`Note`](crate::log::Note) deletes all their records: those that begin at or
-    /// after `end`, and those that end at or before `start`. The last checkpoint may still
-    /// name them. But recovery from it replays the note, so it does not need the files.
+    /// Returns the files replaced by compaction whose records a [`Note`](crate::log::Note) deletes entirely: files that
+    /// begin at or after `end`, or end at or before `start`. They can be removed even if the last checkpoint still
+    /// references them, because recovery replays the note and so does not need them.
     ///
     /// They must be removed now for two reasons:
     ///
     /// - New files after the log's end may get the same names.
-    /// - Files before the log's start, and the files that replaced them, must be gone for good
-    ///   before the journal releases the note. If one of them came back, a rebuild without a
-    ///   checkpoint would take it for the beginning of the log, with a gap after it.
+    /// - Files before the log start, and their replacements, must be durably deleted before the journal releases the
+    ///   note. If such a file reappeared, a rebuild without a checkpoint would mistake it for the beginning of the log,
+    ///   followed by a gap.
     pub fn take_doomed(
         &mut self,
         partition: PartitionId,
@@ -195,7 +194,7 @@ impl Checkpoints {
 }
 
 impl Storage {
-    /// Continues the checkpoint under way, or begins one if it is due.
+    /// Continues the checkpoint in progress, or begins one if it is due.
     pub(super) fn step_checkpoint(&mut self, noted: &dyn Noted) {
         if matches!(self.checkpoints.state, State::Idle) {
             self.begin_checkpoint();
@@ -254,8 +253,8 @@ impl Storage {
         self.checkpoints.state = State::Moving { target };
     }
 
-    /// Whether the checkpoint may begin its syncs. A clean checkpoint promises that
-    /// folders hold no leftover files, so it waits until all work on them is done.
+    /// Whether the checkpoint may begin its syncs. A clean checkpoint guarantees that folders hold no leftover files,
+    /// so it waits for all pending file work.
     fn may_sync(&self) -> bool {
         !self.checkpoints.is_last || (self.untidy.is_empty() && self.works == 0 && self.removing.is_empty())
     }
@@ -289,8 +288,8 @@ impl Storage {
         self.checkpoints.doomed_since = None;
     }
 
-    /// Returns the limit on concurrent syncs. It is low in order to leave the disk to
-    /// the journal, until the journal needs the room that the checkpoint will release.
+    /// Returns the limit on concurrent syncs. The limit stays low to favor journal writes, until the journal needs the
+    /// space that the checkpoint will release.
     fn syncs_max(&self) -> usize {
         let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
         // Producers are throttled above half of the limit, and this is well below that.
@@ -531,7 +530,8 @@ impl Storage {
         self.keep_doomed();
     }
 
-    /// Keeps the replaced files. They are still named by the last checkpoint, because the new one could not be made.
+    /// Defers the removal of replaced files after a failed checkpoint, since the previous checkpoint still references
+    /// them.
     fn keep_doomed(&mut self) {
         let mut removable = std::mem::take(&mut self.checkpoints.removable);
         self.checkpoints.doomed.append(&mut removable);
@@ -575,7 +575,7 @@ impl Storage {
     }
 }
 
-/// Returns what the segments of a log hold, in the form that a checkpoint records.
+/// Returns a snapshot of a log's segment state, in the form that a checkpoint records.
 pub(super) fn state_of(log: &Log) -> LogState {
     LogState {
         partition: log.partition,

@@ -22,14 +22,14 @@ use crate::log::segment::SegmentMeta;
 use crate::log::{Note, Slot};
 use crate::time::Instant;
 
-/// Number of bytes that a job may read, unpack and write before the core turns to its
-/// other work. If a step takes more, the next slices are smaller by the difference.
+/// Bytes that a job may read, decompress and write in one slice, before it yields the core. Any overrun is deducted
+/// from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// Unused bandwidth accumulates for at most one second divided by this number, but always up to one slice.
+/// The token bucket holds 1 / `BURST_PER_SECOND` seconds of bandwidth, but at least one slice.
 const BURST_PER_SECOND: u64 = 10;
 /// Time after which a log is examined again if its records were not yet below the high watermark.
 const AGAIN_MS: i64 = 10_000;
-/// Time after which a compaction is tried again if it failed because of the disk.
+/// Delay before retrying a compaction after a disk error.
 const RETRY_MS: i64 = 60_000;
 /// Maximum number of logs that are examined for compaction in one turn.
 const LOOKS_PER_TURN: usize = 256;
@@ -43,7 +43,7 @@ pub(super) struct Compactions {
     ready: BTreeSet<(Reverse<u32>, Slot)>,
     /// The key of each log in `later` or `ready`.
     places: BTreeMap<Slot, Place>,
-    /// The damaged segment of each log that has one. The log is not compacted as long as it has this segment.
+    /// The damaged segment of each affected log. A log is not compacted while it contains that segment.
     damaged: BTreeMap<Slot, SegmentName>,
     /// Logs whose work waits for the end of a compaction or for the removal of replaced files.
     held: Vec<Slot>,
@@ -139,7 +139,7 @@ impl Compactions {
         self.job.is_some()
     }
 
-    /// Handles a disk event if it belongs to the running job. Returns whether it does.
+    /// Handles a disk event and returns `true` if the event belongs to the running job.
     pub fn handle(&mut self, event: &DiskEvent) -> bool {
         self.job.as_mut().is_some_and(|job| job.cleaning.handle(event))
     }
@@ -448,8 +448,8 @@ impl Storage {
         }
     }
 
-    /// Suspends the work on a log while a job compacts it, or while replaced files of it are being removed. A running
-    /// job is cancelled. The work resumes when these have ended. Returns `false` if there was nothing to wait for.
+    /// Suspends file work on a log until its compaction has ended and pending removals of its replaced files are done.
+    /// Cancels the log's running job. Returns `false` if there was nothing to wait for.
     pub(super) fn waits_for_compaction(&mut self, slot: Slot) -> bool {
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;

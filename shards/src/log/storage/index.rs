@@ -1,4 +1,4 @@
-//! The index file of a log's growing segment: what it holds, and what must be written to it. Floor 1, pure.
+//! The index file of a log's active segment: its state and its pending entries. Floor 1, pure.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -8,7 +8,7 @@ use crate::log::segment::index::{
     INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, Index, IndexBuilder, IndexEntry, IndexSeed, index_header,
 };
 
-/// What is known of the index file of the growing segment.
+/// In-memory state of the active segment's index file.
 #[derive(Clone, Debug)]
 pub(super) enum IndexState {
     /// The file has not been read yet. It must be read before the segment grows.
@@ -53,7 +53,7 @@ pub(super) fn put_index(index: &mut GrowingIndex, name: SegmentName) -> Option<P
 }
 
 impl GrowingIndex {
-    /// Continues the index of `segment`, which was read from its file.
+    /// Resumes indexing `segment` from `index`, the loaded content of its index file.
     pub fn resume(index: &Index, segment: &SegmentMeta) -> Self {
         let builder = IndexBuilder::resume(index, segment.max_timestamp_ms);
         let bytes = if index.entries().is_empty() { 0 } else { index.file_bytes() };

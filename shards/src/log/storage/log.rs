@@ -46,25 +46,24 @@ pub(super) struct Log {
     pub segment_bytes: u64,
     /// Whether batches may be appended to the last segment.
     pub is_growing: bool,
-    /// The time at which the last write to a segment began. All records in the segments had arrived by then. If this
-    /// incarnation has not written to a segment, it is the time at which the log was restored or first configured.
+    /// When the last segment write began: an upper bound on the arrival time of all records in the segments. Until this
+    /// incarnation writes to a segment, it is the time when the log was restored or first configured.
     pub grown: Option<Instant>,
-    /// The index file of the growing segment.
+    /// The index file of the active segment.
     pub index: IndexState,
     /// Compaction has processed everything before this offset.
     pub cleaned: Offset,
     /// Base offset of the first segment that may have unsynced bytes, or `None` if everything is synced.
     pub unsynced_from: Option<Offset>,
-    /// Whether the index file of the growing segment was truncated and has not been synced since.
+    /// Whether the index file of the active segment was truncated and has not been synced since.
     pub index_unsynced: bool,
     /// Whether files were created in the log's folder, or removed from it, since it was last synced.
     pub folder_unsynced: bool,
     pub tidy: Tidy,
-    /// The change that removes what a failed write may have left
-    /// in a file. It is made before any other work on the log.
+    /// Pending cleanup of any bytes that a failed write left in a file. It runs before any other work on the log.
     pub leftover: Option<Box<Amendment>>,
-    /// The work that is under way on the log's files. There is only one
-    /// piece of work at a time, so that the files change in the right order.
+    /// The work that is in progress on the log's files. There is only one piece of work at a time, so that the files
+    /// change in the right order.
     pub work: Option<Box<Work>>,
     /// The log's key in `Storage::waiting` or `Storage::busy`:
     /// the value of [`Self::first_unmoved`] when it was inserted.
@@ -73,13 +72,12 @@ pub(super) struct Log {
     pub is_ripe: bool,
     /// The log's key in `Storage::expiries`: the time at which its first segment expires, in ms since the epoch.
     pub expiry_ms: Option<i64>,
-    /// Position of the log's [`Note::Dropped`] in the journal, or `None`
-    /// if it has none. A log with this note cannot be found any more.
+    /// Journal position of the log's [`Note::Dropped`], if any. Once it is set, lookups no longer return the log.
     pub dropped: Option<Lsn>,
     /// Whether the log was dropped while the journal refused to take the [`Note::Dropped`].
     pub is_hidden: bool,
-    /// Counts how often a [`Note`] was applied to the log's files.
-    /// If it changes during a sync, the synced file may be gone.
+    /// Number of [`Note`]s applied to the log's files. If the count changes during a sync, the file being synced may
+    /// have been removed.
     pub changes: u32,
     /// Number of the last checkpoint that includes the log, or 0 if there is none.
     pub checkpointed: u64,
@@ -116,14 +114,14 @@ pub(super) struct Moved {
     pub end: Offset,
 }
 
-/// Whether a log's folder holds no other files than those of the log's segments.
+/// Whether a log's folder is free of stray files, which belong to none of the log's segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Tidy {
-    /// The folder is as the previous incarnation left it. It holds no other files if that incarnation stopped cleanly.
+    /// The folder is as the previous incarnation left it. It has no stray files if that incarnation stopped cleanly.
     AsLeft,
-    /// The folder may hold other files. It must be listed before anything is written to it.
+    /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
-    /// The folder holds no other files.
+    /// The folder has no stray files.
     Tidied,
 }
 
@@ -289,16 +287,16 @@ impl Log {
         }
     }
 
-    /// Removes the batches that end at or before `end` from memory, because compaction
-    /// has rewritten them in the segments. Batches that are not yet in a segment stay.
-    /// The memory budget counts the removed ones until their turn to be evicted.
+    /// Evicts the batches that end at or before `end`, because compaction has rewritten them in the segments. Batches
+    /// that are not yet in a segment stay. The evicted batches remain charged to the memory budget until they reach the
+    /// front of the eviction queue.
     pub fn evict_compacted(&mut self, end: Offset) {
         let count = self.tail.partition_point(|batch| batch.next <= end).min(self.tail_moved);
         self.tail.drain(..count);
         self.tail_moved -= count;
     }
 
-    /// Returns the batches in memory that `wanted` asks for, beginning with the one that holds `wanted.from`.
+    /// Returns the requested batches from memory, starting with the batch that contains `wanted.from`.
     pub fn find_in_tail(&self, wanted: super::ReadRequest) -> Vec<Bytes> {
         let first = self.tail.partition_point(|batch| batch.next <= wanted.from);
         let mut parts = Vec::new();

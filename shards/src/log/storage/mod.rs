@@ -70,7 +70,7 @@ use reads::Reads;
 use recovery::Recovery;
 use work::Work;
 
-/// The log of one shard, which stores the batches of all its partitions. The module's documentation says how.
+/// The log of one shard, which stores the batches of all its partitions; see the module's documentation.
 #[derive(Debug)]
 pub struct Storage {
     config: StorageConfig,
@@ -89,17 +89,18 @@ pub struct Storage {
     is_pressed: bool,
     /// Every journal chunk up to this sequence number is durable.
     flushed: u64,
-    /// Logs that have entries to apply to their segments and no
-    /// work under way. They are ordered by the first such entry.
+    /// Logs that have entries to apply to their segments and no work in progress. They are ordered by the first such
+    /// entry.
     waiting: BTreeSet<(Lsn, Slot)>,
-    /// Logs that have entries to apply to their segments and work under way. They are ordered by the first such entry.
+    /// Logs that have entries to apply to their segments and work in progress. They are ordered by the first such
+    /// entry.
     busy: BTreeSet<(Lsn, Slot)>,
     /// Logs to work on next, each with the journal chunk that must be durable before the work begins.
     ripe: VecDeque<(u64, Slot)>,
     /// Logs whose folders must still be searched for leftover files.
     untidy: VecDeque<Slot>,
-    /// Whether the previous incarnation stopped cleanly. If so, the
-    /// folders hold exactly the files that the checkpoint names.
+    /// Whether the previous incarnation stopped cleanly. If so, the folders hold exactly the files that the checkpoint
+    /// references.
     is_clean_start: bool,
     /// Logs whose work waits until the whole journal has been replayed, and the journal can create files.
     parked: Vec<Slot>,
@@ -110,7 +111,7 @@ pub struct Storage {
     tombs: BTreeMap<PartitionId, Lsn>,
     /// Dropped logs whose [`Note::Dropped`] the journal has not accepted yet.
     undropped: VecDeque<Slot>,
-    /// Number of logs with work under way on their files.
+    /// Number of logs with work in progress on their files.
     works: usize,
     under_way: Map<OpNo, UnderWay>,
     last_op: u64,
@@ -124,8 +125,7 @@ pub struct Storage {
     oversized: VecDeque<Slot>,
     reader: Reader,
     reads: Reads,
-    /// While the disk is full, nothing is written to segments
-    /// before this time, and no compaction or checkpoint begins.
+    /// Retry time after a disk-full error. Until then, no segment write, compaction or checkpoint begins.
     no_space_until: Option<Instant>,
     stop: Stop,
     counts: StorageStats,
@@ -143,8 +143,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// Logs were dropped while the journal had no room to record
-    /// that. The records of these drops are being written now.
+    /// Pending `Dropped` notes, for which the journal had no room earlier, are being written.
     Dropping,
     /// The journal is being flushed.
     Flushing,
@@ -162,7 +161,7 @@ struct Removing {
     waits: Option<Slot>,
 }
 
-/// The purpose of a disk operation under way.
+/// The purpose of a disk operation in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum UnderWay {
     /// Writes batches to a segment.
@@ -190,8 +189,7 @@ enum UnderWay {
 const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 /// Longest time by which producers are throttled.
 const THROTTLE_MAX: Duration = Duration::from_secs(1);
-/// Longest sleep until a certain time on the wall clock. The clock
-/// may be set forward meanwhile, so it must be read again soon.
+/// Maximum sleep while waiting for a wall-clock deadline, since the clock may be set forward meanwhile.
 const WALL_CLOCK_TRUSTED: Duration = Duration::from_secs(60);
 
 fn whole_ms(now: Instant) -> i64 {
@@ -501,8 +499,8 @@ impl Storage {
         THROTTLE_MAX.mul_f64(unmoved.max(journal).min(1.0))
     }
 
-    /// Whether there is capacity for appends that can wait, such as those of a
-    /// follower that catches up. There is none if they would delay urgent appends.
+    /// Whether deferrable appends, such as those of a follower that is catching up, can be accepted without delaying
+    /// urgent appends.
     pub fn has_slack(&self) -> bool {
         let Some(journal) = &self.journal else { return false };
         let unflushed_max = self.config.journal.backlog_bytes_max as u64 / 8;
@@ -512,7 +510,7 @@ impl Storage {
             && journal.stats().unflushed_bytes <= unflushed_max
     }
 
-    /// Whether answers to appends with [`Urgency::Lazy`] should wait for [`StorageEvent::BacklogCleared`].
+    /// Whether responses to appends with [`Urgency::Lazy`] should wait for [`StorageEvent::BacklogCleared`].
     pub fn over_backlog(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| journal.over_backlog())
     }
@@ -548,8 +546,7 @@ impl Storage {
         matches!(self.phase, Phase::Recovering(_))
     }
 
-    /// Sets the wall clock, from which the age of records is
-    /// computed. At `now` it reads `wall_ms`, in ms since the epoch.
+    /// Sets the wall-clock time at `now` to `wall_ms`, in ms since the epoch. Record ages are computed from this clock.
     pub fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         self.now = now;
         self.config.wall_ms_at_zero = wall_ms.saturating_sub(whole_ms(now));

@@ -5,7 +5,7 @@
 //! - The log has enough flushed bytes.
 //! - A [`Note`] in the journal truncates the log, advances its start or drops it, and this entry is flushed.
 //! - All logs together have too many bytes that are not yet in segments. The log with the oldest entry comes first.
-//! - A checkpoint waits for one of its entries.
+//! - A checkpoint is waiting for one of the log's entries to be applied.
 
 use std::collections::VecDeque;
 
@@ -28,8 +28,8 @@ pub(super) const SEEK_BYTES: usize = 256 * 1024;
 const WORKS_AT_EASE: usize = 4;
 
 impl Storage {
-    /// Updates the log's place in `waiting` and `busy`. This is necessary when work on the log
-    /// begins or ends, and when its first entry that is not applied to the segments has changed.
+    /// Updates the log's key in `waiting` or `busy`. Call this when work on the log begins or ends, and when its first
+    /// unapplied journal entry changes.
     pub(super) fn rekey(&mut self, slot: Slot) {
         let Some(log) = self.logs.get_mut(slot.0 as usize).and_then(|log| log.as_deref_mut()) else {
             return;
@@ -120,7 +120,7 @@ impl Storage {
         }
     }
 
-    /// Begins the next piece of work on a log that has none under way.
+    /// Begins the next piece of work on a log that has none in progress.
     fn begin(&mut self, slot: Slot) {
         while self.begin_one(slot) {}
         self.rekey(slot);
@@ -186,9 +186,9 @@ impl Storage {
         false
     }
 
-    /// Whether free space is left to the journal, because it could not create its next file. Otherwise segments
-    /// might take what a deleted topic has freed, and appends would be refused for good: a file that the journal no
-    /// longer needs can be reused only after the next one is begun.
+    /// Whether free disk space is reserved for the journal, which failed to create its next file. Otherwise segments
+    /// might use up the space freed by a topic deletion, and appends would be refused permanently: the journal can
+    /// recycle a released file only after it has started writing the next file.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
             && self.stop == Stop::No
@@ -225,7 +225,7 @@ impl Storage {
         }
     }
 
-    /// Begins to read the index file of the growing segment. Returns `true` if its content is known without reading it.
+    /// Begins to read the index file of the active segment. Returns `true` if its content is known without reading it.
     fn begin_load_index(&mut self, slot: Slot) -> bool {
         let is_clean = self.is_clean_start;
         let log = self.log_mut(slot).expect("the caller found it");
@@ -334,8 +334,7 @@ impl Storage {
         }
     }
 
-    /// Removes the oldest batches from memory while it is over its
-    /// budget, up to the first batch that is not yet in a segment.
+    /// Evicts the oldest batches while memory use exceeds the budget. Stops at the first batch not yet in a segment.
     pub(super) fn evict(&mut self) {
         while self.memory.bytes() > self.config.tail_bytes_max
             && let Some(oldest) = self.memory.oldest()

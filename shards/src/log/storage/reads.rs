@@ -1,4 +1,4 @@
-//! Reads batches. Those in memory are returned immediately, and those in segments when the disk has answered. Floor 1.
+//! Reads batches: immediately from memory, or asynchronously from segments. Floor 1.
 //!
 //! Segments are read only below the offset at which the batches in memory begin. So
 //! truncated batches are never returned, even while their bytes are still in a file.
@@ -12,7 +12,7 @@ use crate::log::reader::{Done, ReadOutput, SegmentRead, TimestampRead};
 use crate::log::segment::SegmentMeta;
 use crate::time::Instant;
 
-/// Maximum number of times that a read is restarted, which happens if a file was removed or changed meanwhile.
+/// Maximum number of retries of a read whose file was removed or changed while the read was in flight.
 const TRIES_MAX: u8 = 32;
 
 /// Reads and searches that wait for the disk, by ticket.
@@ -30,8 +30,8 @@ struct Pending {
 
 #[derive(Clone, Copy, Debug)]
 enum What {
-    /// A read, and the offset at which the batches in memory began
-    /// when it started. Segments are read only below this offset.
+    /// A read request, and the first offset that was in memory when the read started. Segments are read only below this
+    /// offset.
     Read(ReadRequest, Offset),
     Find(Find),
 }
@@ -57,8 +57,7 @@ fn readable(log: &Log) -> &[SegmentMeta] {
 }
 
 impl Storage {
-    /// Reads batches, beginning with the one that holds `wanted.from`.
-    /// The result may have fewer batches than there are.
+    /// Reads batches, starting with the batch that contains `wanted.from`. May return fewer batches than are available.
     ///
     /// If the disk is needed, the result follows as a [`StorageEvent::Read`] with
     /// this `ticket`. All pending reads and searches must have different tickets.

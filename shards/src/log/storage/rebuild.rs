@@ -3,9 +3,9 @@
 //! Every frame of every segment is read and checked. A segment ends before the first frame that is missing or damaged.
 //! There may be gaps between segments. Whether such a gap is damage is decided after the journal has been replayed.
 //!
-//! A segment that was never compacted ends, at the latest, where the next such segment begins. What it holds
-//! after that offset was never covered by a checkpoint. If segments overlap in any other way, the later
-//! generation supersedes the earlier one. A segment without a valid header was never finished and is left out.
+//! An uncompacted segment ends no later than the base offset of the next uncompacted segment. Any records it holds past
+//! that offset were never covered by a checkpoint. In any other overlap, the later generation supersedes the earlier
+//! one. A segment without a valid header was never finished and is skipped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -56,15 +56,14 @@ struct Rebuilding {
     holes: Vec<Hole>,
 }
 
-/// The segment that is being read, and what is known of it so far.
+/// Scan state of the segment that is being read.
 #[derive(Debug)]
 struct Segment {
     name: SegmentName,
     file_bytes: u64,
     meta: SegmentMeta,
     order: Order,
-    /// The largest offset at which this segment may end. The next
-    /// segment that was never compacted begins at this offset.
+    /// Upper bound on this segment's end offset: the base offset of the next uncompacted segment.
     limit: Option<Offset>,
     need: usize,
 }
@@ -224,7 +223,7 @@ impl Rebuilding {
 }
 
 impl Storage {
-    /// Issues the next disk operation of the rebuild, unless one is under way or events must be drained first.
+    /// Issues the next disk operation of the rebuild, unless one is in flight or events must be drained first.
     pub(super) fn step_rebuild(&mut self) {
         while self.events.is_empty() && self.rebuild().is_some_and(|r| r.is_listed && !r.is_waiting) {
             self.step_one();

@@ -8,8 +8,8 @@
 //! may be lost. The journal, however, is complete from its beginning. So each rebuilt log is truncated to
 //! the offset of its first batch in the journal, and takes everything from this batch on.
 //!
-//! A gap in a log is no damage if a later journal entry truncates the log,
-//! advances its start or drops it. So gaps are judged only after the replay.
+//! A gap in a log is not damage if a later journal entry truncates the log, advances its start or drops it. So gaps are
+//! judged only after the replay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::vec;
@@ -34,9 +34,9 @@ const LOGS_PER_TURN: usize = 256;
 pub(super) struct Recovery {
     stage: Stage,
     start: Start,
-    /// For each slot, the last journal entry that the restored epochs, producers and high watermark of its log include.
+    /// For each slot, the last journal entry reflected in the log's restored epochs, producers and high watermark.
     noted: Vec<Lsn>,
-    /// Rebuilt logs of which the replay has already found a batch in the journal.
+    /// Rebuilt logs for which at least one batch has been replayed from the journal.
     met: BTreeSet<Slot>,
     /// Partitions that are dropped according to the checkpoint, but for which
     /// the replay has not yet found a [`Note::Dropped`] in the journal.
@@ -285,8 +285,8 @@ impl Storage {
         }
     }
 
-    /// Checks whether this batch is the first one that the journal holds of a rebuilt log.
-    /// If so, truncates the log to `base`, the offset of the batch, and returns `true`.
+    /// If this is the first replayed batch of a rebuilt log, truncates the log to the batch's base offset `base` and
+    /// returns `true`.
     fn meet(&mut self, slot: Slot, base: Offset, lsn: Lsn) -> bool {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         // Without a checkpoint and without segments, the shard counts as new until the journal shows that it is not.
@@ -410,8 +410,8 @@ impl Storage {
         self.undropped.push_back(slot);
     }
 
-    /// Lowers all recorded journal positions to the end of the journal. The journal was truncated at
-    /// damaged entries, as the configuration allows, and will use the positions after its end again.
+    /// Clamps all recorded journal positions to the journal's end. Recovery truncated the journal at damaged entries,
+    /// as the configuration allows, so later positions will be reused.
     fn forget_lost_places(&mut self) {
         let last = self.journal.as_ref().expect("it was just recovered").last_lsn();
         for log in self.logs.iter_mut().flatten() {

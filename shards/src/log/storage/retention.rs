@@ -22,7 +22,7 @@ const AGAIN_MS: i64 = 10_000;
 /// microseconds instead of milliseconds would keep its segment, and all segments after it, forever.
 const AHEAD_MS_MAX: i64 = 60 * 60 * 1000;
 
-/// The current time on both clocks. They are needed together, because the wall clock may be set while the node runs.
+/// The current monotonic and wall-clock times. Both are needed, because the wall clock may be set while the node runs.
 #[derive(Clone, Copy)]
 struct Clocks {
     now: Instant,
@@ -79,8 +79,7 @@ fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
 }
 
 impl Storage {
-    /// Schedules the log for the time at which its first segment
-    /// expires. If it has no segment yet, its first batch counts.
+    /// Schedules a retention check for when the log's first segment expires, or its first batch if it has no segment.
     pub(super) fn note_expiry(&mut self, slot: Slot) {
         self.forget_expiry(slot);
         let clocks = self.clocks();
@@ -145,8 +144,8 @@ impl Storage {
         }
     }
 
-    /// Deletes the segments that exceed the log's limits on age or
-    /// size. Returns `false` if one is due but cannot be deleted yet.
+    /// Deletes the segments that exceed the log's retention time or size. Returns `false` if a segment is due for
+    /// deletion but cannot be deleted yet.
     fn retire(&mut self, slot: Slot, clocks: Clocks, below: Offset) -> bool {
         let Some(log) = self.live(slot) else { return true };
         // Pending notes may change the segments. When they are applied, the log is examined again.

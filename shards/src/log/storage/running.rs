@@ -73,8 +73,7 @@ impl Storage {
         op
     }
 
-    /// Returns the time at which to call [`Self::handle_timeout`]. Ask again
-    /// each time [`Self::poll_op`] was drained, since the time may have changed.
+    /// Returns when to call [`Self::handle_timeout`]. The deadline may change whenever [`Self::poll_op`] is drained.
     pub fn poll_timeout(&self) -> Option<Instant> {
         if self.is_over() {
             return None;
@@ -141,8 +140,7 @@ impl Storage {
         self.events.push_back(StorageEvent::Room);
     }
 
-    /// Records in the journal which logs were dropped while it had no
-    /// room. Fails as long as the journal refuses one of these records.
+    /// Writes the pending `Dropped` notes for which the journal had no room earlier. Fails if it still refuses a note.
     pub(super) fn write_drops(&mut self) -> Result<(), AppendRefused> {
         while let Some(&slot) = self.undropped.front() {
             let Some(log) = self.log_mut(slot) else {

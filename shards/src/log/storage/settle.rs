@@ -40,7 +40,7 @@ impl Storage {
         log.work.as_deref_mut().expect("an operation belongs to a piece of work")
     }
 
-    /// Ends the work that is under way on the log, and returns it.
+    /// Ends the work that is in progress on the log, and returns it.
     fn take_work(&mut self, slot: Slot) -> Work {
         self.works -= 1;
         let log = self.log_mut(slot).expect("a log with work is kept");
@@ -151,8 +151,7 @@ impl Storage {
         self.reconsider(slot);
     }
 
-    /// Removes the files in the log's folder that do not belong to the
-    /// log, and truncates segments that are longer than the log knows.
+    /// Removes stray files from the log's folder, and truncates segment files that exceed their recorded size.
     fn on_listed(&mut self, slot: Slot, result: Result<Vec<(FileName, u64)>, DiskError>) {
         let _ = self.take_work(slot);
         let log = self.log(slot).expect("a log with work is kept");
@@ -330,8 +329,8 @@ impl Storage {
         }
     }
 
-    /// Whether a [`Note`] that is still to be applied removes data before `end`.
-    /// If so, the previous incarnation may have removed it from the files already.
+    /// Whether a pending [`Note`] removes data before `end`. If so, the previous incarnation may already have removed
+    /// that data from the files.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -408,9 +407,9 @@ impl Storage {
         self.amend(slot, &removed, todo, then);
     }
 
-    /// Applies a truncation whose position is no longer in the file, because an earlier incarnation
-    /// has truncated the file further for a later [`Note`]. That note is still to be applied and
-    /// will truncate the segment again. So nothing is written to this segment until then.
+    /// Applies a truncation whose position is past the end of the file, because an earlier incarnation already
+    /// truncated the file further for a later [`Note`]. Nothing is written to the segment until that pending note
+    /// truncates it again.
     fn cut_loosely(&mut self, slot: Slot, position: u64) {
         let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
         let Seek { lsn, end, at, .. } = *seek;
@@ -517,7 +516,7 @@ impl Storage {
         }
     }
 
-    /// Makes the reader forget what it may have read from files while they were being removed or truncated.
+    /// Invalidates data that the reader may have cached while files were being removed or truncated.
     fn tell_reader(&mut self, slot: Slot, segments: &[SegmentMeta]) {
         let log = self.logs[slot.0 as usize].as_deref().expect("the caller found it");
         for old in &log.segments {
@@ -541,8 +540,8 @@ impl Storage {
         self.ask(UnderWay::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
     }
 
-    /// Removes a dropped log from memory, after its folder was removed. If
-    /// that failed, a rebuild without a checkpoint may find the log again.
+    /// Removes a dropped log from memory after the attempt to delete its folder. If the deletion failed, a rebuild
+    /// without a checkpoint may find the log again.
     fn on_gone(&mut self, slot: Slot) {
         let _ = self.take_work(slot);
         if let Some(key) = self.log_mut(slot).and_then(|log| log.key.take()) {

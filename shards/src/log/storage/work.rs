@@ -1,8 +1,8 @@
-//! The work under way on one log's files. Floor 1, pure.
+//! The work in progress on one log's files. Floor 1, pure.
 //!
-//! A log has at most one piece of work under way. So its files are written, truncated and removed in
-//! the order of its journal entries. The result takes effect in memory when the whole piece is done.
-//! Until then the log is unchanged, so work that fails because the disk is full is simply begun again.
+//! A log has at most one piece of work in progress. So its files are written, truncated and removed in the order of its
+//! journal entries. The result takes effect in memory when the whole piece is done. Until then the log is unchanged, so
+//! work that fails because the disk is full is simply retried.
 
 use std::collections::VecDeque;
 
@@ -20,19 +20,19 @@ const AMENDS_MAX: usize = 16;
 /// A piece of work on the files of one log, and its progress.
 #[derive(Debug)]
 pub(super) enum Work {
-    /// Batches are being written to the growing segment, or to a new one.
+    /// Batches are being written to the active segment, or to a new one.
     Move(Move),
     /// The folder is being listed.
     List,
-    /// The index of the growing segment is being read.
+    /// The index of the active segment is being read.
     LoadIndex,
     /// The position at which to truncate a segment is being searched for.
     Seek(Box<Seek>),
     /// Files are being removed and truncated.
     Amend(Amend),
     RemoveFolder,
-    /// The log has no disk operation under way. It waits for the removal of an
-    /// earlier log's folder, for a compaction, or for the end of the replay.
+    /// The log has no disk operation in flight. It waits for the removal of an earlier log's folder, for a compaction,
+    /// or for the end of the replay.
     Wait,
 }
 
@@ -63,8 +63,8 @@ pub(super) struct Seek {
     /// Position in the file from which to read next.
     pub position: u64,
     pub need: usize,
-    /// The base offset that the index gives for the batch at which the search began, or `None`
-    /// if it began at the first batch. If the batch has another base offset, the index is wrong.
+    /// Expected base offset of the first scanned batch, according to the index; a mismatch means that the index is
+    /// wrong. `None` if the search began at the segment's first batch.
     pub hint: Option<Offset>,
     /// End offset of the last frame that was scanned, or `None` if there is none yet.
     pub reached: Option<Offset>,
@@ -92,7 +92,7 @@ pub(super) enum Then {
     /// The bytes that a failed write had left are removed.
     Cleared,
     IndexLoaded(GrowingIndex),
-    /// A truncation or a new log start is applied to the segments. The fields describe them afterwards.
+    /// A truncation or a new log start is applied to the segments. The fields hold the resulting state.
     Noted {
         lsn: Lsn,
         segments: Vec<SegmentMeta>,
@@ -105,7 +105,7 @@ pub(super) enum Then {
 /// Whether batches may be appended to the last segment once a truncation or a new log start is applied.
 #[derive(Debug)]
 pub(super) enum Growth {
-    /// The same answer as before, or no if the last segment was removed.
+    /// The active segment, if any, stays active unless it was removed.
     AsBefore,
     /// The last segment was truncated, and this is its new index.
     /// Batches may be appended unless the segment is compacted.

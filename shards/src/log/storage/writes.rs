@@ -13,8 +13,7 @@ use crate::log::segment::format::{
 };
 use crate::log::segment::index::NO_TIMESTAMP;
 
-/// Smallest size of a batch that is written from its place in
-/// memory, in bytes. Smaller ones are copied into one buffer.
+/// Minimum size of a batch that is written without copying, in bytes. Smaller batches are copied into one buffer.
 const PART_BYTES_MIN: usize = 4096;
 /// Largest size of one write, in bytes, unless a single batch is larger.
 const PUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -25,7 +24,7 @@ const INDEX_PUT_ENTRIES: usize = 16;
 #[derive(Debug)]
 pub(super) struct Puts {
     pub data: Put,
-    /// Writes of index entries. They belong to the segment, and to the previous one if that is now closed.
+    /// Index writes for the target segment and, after a segment roll, for the segment that was just closed.
     pub indexes: Vec<Put>,
 }
 
@@ -70,8 +69,8 @@ impl Gather {
     }
 }
 
-/// Chooses the batches of a log that are written to a segment next, and prepares the writes.
-/// Returns `None` if no batch may be written yet. If a segment is growing, its index must be known.
+/// Selects the next batches of a log to write to a segment, and prepares the writes. Returns `None` if no batch may be
+/// written yet. If there is an active segment, its index must be loaded.
 pub(super) fn prepare_move(log: &Log, limits: Limits) -> Option<(Move, Puts)> {
     let note = log.notes.front().map(|note| note.lsn);
     let mut batches = log
