@@ -1,6 +1,6 @@
 //! A blocking connection to a node, for commands that send a few requests and end, and for the engine's own threads.
 //!
-//! It limits the time of each step and the size of each answer, and turns every failure into a sentence that says what to do.
+//! Each step has a timeout and each response a size limit. Every failure becomes a message that says what to do.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -12,11 +12,11 @@ use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
 use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsRequest};
 
-/// Maximum size of an answer in bytes, enough for the metadata of a large cluster.
+/// Maximum size of a response in bytes, enough for the metadata of a large cluster.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// At most this many addresses of `--bootstrap` are tried, and at most this many IP addresses of each host name.
 const ADDRESSES_MAX: usize = 16;
-/// Extra time to wait for an answer, beyond the time limit that the request sets for the node.
+/// Extra time to wait for a response, beyond the timeout in the request.
 const ANSWER_GRACE: Duration = Duration::from_secs(5);
 const CLIENT_ID: &str = "highwater-cli";
 
@@ -96,7 +96,7 @@ fn why_unreachable(address: &str, e: &io::Error) -> String {
 }
 
 impl<S: Read + Write> Client<S> {
-    /// Creates a client on an open connection, and asks the node for the API versions that it offers.
+    /// Creates a client on an open connection, and requests the node's API versions.
     pub fn start(stream: S, address: &str) -> Result<Self, Failure> {
         let mut client = Self { stream, address: address.into(), versions: Vec::new(), correlation: 0 };
         // Every node supports version 0.
@@ -115,7 +115,7 @@ impl<S: Read + Write> Client<S> {
         self.stream
     }
 
-    /// Does the same as [`Self::call`], but uses at most the version `version_max`.
+    /// Like [`Self::call`], but caps the API version at `version_max`.
     pub fn call_up_to<C: Call>(
         &mut self,
         version_min: i16,
@@ -141,8 +141,8 @@ impl<S: Read + Write> Client<S> {
         })
     }
 
-    /// Sends a request and waits for its answer. The version is the
-    /// newest one that both sides support, at least `version_min`.
+    /// Sends a request and waits for its response. The version is the newest one that both sides
+    /// support, at least `version_min`.
     pub fn call<C: Call>(&mut self, version_min: i16, body: &C) -> Result<C::Response, Failure> {
         let version = self.version(C::API, version_min)?;
         self.call_version(version, body)

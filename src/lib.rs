@@ -11,7 +11,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Begin with [`api`]. A [`Resident`] puts state of your own on the cores, and a [`shards::front::Front`] a protocol.
+//! Begin with [`api`]. A [`Resident`] keeps your own state on the cores, and a [`shards::front::Front`]
+//! serves your own protocol there.
 //!
 //! These parts work without a node, and each has an example:
 //!

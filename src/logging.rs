@@ -1,6 +1,6 @@
 //! The log of the node, which is written to standard error.
 //!
-//! A core must not wait for a slow terminal or pipe, so lines go through a bounded queue to a thread of their own. When
+//! A core must not wait for a slow terminal or pipe, so lines go through a bounded queue to a dedicated thread. When
 //! the queue is full, lines are dropped, and their number is printed as soon as there is room.
 
 use std::io::{self, IsTerminal as _, Write};
@@ -85,8 +85,8 @@ pub fn init(log: &Log) -> Result<Logging, Failure> {
     Ok(Logging { queue, thread: Some(thread) })
 }
 
-/// Limits openraft to errors unless `level` names it. openraft warns about each message
-/// that a dead node does not answer, whereas this node itself logs such a silence once.
+/// Limits openraft to errors unless `level` names it. openraft warns about each message that a dead node does not
+/// answer, whereas this node itself logs an unresponsive peer once.
 fn quiet_openraft(filter: Targets, level: &str) -> Targets {
     match filter.default_level() {
         Some(default) if default > LevelFilter::ERROR && !level.contains("openraft") => {

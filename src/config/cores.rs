@@ -24,8 +24,8 @@ impl fmt::Display for CoreId {
     }
 }
 
-/// Parses a list of cores in the kernel's format, such as `0-3,6`, and keeps its order. An empty text is an empty
-/// list, and any other text gives `None`. The result has at most one entry per possible core, whatever the ranges say.
+/// Parses a list of cores in the kernel's format, such as `0-3,6`, and keeps its order. An empty text is an empty list,
+/// and malformed text gives `None`. The list is never longer than the number of possible cores.
 pub fn parse_cores(text: &str) -> Option<Vec<CoreId>> {
     let number = |text: &str| -> Option<u16> {
         let text = text.trim();
@@ -76,8 +76,7 @@ pub struct Host {
     pub claimed: BTreeSet<CoreId>,
     /// CPU time that a cgroup quota grants, in cores and rounded up. `None` means that there is no quota.
     pub quota: Option<u32>,
-    /// Whether other containers on this host may run nodes that this
-    /// process cannot see and that pin threads to the same cores.
+    /// Whether nodes in other containers, invisible to this process, may pin threads to the same cores.
     pub hides_nodes: bool,
 }
 
@@ -268,8 +267,8 @@ impl CorePlan {
     }
 }
 
-/// Returns how many shards a node has if the configuration does not say it: one for each usable
-/// core except the control core. A quota can lower this number, but there is at least one shard.
+/// Returns the default shard count: one for each usable core except the control core. A quota can lower this number,
+/// but there is at least one shard.
 fn shards_by_default(cores: &Cores, host: &Host, usable: usize) -> usize {
     let by_quota = match (host.quota, cores.pin) {
         (Some(quota), None | Some(false)) => usable.min(quota as usize),

@@ -74,16 +74,15 @@ pub(super) fn host_name() -> Option<String> {
     text("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
-/// Returns the number of bytes that all processes on this host may
-/// use together, or the limit of this container if it is lower.
+/// Returns the host's total memory in bytes, or the container's limit if that is lower.
 pub fn memory_limit() -> Option<u64> {
     let total = text("/proc/meminfo").and_then(|info| total_in(&info));
     groups("memory").iter().flat_map(|group| limits_in(group)).chain(total).min()
 }
 
-/// Whether this process is in a container, so that it cannot see the claims of all nodes on the host. It is in
-/// one if its process namespace is not the host's, which has the same number on every host. It also counts as
-/// being in one if its network namespace differs from that of process 1, which can be the case for a service.
+/// Whether this process is in a container, where it cannot see the core claims of all nodes on the host. True if its
+/// PID namespace is not the initial namespace, whose id is the same on every host. Also true if its network namespace
+/// differs from that of PID 1, as it may for a service.
 fn is_in_container() -> bool {
     const HOST: &str = "pid:[4026531836]";
     let namespace = |of: &str| fs::read_link(format!("/proc/{of}")).ok();
@@ -93,7 +92,7 @@ fn is_in_container() -> bool {
     namespace("self/ns/pid").is_none_or(|own| own != Path::new(HOST)) || is_other_network
 }
 
-/// Returns the folders of the cgroups that limit this process, beginning with its own.
+/// Returns the folders of the cgroups that limit this process, beginning with the process's own cgroup.
 fn groups(controller: &str) -> Vec<PathBuf> {
     let groups = text("/proc/self/cgroup").unwrap_or_default();
     groups_in(&groups, Path::new("/sys/fs/cgroup"), controller)
@@ -130,9 +129,8 @@ fn allowed_in_status(status: &str) -> Option<BTreeSet<CoreId>> {
     (!cores.is_empty()).then_some(cores)
 }
 
-/// Returns the CPU time that a cgroup grants, in cores and rounded up. `cpu.max`
-/// contains `QUOTA PERIOD` in microseconds, or `max PERIOD`. Version 1 of cgroups
-/// has one file for each number, and the quota -1 means that there is none.
+/// Returns the CPU time that a cgroup grants, in cores and rounded up. `cpu.max` contains `QUOTA PERIOD` in
+/// microseconds, or `max PERIOD`. Version 1 of cgroups has one file for each number, and the quota -1 means no limit.
 fn quota_in(group: &Path) -> Option<u32> {
     let max = text(group.join("cpu.max")).or_else(|| {
         let quota = text(group.join("cpu.cfs_quota_us"))?;

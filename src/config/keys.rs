@@ -103,7 +103,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("log", "What the node prints about itself, on standard error."),
 ];
 
-/// All keys, in the order of the reference file. A section's own keys stand together.
+/// All keys, in the order of the reference file. The keys directly in a section are adjacent.
 pub static KEYS: &[Key] = &[
     key!(
         "profile",
@@ -736,7 +736,7 @@ impl Shape for SecretText {
 /// Text that is printed in place of the secret.
 const SECRET_HIDDEN: &str = "(hidden)";
 
-/// Whether messages must not repeat the value that was given for `path`. Misspelt keys of secrets count too.
+/// Whether the value of `path` must be redacted in messages. Misspelt keys of secrets count too.
 pub fn is_secret(path: &str) -> bool {
     let path = path.to_ascii_lowercase();
     (path.starts_with("security") || path.contains("secr")) && !path.ends_with("_file")

@@ -1,4 +1,4 @@
-//! Builds a [`Config`] from its layers: defaults, profile, file, environment and flags, each over the one before.
+//! Builds a [`Config`] from its layers: defaults, profile, file, environment and flags, in rising precedence.
 //!
 //! This code is pure; its callers read the texts. All problems are reported together,
 //! up to [`PROBLEMS_MAX`], each with the origin of the value that caused it.
@@ -142,7 +142,7 @@ pub fn load(sources: &Sources) -> Result<Loaded, Problems> {
     load_on(super::host::host_name(), sources)
 }
 
-/// Does what [`load`] does, on a host with this name.
+/// Like [`load`], with `host` as the host name.
 pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<Loaded, Problems> {
     let mut reader = Reader { host, ..Reader::default() };
     if let Some((name, text)) = &sources.file {
@@ -165,7 +165,7 @@ pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<Loaded,
     reader.finish()
 }
 
-/// Checks a configuration that a program has made, with the rules that hold for files.
+/// Validates a configuration built in code, by the same rules as a configuration file.
 pub fn check(config: &Config) -> Result<Loaded, Problems> {
     let mut reader = Reader::default();
     for Key { path, set, expected, show, .. } in KEYS {
@@ -253,7 +253,7 @@ fn key_index(path: &str) -> Option<usize> {
     KEYS.iter().position(|key| key.path == path)
 }
 
-/// Returns the paths of all keys, and those under which other systems have them.
+/// Returns the paths of all keys, including their aliases from other systems.
 fn paths() -> impl Iterator<Item = &'static str> {
     KEYS.iter().map(|key| key.path).chain(OTHER_KEYS.iter().map(|(path, _)| *path))
 }
@@ -330,7 +330,7 @@ impl Reader {
         }
     }
 
-    /// Takes a value for a key, which may have the name that another system gives it.
+    /// Assigns a value to a key. `path` may be an alias from another system.
     fn assign(&mut self, path: &str, raw: Raw, origin: Origin) {
         let other = OTHER_KEYS.iter().find(|(other, _)| *other == path);
         let (own, raw) = match other.map(|(_, meaning)| meaning) {

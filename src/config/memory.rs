@@ -18,7 +18,7 @@ const MIB: u64 = 1 << 20;
 const NODE_BYTES: u64 = 24 * MIB;
 /// Bytes that a shard uses without load.
 const SHARD_BYTES: u64 = 8 * MIB;
-/// Minimum number of bytes for the load of a shard. They hold two batches of a usual size in each part.
+/// Minimum memory for a shard's load, in bytes: enough for two typical batches in each part of the budget.
 const LOAD_BYTES_MIN: u64 = 8 * MIB;
 
 /// The memory that a node may use, and the share of it that each shard may use for its load.
@@ -75,7 +75,7 @@ impl Memory {
         self.load / 8
     }
 
-    /// Returns a copy of `config` in which limits above this plan are lowered to it.
+    /// Returns a copy of `config` with its limits capped to this plan.
     #[must_use]
     pub fn bound(&self, config: &Config) -> Config {
         let mut config = config.clone();

@@ -1,9 +1,9 @@
 //! The configuration of a node: what every section means, with its units.
 //!
-//! [`load`] builds a [`Config`] from four layers, each over the one before: built-in defaults with
-//! a profile, the file, environment variables, and flags. `keys` has the only table of keys.
-//! Reading, suggestions, the names of variables and `config show-default` all follow from it, so a
-//! new key is one entry in the table and one field in this file. Only keys that do something exist.
+//! [`load`] builds a [`Config`] from four layers, in rising precedence: built-in defaults with a profile, the file,
+//! environment variables, and flags. `keys` has the only table of keys. Reading, suggestions, the names of variables
+//! and `config show-default` all follow from it, so a new key is one entry in the table and one field in this file.
+//! Only keys that do something exist.
 //!
 //! All of this is pure, apart from the driver `host`, and is used once at start on the main thread.
 
@@ -153,7 +153,7 @@ pub struct Raft {
     pub voters: Option<u32>,
     /// How often the Raft leader sends heartbeats to its followers.
     pub heartbeat_interval: Duration,
-    /// Shortest election timeout. Each timeout is drawn at random, from once to twice this value.
+    /// Shortest election timeout. Each timeout is drawn at random, between this value and twice this value.
     pub election_timeout: Duration,
     /// Number of metadata changes after which a node writes a snapshot and compacts its Raft log.
     pub snapshot_threshold: u32,
@@ -162,12 +162,12 @@ pub struct Raft {
 /// Settings of the replication from leaders to followers.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Replication {
-    /// How long a follower may lack records of the leader's log before it leaves the ISR.
+    /// How long a follower may lag behind the leader before it leaves the ISR.
     pub lag_max: Duration,
     /// Maximum number of record bytes in flight on one replication stream between two shards.
     pub stream_credit_bytes: u64,
-    /// Maximum number of bytes per second that all replicas outside the ISR together may read from this node. `None`
-    /// gives them what in-sync replicas leave over, and more while one of them does not get closer to the log end.
+    /// Limit on the combined read rate of out-of-sync replicas from this node, in bytes per second. With `None` they
+    /// get the bandwidth that in-sync replicas leave unused, and more while one of them is not reducing its lag.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -239,16 +239,15 @@ pub struct TopicDefaults {
     pub retention: Option<Duration>,
     /// How many bytes of records a partition keeps. `None` means all.
     pub retention_bytes: Option<u64>,
-    /// Size in bytes at which a segment is closed and the next one begun.
+    /// Size in bytes at which the active segment is rolled.
     pub segment_bytes: u64,
-    /// Age at which a segment is closed and the next one begun.
+    /// Age at which the active segment is rolled.
     pub segment_age: Duration,
     /// How long a compacted topic keeps tombstones.
     pub tombstone_age: Duration,
     /// How old a record of a compacted topic must be before compaction may remove it.
     pub compaction_lag: Duration,
-    /// A compacted log is compacted again when at least this part
-    /// of it, in thousandths, is new since the last compaction.
+    /// Minimum dirty ratio for compaction: the share of the log written since the last compaction, in thousandths.
     pub dirty_permille: u32,
 }
 
@@ -277,11 +276,11 @@ pub struct Cores {
     pub pin: Option<bool>,
     /// How long an idle shard looks for work before it sleeps. With zero, it never spins.
     pub spin: Option<Duration>,
-    /// What runs each shard on its thread.
+    /// The runtime that drives each shard's thread.
     pub runtime: Runtime,
 }
 
-/// What runs a shard on its thread.
+/// The runtime that drives a shard's thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Runtime {
     /// One loop over one io_uring, without an executor.
@@ -317,7 +316,7 @@ pub struct Storage {
 /// The `kafka` section: routing and limits for Kafka clients.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Kafka {
-    /// Whether a missing topic is created when a client first asks for it.
+    /// Whether a missing topic is created when a client first requests it.
     pub auto_create_topics: bool,
     /// Whether clients see the node as one broker, or each shard as a broker.
     pub routing: Routing,
@@ -484,7 +483,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the gossip address of the node whose address for other nodes is `node`.
+    /// Returns the gossip address of the node whose cluster address is `node`.
     pub fn swim_of(&self, node: &HostPort) -> HostPort {
         HostPort { host: node.host.clone(), port: self.swim_port().unwrap_or(node.port) }
     }
@@ -517,7 +516,7 @@ impl Config {
         config
     }
 
-    /// Reads the text of a configuration file, as `highwater serve --config` does. Environment variables do not count.
+    /// Reads the text of a configuration file, as `highwater serve --config` does. Environment variables are ignored.
     ///
     /// # Errors
     /// Returns every problem of the text, each with its line.
@@ -621,7 +620,7 @@ impl Config {
     }
 }
 
-/// Minimum number of journal files of a shard: the one being written, the next one, and two that a checkpoint covers.
+/// Minimum number of journal files of a shard: the active file, the next file, and two that a checkpoint covers.
 pub const JOURNAL_FILES_MIN: u64 = 4;
 /// Upper estimate for the size of a Produce request without its batch, in bytes.
 const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;

@@ -1,4 +1,4 @@
-//! What the name of a host says: the number of its node, and where others reach a node that listens on every address.
+//! Derives settings from the host name: the node id, and the advertised address of a wildcard listener.
 //!
 //! This code is pure; the driver `host` reads the name.
 
@@ -31,8 +31,8 @@ impl Shape for NodeNumber {
     }
 }
 
-/// Returns the number at the end of a name's first label, such as 3 for `node-3.example.com`. A name like `b7f31` has
-/// none: its digits belong to something else.
+/// Returns the number at the end of a name's first label, such as 3 for `node-3.example.com`. A name like `b7f31` gives
+/// `None`: its digits are not an ordinal.
 fn number_in(name: &str) -> Option<u32> {
     let label = name.split('.').next().unwrap_or(name);
     let last = label.rsplit(['-', '_']).next().unwrap_or(label);
@@ -42,8 +42,8 @@ fn number_in(name: &str) -> Option<u32> {
 }
 
 impl Config {
-    /// Advertises the name of this host in place of a listening address that means nothing elsewhere. Returns each key that
-    /// it set, with the key of the listening address, and a sentence for the log.
+    /// Advertises the host name for wildcard listeners. Returns
+    /// `(advertised address key, listen address key, log message)` for each key that it set.
     pub(super) fn advertise_host(&mut self, name: Option<&str>) -> Vec<(&'static str, &'static str, String)> {
         let mut told = Vec::new();
         let at = |port| HostPort::parse(&format!("{}:{port}", name?)).filter(|at| at.host != "localhost");

@@ -1,12 +1,12 @@
-//! Keys of `rivven-cluster` that have another name here, or none. A file that was written for it loads as it stands.
+//! `rivven-cluster` keys that are renamed or have no equivalent here, so that `rivven-cluster` files load unchanged.
 
-/// What a key of the other system is here.
+/// How a `rivven-cluster` key maps to a Highwater key.
 pub enum Meaning {
-    /// The same setting as this key.
+    /// An alias of the given key.
     Same(&'static str),
-    /// The same setting as this key, but a number without a unit counts seconds.
+    /// An alias of the given key, except that a number without a unit means seconds.
     Seconds(&'static str),
-    /// No setting. The text says why none is needed.
+    /// No equivalent. The text explains why the setting is not needed.
     Nothing(&'static str),
 }
 

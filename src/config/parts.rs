@@ -18,8 +18,8 @@ use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, TopicDefaults};
 /// Upper estimate of a journal file's overhead, in bytes. The largest batch has to fit into the rest of the file.
 const FILE_OVERHEAD_BYTES: u64 = 64 << 10;
 
-/// Number of spare journal files in addition to those for `checkpoint_bytes`.
-/// They are for what is written while a checkpoint is made.
+/// Number of spare journal files in addition to those for `checkpoint_bytes`. They take the writes
+/// that arrive during a checkpoint.
 const SPARE_FILES_MORE: u64 = 2;
 
 impl Storage {
@@ -81,9 +81,9 @@ impl Storage {
         self.journal_bytes_max_of_shard(shards) / 2
     }
 
-    /// Returns the number of journal bytes after which one shard makes a checkpoint.
-    /// It is at least one file, because nothing less is released. It is at most half
-    /// of the size that slows producers down, so that a checkpoint has time to end.
+    /// Returns the number of journal bytes after which one shard makes a checkpoint. It is at least one file,
+    /// because only whole files are released. It is at most half of the size that throttles producers, so that a
+    /// checkpoint has time to finish.
     pub fn checkpoint_bytes_of_shard(&self, shards: usize) -> u64 {
         let soft = self.journal_bytes_soft_of_shard(shards);
         share(self.checkpoint_bytes, shards).clamp(self.journal_file_bytes, soft / 2)

@@ -27,7 +27,7 @@ impl Secret {
     /// Reads the secret from a file that contains nothing else. Line ends after the secret are not part of it.
     ///
     /// # Errors
-    /// When the file cannot be read, or its content is too short or too long. The text does not repeat the content.
+    /// When the file cannot be read, or its content is too short or too long. The error omits the content.
     pub fn read(path: &Path) -> Result<Self, String> {
         // The buffer has room for more bytes than are accepted. So it
         // never moves, which would leave a copy that is not wiped.

@@ -84,8 +84,7 @@ pub trait Shape {
     fn show(&self, value: &Self::Value) -> String;
 }
 
-/// A boolean. Tools that write YAML 1.1, and people who set
-/// variables, also write it in other ways than `true` and `false`.
+/// A boolean. Accepts spellings besides `true` and `false`, as used by YAML 1.1 tools and in environment variables.
 pub struct Flag;
 
 const TRUE: [&str; 4] = ["true", "yes", "on", "1"];
@@ -386,7 +385,7 @@ impl Shape for Advertised {
     }
 }
 
-/// A list of different hosts with their ports, or a text with commas between them. It may be empty.
+/// Distinct `host:port` addresses, as a list or as comma-separated text. May be empty.
 pub struct HostPorts {
     pub what: &'static str,
     pub count_max: usize,
@@ -425,7 +424,7 @@ impl Shape for HostPorts {
     }
 }
 
-/// A path in the file system. A relative path begins at the folder in which the process starts.
+/// A path in the file system. A relative path is resolved against the initial working directory.
 pub struct FilePath;
 
 impl Shape for FilePath {

@@ -71,8 +71,8 @@ pub fn parse(text: &str) -> Result<Node, YamlError> {
     Ok(builder.root.unwrap_or(Node { line: 1, value: Value::Section(Vec::new()) }))
 }
 
-/// Returns an error with the parser's message. The parser reports a line that
-/// begins with a tab on an earlier line, so such a line gets its own message.
+/// Returns an error with the parser's message. Tab indentation gets a custom message, because the parser reports
+/// too early a line number for it.
 fn syntax_error(text: &str, line: usize, info: &str) -> YamlError {
     match text.lines().position(|line| line.starts_with('\t')) {
         Some(tabbed) if info.contains("tab") => {

@@ -177,8 +177,8 @@ struct Unfinished {
 }
 
 impl Assembler {
-    /// Adds a chunk, and returns the message once it is complete. `wanted` is called at the
-    /// first chunk of each body, and returns whether the receiver has use and room for the body.
+    /// Adds a chunk, and returns the message once it is complete. `wanted` is called at the first chunk of each body,
+    /// and returns whether the receiver wants and can buffer the body.
     pub fn add(
         &mut self,
         header: &Header,

@@ -15,7 +15,7 @@ use super::frame::{self, CHUNK_MAX, FRAME_MAX, FRAME_OVERHEAD, Header, Type};
 /// into the current write. Otherwise it waits for the next write.
 const CHUNK_MIN: usize = 4096;
 
-/// Number of bytes that are added to the size of each queued body, so that the number of empty bodies is limited, too.
+/// Overhead in bytes charged for each queued body, so that the number of empty bodies is bounded too.
 const COST_OF_ONE: usize = 64;
 
 /// A body in the queue, with the fields of its frames' headers.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// Minimum time between two log lines about one address.
 const QUIET: Duration = Duration::from_secs(60);
-/// Maximum number of addresses with a log limit of their own. All further addresses share one limit.
+/// Maximum number of addresses whose log lines are rate-limited separately. All further addresses share one limit.
 const ADDRESSES_MAX: usize = 1024;
 
 /// The address that a log line is about. The port of an inbound connection is left out, because it is random.
@@ -37,8 +37,8 @@ impl Refusals {
         *self.by_reason.entry(reason).or_default() += 1;
     }
 
-    /// Counts a refusal, and returns `None` if it must not be logged. Otherwise returns how many refusals of
-    /// the same address were not logged since its last log line. `now` is the time since any fixed point.
+    /// Counts a refusal, and returns `None` if its log line is suppressed. Otherwise returns the number of lines
+    /// suppressed for this address since the last was logged. `now` is the time since any fixed point.
     pub fn note(&mut self, now: Duration, who: Who, reason: &'static str) -> Option<u64> {
         self.count(reason);
         let mut who = who;

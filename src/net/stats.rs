@@ -10,7 +10,7 @@ use highwater_shards::ids::NodeId;
 
 use super::{CallError, Class};
 
-/// Upper bound of the latency histograms, in microseconds. Longer latencies count as this one.
+/// Upper bound of the latency histograms, in microseconds. Longer latencies are clamped to it.
 const LATENCY_US_MAX: u64 = 60_000_000;
 
 /// The values of all counters of the connections between nodes, at one moment.
@@ -20,9 +20,9 @@ pub struct NetStats {
     pub peers: Vec<PeerStats>,
     /// Number of refused connections for each reason, since the start of this node.
     pub refusals: Vec<(&'static str, u64)>,
-    /// Number of authenticated connections that other nodes have open to this one.
+    /// Number of open inbound connections that are authenticated.
     pub inbound: u64,
-    /// Number of open connections to this node whose other ends are not authenticated yet.
+    /// Number of open inbound connections that are not authenticated yet.
     pub unproven: u64,
     /// Total size of the received calls that this node has not answered yet, in bytes.
     pub incoming_bytes: u64,

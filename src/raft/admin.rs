@@ -71,7 +71,7 @@ pub enum AdminError {
     Ended(String),
 }
 
-/// How much of the leader's log a member has.
+/// A member's replication progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
     /// Index up to which the member's log is known to match the leader's.
@@ -98,10 +98,10 @@ pub struct Status {
     pub is_joint: bool,
     /// The log progress of each member. It is empty on nodes that are not the leader.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// For each member that has answered this node as the leader: the time since this node sent
-    /// the last message that the member answered. It is empty on nodes that are not the leader.
+    /// For each member that has responded to this leader: the time since its last acknowledged message was sent. Empty
+    /// on nodes that are not the leader.
     pub silent: BTreeMap<NodeId, Duration>,
-    /// The last leader, other than this node, that sent messages to this node, and the time since its last message.
+    /// The last remote leader that contacted this node, and the time since its last message.
     pub predecessor: Option<(NodeId, Duration)>,
     /// On the leader, the time since it sent the last message that a majority of the voters answered.
     pub quorum_age: Option<Duration>,
@@ -188,7 +188,7 @@ impl Raft {
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([raft_id(node)])), true).await
     }
 
-    /// Gives a vote to exactly these members. All other members become learners.
+    /// Makes exactly these members the voters. All other members become learners.
     pub async fn set_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), AdminError> {
         let ids = voters.iter().map(|node| raft_id(*node)).collect();
         self.change(ChangeMembers::ReplaceAllVoters(ids), true).await
@@ -234,9 +234,8 @@ impl Raft {
 
     /// Transfers leadership to the voter `to`, and waits until it leads.
     ///
-    /// openraft gives up leadership when it asks the voter to take over, and never
-    /// resumes it: if the voter does not take over, there is no leader until the next
-    /// election. So a voter that does not answer, or lacks entries, is not asked.
+    /// openraft steps down for good when it requests the transfer: if the voter does not take over, there is no leader
+    /// until the next election. So no transfer is started to an unresponsive or lagging voter.
     ///
     /// # Errors
     /// When this node does not lead, `to` is not a voter or not ready, or it does not take over within `deadline`.

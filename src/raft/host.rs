@@ -1,4 +1,4 @@
-//! What the Raft group needs of its host: a folder for its files, and workers that wait for the disk.
+//! The Raft group's interface to its host: a folder for its files, and workers for blocking disk I/O.
 //!
 //! This is driver code; the simulator replaces the folder and the workers with its own.
 
@@ -38,7 +38,7 @@ pub(super) async fn blocking<T: Send + 'static>(
     result.await.map_err(|_| io::Error::other("a thread panicked during a disk operation"))?
 }
 
-/// Runs a blocking disk operation on a worker, and repeats it for as long as the disk is full.
+/// Runs a blocking disk operation on a worker, and retries it while the disk is full.
 pub(super) async fn patiently<T: Send + 'static>(
     workers: &Rc<dyn Workers>,
     f: impl Fn() -> io::Result<T> + Clone + Send + 'static,

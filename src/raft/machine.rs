@@ -75,8 +75,8 @@ impl Machine {
         applied
     }
 
-    /// Whether this proposal, or a newer one of the same node, was applied. A node sends a proposal only when it knows
-    /// the outcome of the previous one, so a proposal that is not newer than the last applied one is a repetition.
+    /// Whether this proposal, or a newer one from the same node, was applied. A node has one proposal in flight at a
+    /// time, so any proposal up to its last applied one is a duplicate.
     pub fn has_applied(&self, tag: Tag) -> bool {
         self.sessions
             .get(&tag.node)

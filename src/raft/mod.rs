@@ -1,9 +1,9 @@
 //! The Raft group that replicates the metadata log: openraft on
 //! redb, with proposals going in and committed entries coming out.
 //!
-//! This driver runs on the control core, in a `LocalSet` of its tokio runtime. A thread of its own
-//! writes and flushes the log, and snapshots use the runtime's blocking threads. Other modules use
-//! the group through [`Raft`] and [`Event`], and messages to other nodes go through [`crate::net`].
+//! This driver runs on the control core, in a `LocalSet` of its tokio runtime. A dedicated thread writes and flushes
+//! the log, and snapshots use the runtime's blocking threads. Other modules use the group through [`Raft`] and
+//! [`Event`], and messages to other nodes go through [`crate::net`].
 //!
 //! The data directory holds `raft/log.*` with the votes and log entries, and `raft/snapshot`
 //! with the metadata image as of some log index. The current state is only in memory: the
@@ -78,7 +78,7 @@ type Group = openraft::Raft<TypeConfig, state::StateMachine>;
 /// Name of the Raft folder in the data directory.
 pub const FOLDER: &str = "raft";
 
-/// Maximum number of events that wait for the control loop. While there are this many, no further entries are applied.
+/// Capacity of the control loop's event queue. No entries are applied while it is full.
 const EVENTS_MAX: usize = 1024;
 /// Maximum number of proposals that wait while another one is in flight.
 /// Further proposals fail. The control loop makes only one at a time.
@@ -90,8 +90,7 @@ const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
 const SUCCESSION_TRIES: u32 = 10;
-/// Number of turns into which a heartbeat interval is divided, so
-/// that nodes try to take over from a dead leader one after another.
+/// Number of time slots per heartbeat interval, which stagger the nodes' attempts to take over from a dead leader.
 const SUCCESSION_TURNS: u32 = 4;
 
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
@@ -103,15 +102,14 @@ pub struct RaftConfig {
     pub incarnation: Incarnation,
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Shortest random delay before an election. A follower without a leader first waits for `election_max`,
-    /// then for a random time from `election_min` to `election_max`, and then asks for votes.
+    /// Shortest random delay before an election. A follower without a leader first waits for `election_max`, then for a
+    /// random time from `election_min` to `election_max`, and then requests votes.
     pub election_min: Duration,
     /// Longest random delay before an election, and the length of the leader's lease on its followers.
     pub election_max: Duration,
     /// Number of log entries after which a new snapshot is built.
     pub snapshot_every: u64,
-    /// Number of entries that stay in the log although a snapshot contains
-    /// them, so that nodes that were away for a short time need no snapshot.
+    /// Number of entries retained in the log behind the snapshot, so that a briefly absent node needs no snapshot.
     pub keep_entries: u64,
     /// Seeds the random election timeouts. Nodes of one group must have different seeds.
     pub seed: u64,
@@ -165,8 +163,8 @@ pub enum Event {
     /// An input for the control core's state machine: [`Input::Committed`],
     /// [`Input::ProposalFailed`], [`Input::Image`] or [`Input::Leadership`].
     Input(Input),
-    /// Asks the control loop for a clone of its image. The image
-    /// is at `revision` when the control loop handles this event.
+    /// Requests a clone of the control loop's image. The image is at `revision` when the
+    /// control loop handles this event.
     WantImage {
         /// The revision that the image must have.
         revision: Revision,
@@ -208,8 +206,8 @@ pub enum RaftError {
 pub struct Opened {
     /// The recovered log and snapshot, to pass to [`Raft::start`].
     pub storage: Storage,
-    /// The metadata image after all entries that are known to be committed. It does
-    /// not say on which shards partitions are placed. Later entries arrive as events.
+    /// The metadata image after all entries that are known to be committed. It lacks the placement of partitions on
+    /// shards. Later entries arrive as events.
     pub image: Image,
 }
 
@@ -454,10 +452,10 @@ impl Raft {
         }
     }
 
-    /// Tries to become the leader in place of `gone`, a leader that is reported dead. This node asks
-    /// for votes as soon as the lease of `gone` has expired on this node, without the usual random
-    /// delay. It asks for pre-votes first, so it does not disturb a leader that a majority still hears.
-    /// Nodes that call this at the same moment should pass different values of `turn`, counted from 0.
+    /// Tries to become the leader in place of `gone`, a leader that is reported dead. This node requests votes as soon
+    /// as the lease of `gone` has expired on this node, without the usual random delay. A pre-vote comes first, so a
+    /// leader that still reaches a majority is not disturbed. Nodes that call this at the same moment should pass
+    /// different values of `turn`, counted from 0.
     pub async fn succeed(&self, gone: NodeId, turn: u32) {
         tokio::time::sleep(self.0.heartbeat * turn.min(SUCCESSION_TURNS - 1) / SUCCESSION_TURNS).await;
         for _ in 0..SUCCESSION_TRIES {
@@ -551,9 +549,9 @@ impl Network for Alone {
 /// Reports changes of the leader, and the end of the group, to the control loop. A leader that is the only
 /// member needs no heartbeats or elections: its timers are stopped, so that an idle node does no work.
 ///
-/// openraft keeps naming a leader that is gone until another one is elected, which takes long while
-/// pre-votes fail. So this function reports no leader after a silence: when this node has not heard the
-/// leader for `silence`, or when this node is the leader and no majority has answered it for `silence`.
+/// openraft keeps reporting a dead leader until the next is elected, which takes long while pre-votes fail. So this
+/// function reports no leader once `silence` has passed without a message from the leader or, on the leader,
+/// without a response from a majority.
 async fn watch(group: Group, owner: Owner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
     let mut metrics = group.server_metrics();
     let mut told = None;

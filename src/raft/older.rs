@@ -19,14 +19,14 @@ use super::RaftError;
 use super::machine::Machine;
 use super::types::{DiskId, LogId, Tag, Vote};
 
-/// Minimum interval between two messages that tell a member that it lacks entries. This node logs a
-/// warning with each message. Members of older releases do not understand the message and keep running.
+/// Minimum interval between notices to a member that has lost entries. This node logs a warning with each notice.
+/// Members on older releases do not understand the notice and keep running.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
 /// Identifies a member by node and disk, because a node that comes back with another disk has stored nothing yet.
 pub(super) type Disk = (NodeId, DiskId);
 
-/// The last entry that each member has acknowledged to this node, and the vote under which this node led then.
+/// Each member's last acknowledged entry, with this leader's vote at the time of the acknowledgement.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged(RefCell<BTreeMap<Disk, Stored>>);
 
@@ -55,8 +55,7 @@ impl Acknowledged {
         Some(stored.last)
     }
 
-    /// Returns whether it is time to tell the member that it lacks
-    /// acknowledged entries, at most once per [`TELL_EVERY`].
+    /// Returns whether the member is due another notice of its lost entries, at most once per [`TELL_EVERY`].
     pub fn is_to_be_told(&self, member: Disk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };
@@ -68,13 +67,13 @@ impl Acknowledged {
     }
 }
 
-/// Tags this node's proposals with its current incarnation and a number.
+/// Tags this node's proposals with its current incarnation and a sequence number.
 #[derive(Debug)]
 pub(super) struct OwnIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
-    /// A random number. This node's first proposal has this number plus one, and each later proposal
-    /// has one more. So another process that runs as the same incarnation uses other numbers.
+    /// Random base of the sequence numbers; proposals count up from `first + 1`. Another process with the same
+    /// incarnation therefore uses different numbers.
     first: u64,
     last: Cell<u64>,
 }
@@ -91,8 +90,8 @@ impl OwnIncarnation {
         Tag { node: self.node, incarnation: self.incarnation, sequence: self.last.get() }
     }
 
-    /// Whether another process made this proposal under this node's id, so that this data
-    /// directory lacks it. That process ran as a later incarnation or as the same one.
+    /// Whether another process made this proposal under this node's id, so that this data directory lacks it. That
+    /// process had the current incarnation or a later one.
     fn is_missing(&self, tag: Tag) -> bool {
         let is_own = tag.sequence > self.first && tag.sequence <= self.last.get();
         tag.node == self.node
@@ -102,7 +101,7 @@ impl OwnIncarnation {
     /// Checks a proposal from the log for a sign that this data directory is an older copy.
     ///
     /// # Errors
-    /// When another process made the proposal under this node's id, in a later incarnation or in the same one.
+    /// When another process made the proposal under this node's id, in the current or a later incarnation.
     pub fn check(&self, tag: Option<Tag>) -> Result<(), RaftError> {
         match tag {
             Some(tag) if self.is_missing(tag) => {
@@ -116,7 +115,7 @@ impl OwnIncarnation {
     /// Checks the last applied proposal of this node like [`Self::check`].
     ///
     /// # Errors
-    /// When another process made that proposal under this node's id, in a later incarnation or in the same one.
+    /// When another process made that proposal under this node's id, in the current or a later incarnation.
     pub fn check_all(&self, machine: &Machine) -> Result<(), RaftError> {
         let session = machine.sessions.get(&self.node);
         self.check(session.map(|last| Tag {

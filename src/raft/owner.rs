@@ -18,7 +18,7 @@ use crate::metadata::snapshot;
 
 const PROGRAM: Schema = Schema { name: "state of a Raft store", kind: 21, schema: 1 };
 
-/// The replicated state, as a snapshot has it.
+/// The replicated state, as stored in a snapshot.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum State {
     Metadata(Box<Image>),
@@ -76,7 +76,7 @@ impl Replica for Image {
     }
 }
 
-/// What the Raft group tells its owner, in order.
+/// An event that the Raft group reports to its owner, in order.
 pub(super) enum Report {
     /// `proposal` is set if this node proposed the entry.
     Committed {
@@ -102,7 +102,7 @@ pub(super) enum Report {
 
 pub(super) enum ToStore {
     Report(Report),
-    /// Asks for the state after all entries that were reported before.
+    /// Requests the state as of the last reported entry.
     WantState(oneshot::Sender<Bytes>),
 }
 
@@ -113,7 +113,7 @@ pub(super) enum Owner {
 }
 
 impl Owner {
-    /// Passes a report on, as soon as the owner has room for it.
+    /// Sends a report to the owner, waiting while its queue is full.
     ///
     /// # Errors
     /// When the owner has ended, or the metadata cannot be decoded. Skipping an entry would let replicas diverge.
@@ -124,7 +124,7 @@ impl Owner {
         }
     }
 
-    /// Asks for the state at `revision`, which is that of the last reported entry. The returned future waits for it.
+    /// Requests the state at `revision`, the revision of the last reported entry. The returned future yields the state.
     pub async fn want_state(&self, revision: Revision) -> LocalBoxFuture<'static, io::Result<State>> {
         // If the owner has ended, `reply` is dropped and the future fails.
         match self {

@@ -1,7 +1,7 @@
 //! Sends openraft's messages to other nodes, over [`Network`].
 //!
-//! Runs on the control core. openraft trusts all answers, so
-//! an answer that no correct node gives becomes an error here.
+//! Runs on the control core. openraft trusts all responses, so a response that violates the
+//! protocol becomes an error here.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -25,18 +25,17 @@ use super::types::{DiskId, Member, TypeConfig, Vote, node_id};
 use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy};
 use crate::net::{CallError, Class, Network};
 
-/// Maximum number of unanswered appends to one node.
+/// Maximum number of appends in flight to one node.
 const APPENDS_IN_FLIGHT: usize = 4;
-/// How long to wait for the answer to an append, which comes once the entries are durable on the other node.
+/// Timeout of an append request. The follower responds once the entries are durable.
 const APPEND_DEADLINE: Duration = Duration::from_secs(1);
-/// How long to wait for the answer to a snapshot chunk. After that, the
-/// chunk is sent again. The other node gets no log entries meanwhile.
+/// Timeout after which a snapshot chunk is resent. The receiver gets no log entries meanwhile.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(5);
 /// After this many failed attempts to send a chunk, the whole snapshot
 /// transfer starts anew. The attempts are [`CHUNK_PAUSE`] apart.
 const CHUNK_TRIES: u32 = 10;
-/// Maximum number of attempts while the receiver reports that it is still working on
-/// a chunk. They take two minutes, because installing a snapshot may take that long.
+/// Maximum number of attempts while the receiver reports that it is still working on a chunk. The attempts add up to
+/// two minutes, because installing a snapshot may take that long.
 const CHUNK_WAITS: u32 = 600;
 const CHUNK_PAUSE: Duration = Duration::from_millis(200);
 
@@ -139,7 +138,7 @@ impl<N: Network> Peer<N> {
         }
     }
 
-    /// Tells the member that its data directory is an older copy, and logs a warning on this node.
+    /// Notifies the member that its data directory is an older copy, and logs a warning on this node.
     fn tell(&self, told: OlderCopy) {
         let Some(to) = self.to.filter(|to| self.acknowledged.is_to_be_told((*to, self.disk))) else { return };
         tracing::warn!(
@@ -207,8 +206,7 @@ impl<N: Network> RaftNetworkV2<TypeConfig> for Peer<N> {
         self.append(rpc).await
     }
 
-    /// Sends several appends without waiting for each answer. The
-    /// answers are returned in order, up to the first failure.
+    /// Pipelines appends. Returns their responses in order, up to the first failure.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,

@@ -1,9 +1,8 @@
-//! Sends this node's proposals to the leader, and repeats each one until its outcome is known.
+//! Sends this node's proposals to the leader, and retries each one until its outcome is known.
 //!
-//! A single task on the control core does this, with one tagged proposal in flight at a time. A
-//! proposal has succeeded when it comes back from the log on this node. It has failed only when
-//! it cannot be in any log: no leader accepted any attempt, and [`PATIENCE`] has passed. The
-//! registration of the node is repeated without a limit, since the node cannot serve without it.
+//! A single task on the control core does this, with one tagged proposal in flight at a time. A proposal has succeeded
+//! when it is applied on this node. It has failed only when it cannot be in any log: no leader accepted any attempt,
+//! and [`PATIENCE`] has passed. The node's registration is retried forever, since the node cannot serve without it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,21 +23,20 @@ use super::wire::{self, Propose, ProposeAnswer};
 use crate::control::ProposalId;
 use crate::net::{CallError, Class, Network};
 
-/// How long a proposal is repeated while no leader accepts it.
+/// How long a proposal is retried while no leader accepts it.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Delay between two attempts to send a proposal.
 const RETRY: Duration = Duration::from_millis(100);
 /// How long to wait for the leader's answer, which comes once the leader has applied the proposal.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(5);
-/// How long this node waits until it applies a proposal that the
-/// leader has applied. After that, it sends the proposal again.
+/// How long to wait for this node to apply a proposal that the leader has applied, before retrying the proposal.
 const APPLY_PATIENCE: Duration = Duration::from_secs(2);
 
-/// A proposal that waits until the previous one is finished.
+/// A proposal queued behind the proposal in flight.
 pub(super) struct Ask {
     pub proposal: ProposalId,
     pub body: Bytes,
-    /// Whether the proposal is repeated until a leader accepts it, however long that takes.
+    /// Whether the proposal is retried until a leader accepts it, however long that takes.
     pub forever: bool,
     pub since: std::time::Instant,
 }
@@ -115,8 +113,8 @@ impl<N: Network> Proposer<N> {
         let _ = self.shared.owner.tell(failed).await;
     }
 
-    /// Waits until this node knows another leader than `leader`. A deposed leader
-    /// may never answer, so a call to it need not be waited for any longer.
+    /// Waits until this node learns of a leader other than `leader`. A deposed leader may never respond, so a pending
+    /// call to it can then be abandoned.
     async fn another_leads(&self, leader: NodeId) {
         let mut metrics = self.group.server_metrics();
         loop {

@@ -1,8 +1,8 @@
 //! Answers the calls that other nodes make to the Raft group.
 //!
-//! This code runs on the control core. It refuses a call unless the caller is the node that the
-//! message names, and refuses a message that no correct node sends before openraft sees it. The
-//! caller need not be a known member, because a node that lags may not know the current membership.
+//! This code runs on the control core. It refuses a call unless the caller is the node that the message names, and
+//! refuses a message that violates the protocol before openraft sees it. The caller need not be a known member, because
+//! a node that lags may not know the current membership.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -30,12 +30,12 @@ use crate::net::Incoming;
 
 /// Maximum number of calls in progress. Further calls are refused, and their callers retry.
 const CALLS_MAX: usize = 1024;
-/// Number of conflicts in a row that are answered without delay. Later answers are
-/// delayed by [`CONFLICT_PAUSE`]. A search through the longest log has fewer conflicts.
+/// Number of consecutive log conflicts after which responses are delayed by [`CONFLICT_PAUSE`]. A leader needs fewer to
+/// find the last common entry, even in the longest log.
 const CONFLICTS_MAX: u32 = 100;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum number of log entries that a proposer may lack. Proposals of a node that is further behind are refused,
-/// so that it learns their outcome from a log entry and not from a snapshot. Logs keep far more entries than this.
+/// Maximum lag of a proposer, in log entries. A node that lags more has its proposals refused, so that outcomes always
+/// reach it as log entries and not in a snapshot. Logs retain far more entries than this.
 const PROPOSER_LAG_MAX: u64 = 1000;
 
 pub(super) struct Server {
@@ -48,8 +48,7 @@ pub(super) struct Server {
     pub conflicts: Cell<u32>,
     pub heard: Rc<Cell<LeaderContact>>,
     pub receiving: Mutex<Slot>,
-    /// The snapshot transfer whose chunk is being handled: its sender
-    /// and its number. It counts only while `receiving` is locked.
+    /// `(sender, transfer id)` of the snapshot chunk being handled. Valid only while `receiving` is locked.
     pub working: Cell<Option<(NodeId, u64)>>,
 }
 
@@ -57,15 +56,14 @@ pub(super) struct Server {
 #[derive(Default)]
 pub(super) struct Slot {
     current: Option<(NodeId, u64, Receiving)>,
-    /// The last transfer whose snapshot was accepted, with the vote of its sender.
-    /// The answer is repeated if the sender did not receive it.
+    /// `(sender, transfer id, sender's vote)` of the last accepted snapshot, kept to resend a lost response.
     done: Option<(NodeId, u64, Vote)>,
 }
 
 impl Slot {
-    /// Records the end of a snapshot transfer that openraft answered with the vote `mine`. If this is not
-    /// the sender's vote, openraft has refused the snapshot, because this node had voted for another leader.
-    /// The transfer then does not count as done, since the sender may lead again and send the same snapshot.
+    /// Records the end of a snapshot transfer that openraft answered with the vote `mine`. If `mine` differs from the
+    /// sender's vote, openraft has refused the snapshot, because this node had voted for another leader. The transfer
+    /// then does not count as done, since the sender may lead again and send the same snapshot.
     fn finish(&mut self, from: NodeId, transfer: u64, vote: Vote, mine: Vote) {
         self.done = (mine == vote).then_some((from, transfer, vote));
     }
@@ -299,8 +297,7 @@ fn decode<B: Body>(call: &Incoming) -> Result<B, String> {
     wire::decode(call.kind, &call.body).map_err(|error| error.to_string())
 }
 
-/// Checks that `vote` is for the caller `from`, and that it is
-/// committed if `committed` is set, and not committed otherwise.
+/// Checks that `vote` is for the caller `from`, and that `vote.committed` equals `committed`.
 fn of(from: NodeId, vote: &Vote, committed: bool) -> Result<(), String> {
     if vote.leader_id.voted_for != raft_id(from) {
         return Err(format!("node {from} sent a vote of node {}", vote.leader_id.voted_for));

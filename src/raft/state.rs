@@ -28,7 +28,7 @@ use crate::control::ProposalId;
 /// Number of bytes of applied entries after which a snapshot is due, however few the entries are.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
-/// Why a proposal failed that was applied while a snapshot was installed: nobody knows its outcome any more.
+/// Failure reason of a proposal that was applied as part of an installed snapshot, so that its outcome is unknown.
 pub const REPLACED_BY_SNAPSHOT: &str =
     "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 
@@ -98,7 +98,7 @@ impl Shared {
         Some(own.proposal)
     }
 
-    /// Replaces the current snapshot with `built`, which this node built, unless the current one is later.
+    /// Makes the locally built snapshot `built` current, unless the current snapshot is newer.
     async fn put_built_in_place(&self, built: &WholeSnapshot) -> io::Result<()> {
         let mut current = self.current.lock().await;
         if current.as_ref().is_some_and(|current| current.meta.last_log_id > built.meta.last_log_id) {

@@ -51,8 +51,8 @@ pub struct Tag {
     pub node: NodeId,
     /// The incarnation of the node that made the proposal.
     pub incarnation: u64,
-    /// The proposal's number, which grows by one with each proposal of an incarnation.
-    /// A node sends its next proposal only when it knows the outcome of this one.
+    /// The proposal's sequence number, consecutive within an incarnation. A node sends the next proposal only once
+    /// this proposal's outcome is known.
     pub sequence: u64,
 }
 

@@ -16,22 +16,22 @@ use serde::{Deserialize, Serialize};
 use super::types::{LogId, Payload, TypeConfig, Vote};
 use crate::metadata::envelope::{self, EnvelopeError, Schema};
 
-/// Kind of the call with which a leader appends entries to a follower's log.
+/// Call kind of AppendEntries, from a leader to a follower.
 pub const APPEND: u16 = 0x0101;
-/// Kind of the call with which a candidate requests a vote.
+/// Call kind of a candidate's vote request.
 pub const VOTE: u16 = 0x0102;
-/// Kind of the call with which a node asks whether it would get a vote, before it increases its term.
+/// Call kind of a pre-vote request, which a node sends before it increases its term.
 pub const PRE_VOTE: u16 = 0x0103;
-/// Kind of the call with which a leader sends a [`Chunk`] of a snapshot.
+/// Call kind of a snapshot [`Chunk`] from the leader.
 pub const SNAPSHOT_CHUNK: u16 = 0x0104;
-/// Kind of the call with which a leader hands leadership to another voter.
+/// Call kind of a leadership transfer to another voter.
 pub const TRANSFER_LEADER: u16 = 0x0105;
-/// Kind of the call with which a leader tells a member that it has lost acknowledged entries.
+/// Call kind of the leader's notice that the receiver has lost acknowledged entries.
 pub const OLDER_COPY: u16 = 0x0106;
-/// Kind of the call with which a node forwards a proposal to the leader.
+/// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;
 
-/// The kind of an answer is the kind of its call plus this value.
+/// Added to a call's kind to give the kind of its response.
 const ANSWER: u16 = 0x0080;
 
 /// The body of a call, with its name for error messages and the type of its answer.
@@ -62,7 +62,7 @@ impl Body for Chunk {
     type Answer = ChunkAnswer;
 }
 
-/// Tells a member that it lacks entries that it had acknowledged. Releases up to 4281d30 refuse this call.
+/// Notifies a member that its log lacks entries it had acknowledged. Releases up to 4281d30 refuse this call.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct OlderCopy {
     /// The vote that made the caller the leader.
@@ -86,7 +86,7 @@ impl Body for Propose {
 pub struct Chunk {
     /// The vote that made the sender the leader.
     pub vote: Vote,
-    /// Distinguishes the transfer from other ones of the same sender.
+    /// Identifies the transfer among the sender's transfers.
     pub transfer: u64,
     /// Size of the whole snapshot in bytes.
     pub len: u64,
@@ -111,7 +111,7 @@ pub enum ChunkAnswer {
     Busy,
     /// The chunk or the snapshot is damaged or cannot be stored, for this reason.
     Failed(String),
-    /// The receiver is still storing a chunk of this transfer or installing the snapshot. The sender should ask again.
+    /// The receiver is still storing a chunk of this transfer or installing the snapshot. The sender should retry.
     Working,
 }
 

@@ -56,7 +56,7 @@ pub struct Addresses {
     pub peers: Option<SocketAddr>,
     /// The address of the admin HTTP endpoint, or `None` if it is switched off.
     pub admin: Option<SocketAddr>,
-    /// The addresses of the program's own protocols, in the order in which it named them.
+    /// The addresses of the embedding program's protocols, in the order in which they were added.
     pub protocols: Vec<SocketAddr>,
 }
 
@@ -71,7 +71,7 @@ pub struct Node {
     pub ready: watch::Receiver<bool>,
     /// The latest committed metadata.
     pub images: watch::Receiver<Arc<Image>>,
-    /// The entrance to each shard for other threads of the process.
+    /// Each shard's entry point for other threads of the process.
     pub gates: Vec<Gate>,
     /// The control core's thread. Joining it waits for the node to end, and returns its error if it failed.
     pub control: JoinHandle<Result<(), NodeError>>,
@@ -85,7 +85,7 @@ pub fn boot(config: &Config, plan: &CorePlan) -> Result<Node, NodeError> {
     boot_with(config, plan, &[], None)
 }
 
-/// Starts a node like [`boot`], with the program's own protocols, and on its executors if it has some.
+/// Starts a node like [`boot`], with the embedding program's protocols and its executors, if any.
 ///
 /// # Errors
 /// See [`boot`].

@@ -39,7 +39,7 @@ const STATS_DEADLINE: Duration = Duration::from_secs(2);
 const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages that are taken from one shard before the next shard gets its turn.
 const BATCH_MAX: usize = 256;
-/// A shard gets no further connections to shards of other nodes while this many messages wait for its ring.
+/// Length of a shard's message backlog at which it is given no new connections to remote shards.
 const STREAMS_BACKLOG_MAX: usize = 1024;
 /// Delay before a message is offered again to a shard whose ring was full.
 const RING_RETRY: Duration = Duration::from_millis(1);
@@ -113,11 +113,11 @@ struct Loop {
     local_next: u64,
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
-    /// What is left when the node has stopped: the shards that did not stop in time,
-    /// and after a clean stop the registration that ended with it. `None` until then.
+    /// Set once the node has stopped: the shards that missed the deadline and, after a clean stop,
+    /// the node's registration epoch.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
     watch: Watch,
-    /// When the control core was last told of the wall clock.
+    /// When the wall-clock time was last passed to the control core.
     wall_at: Option<Instant>,
 }
 
@@ -308,9 +308,9 @@ impl Loop {
         }
     }
 
-    /// Gives a shard a new connection to another node, or reports that connecting failed. A shard that has
-    /// taken no messages for long gets no connection. If the shard requested the connection, it is told
-    /// that connecting failed. Otherwise the connection is closed, and the other node opens it again.
+    /// Gives a shard a new connection to another node, or reports that connecting failed. A shard with a long backlog
+    /// gets no connection. If the shard requested the connection, it receives a failure instead. Otherwise the
+    /// connection is closed, and the other node opens it again.
     fn hand_over(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
         let is_far_behind = self.backlog[usize::from(shard.0)].len() >= STREAMS_BACKLOG_MAX;
         match message {

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use highwater_shards::ids::ShardId;
 use rustix::fs::{FlockOperation, flock};
 
-/// Name of a file with the reason why no node may start from the directory. Without the file, a node may start.
+/// Name of the marker file that blocks any start from this directory. It contains the reason.
 const OLDER_COPY: &str = "older-copy";
 
 /// How long a starting node waits for another process to release the directory. Scripts and supervisors
@@ -104,8 +104,8 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns why no node may start from this directory, or `None` if one may. An earlier
-    /// start found the reason and recorded it, because later starts would not find it again.
+    /// Returns the reason why starts from this directory are blocked, if they are. An earlier start recorded the
+    /// reason, because later starts could not detect it again.
     pub fn refusal(&self) -> Option<String> {
         std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
     }

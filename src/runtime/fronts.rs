@@ -19,10 +19,10 @@ use crate::kafka::{Kafka, Session as KafkaSession};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 
-/// A protocol of the program, and where it is served.
+/// A protocol of the embedding program, and its listen address.
 #[derive(Clone)]
 pub struct Protocol {
-    /// `None` for a protocol whose only session is the program itself.
+    /// `None` for an in-process protocol, whose only client is the embedding program.
     pub address: Option<SocketAddr>,
     make: Arc<dyn Fn(ShardId) -> Box<dyn Own> + Send + Sync>,
 }
@@ -106,7 +106,7 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
     }
 }
 
-/// Calls one protocol with a context of its own type, and moves its actions into `cx`.
+/// Calls the protocol `F` with a context typed for `F`, and moves the resulting actions into `cx`.
 fn call<F, T>(cx: &mut Cx<'_, Fronts>, acts: &mut Vec<Act<F>>, call: impl FnOnce(&mut Cx<'_, F>) -> T) -> T
 where
     F: Front<View = Arc<Image>, Request = Request>,
@@ -122,9 +122,9 @@ pub struct Fronts {
     kafka_acts: Vec<Act<Kafka>>,
     /// The number of Kafka listeners. Each later listener belongs to a protocol of the embedding program.
     kafka_listeners: u8,
-    /// The protocols of the program. Those with an address come first.
+    /// The protocols of the embedding program. Those with an address come first.
     own: Vec<Box<dyn Own>>,
-    /// The index of the protocol whose only session is the program itself.
+    /// The index of the in-process protocol, whose only client is the embedding program.
     inside: Option<usize>,
 }
 
@@ -143,7 +143,7 @@ impl Fronts {
     }
 }
 
-/// The session of a client, with the number of its protocol if that is not Kafka's.
+/// A client's session. For a protocol other than Kafka, it includes the protocol's index.
 #[expect(clippy::large_enum_variant, reason = "most sessions are Kafka's, and a box would cost each request")]
 pub enum Session {
     /// The session of a Kafka client.

@@ -19,8 +19,7 @@ const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 60_000_000_000;
 /// Time from a turn of the loop until the timer that measures the lateness is due.
 const PROBE_AFTER: Duration = Duration::from_millis(5);
-/// Maximum number of commits per shard whose times are kept until
-/// the shard has applied them. Further commits are not measured.
+/// Maximum number of unapplied commits that are timed per shard. Further commits are not measured.
 const COMMITS_MAX: usize = 1024;
 
 /// Delays of the control core since its start. Times are in ns.
@@ -79,7 +78,7 @@ impl Watch {
         }
     }
 
-    /// Records how long the shard took for all commits up to this revision, which it has applied now.
+    /// Records the shard's apply latency for all commits up to `revision`.
     pub fn on_applied(&mut self, shard: usize, revision: Revision, now: Instant) {
         let Pending(commits) = &mut self.pending[shard];
         let mut stats = self.stats.borrow_mut();

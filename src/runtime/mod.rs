@@ -1,5 +1,5 @@
-//! The drivers of a node: its start, the loop of its control core, and the admin HTTP server. They decide no protocol rule.
-//! With the feature `swim` alone there is only [`swim`].
+//! The drivers of a node: its start, the loop of its control core, and the admin HTTP server. They contain no protocol
+//! logic. With the feature `swim` alone there is only [`swim`].
 
 #[cfg(feature = "node")]
 mod bell;

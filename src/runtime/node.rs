@@ -24,7 +24,7 @@ use super::cluster::{GossipView, KeyChange};
 use super::data_dir::DataDirError;
 use super::loop_stats::LoopStats;
 
-/// Maximum number of commands that wait for the control core. When there are this many, senders wait.
+/// Capacity of the control core's command queue. Senders wait while it is full.
 pub const COMMANDS_MAX: usize = 64;
 
 /// A command to the control core from another part of the process.
@@ -32,19 +32,19 @@ pub const COMMANDS_MAX: usize = 64;
 pub enum Command {
     /// Submits a request to the control core, as a client's session does.
     Request {
-        /// What the control core is asked to do.
+        /// The request to carry out.
         request: Request,
         /// Receives the outcome of the request.
         reply: oneshot::Sender<Reply>,
     },
-    /// Asks for the node's current state and counters.
+    /// Requests the node's current state and counters.
     Snapshot {
         /// Receives the snapshot once every shard has reported or timed out.
         reply: oneshot::Sender<Snapshot>,
     },
     /// An operator's request about the members of the cluster.
     Cluster {
-        /// The change that the operator asks for.
+        /// The requested change.
         change: Change,
         /// Receives the outcome of the change.
         reply: oneshot::Sender<Changed>,
@@ -81,7 +81,7 @@ pub struct Snapshot {
     pub image: Arc<Image>,
     /// Counters of the control core's state machine.
     pub control: ControlStats,
-    /// The first committed offsets of the groups that this node coordinates, up to 10,000.
+    /// Committed offsets of the groups that this node coordinates, truncated to the first 10,000.
     pub group_offsets: Vec<GroupOffset>,
     /// How late the control core's timers run, and how long shards take to apply committed entries.
     pub control_loop: LoopStats,

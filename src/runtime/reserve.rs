@@ -14,7 +14,7 @@ const NAME: &str = "reserve";
 /// Size of the reserved space in bytes. It is many times what a start writes to the databases.
 const BYTES: u64 = 4 * 1024 * 1024;
 
-/// Reserves disk space while there is enough of it, or releases the reserved space for this start if the disk is full.
+/// Reserves disk space if enough is free. On a full disk, releases the reserve so that the node can start.
 ///
 /// # Errors
 /// When the file system cannot be queried, or the file cannot be created or removed. The node can start nevertheless.

@@ -47,12 +47,12 @@ const LOOK_AGAIN: Duration = Duration::from_millis(1);
 /// the shard first moves everything in its journal to segments.
 const STOP_DEADLINE: Duration = Duration::from_secs(3600);
 
-/// Converts the data directory to `shards` shards, if it was written
-/// with another number. `image` says which shard owns which log.
+/// Converts the data directory to `shards` shards, if it was written with a different shard count.
+/// `image` maps each log to its shard.
 ///
 /// # Errors
-/// When the old shards cannot be recovered, or the new checkpoints
-/// cannot be written. The next start continues where this one ended.
+/// When the old shards cannot be recovered, or the new checkpoints cannot be written. The
+/// next start resumes the conversion.
 pub(super) fn reshard(
     config: &Config,
     data_dir: &DataDir,
@@ -129,7 +129,7 @@ fn collect(data_dir: &DataDir, shards: u16) -> Result<Vec<LogState>, NodeError> 
     Ok(logs)
 }
 
-/// Distributes the logs over the shards in turn, so that the partitions of a topic are spread evenly.
+/// Distributes the logs over the shards round-robin, so that the partitions of a topic are spread evenly.
 fn deal(logs: Vec<LogState>, shards: u16) -> Vec<Vec<LogState>> {
     let mut hands = vec![Vec::new(); usize::from(shards)];
     for (i, log) in logs.into_iter().enumerate() {

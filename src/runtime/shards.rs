@@ -17,9 +17,9 @@ use crate::config::{Config, CorePlan, Memory, Routing, memory_limit};
 use crate::kafka::{Kafka, KafkaConfig};
 use crate::metadata::image::Image;
 
-/// Maximum number of requests of one connection that are in progress at the same time.
+/// Maximum number of requests in flight per connection.
 const IN_FLIGHT_MAX: usize = 256;
-/// Maximum number of operations of one shard that other shards have not answered yet.
+/// Maximum number of operations that one shard has in flight to other shards.
 const REMOTE_OPS_MAX: usize = 65_536;
 
 pub(super) fn shard_setups(

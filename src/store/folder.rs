@@ -1,4 +1,4 @@
-//! A folder with files, which is all that databases and snapshots need of the file system.
+//! The file system interface of databases and snapshots: a folder with files.
 //!
 //! This is driver code. The simulator implements the traits on its own simulated disk.
 
@@ -17,12 +17,12 @@ use rustix::io::Errno;
 
 use super::direct::DirectFile;
 
-/// Size of the records in a database's write-ahead file, in bytes, at which the database's
-/// own file is flushed. Opening the database reads up to this many bytes of records.
+/// Number of write-ahead bytes after which the main database file is flushed. Opening the database
+/// replays up to this many bytes.
 pub const ROUND_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Size of a new journal in bytes. When the journal is full, the database takes all of its
-/// changes in one transaction. At this size, that holds the database up for a few milliseconds.
+/// Size of a new journal in bytes. A full journal is applied to the database in one transaction, which at this size
+/// blocks the database for a few milliseconds.
 const JOURNAL_BYTES: u64 = 512 * 1024;
 
 /// A folder with files. Created, renamed and removed names are durable once the folder was synced.
@@ -36,7 +36,7 @@ pub trait Folder: Debug + Send + Sync + 'static {
     /// Opens a file whose writes are durable when they return, or creates an empty one.
     /// Offsets, lengths and memory addresses of writes must be multiples of 4 KiB.
     fn direct(&self, name: &str) -> io::Result<Backend>;
-    /// Returns how many bytes of records a database's write-ahead file takes before the database's own file is flushed.
+    /// Returns the number of write-ahead bytes after which the main database file is flushed.
     fn round_bytes(&self) -> u64 {
         ROUND_BYTES
     }
@@ -175,7 +175,7 @@ impl Directory {
         self.sync()
     }
 
-    /// Makes the folder's own name durable.
+    /// Makes the folder's entry in its parent directory durable.
     pub fn sync_parent(&self) -> io::Result<()> {
         self.0.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
     }

@@ -1,8 +1,8 @@
 //! The node's own store: its identity, and the shard on which each of its partitions is
 //! placed. The metadata of the cluster is in the Raft log, which is another database.
 //!
-//! A thread of its own writes and flushes, so that no flush holds up the control
-//! core. One flush makes everything durable that is waiting at that moment.
+//! A dedicated thread writes and flushes, so that no flush blocks the control core. One
+//! flush covers all pending writes.
 //!
 //! The table lists the formats in the data directory, except those of the shards' logs
 //! (see [`highwater_shards::log`]). A release can open what any release since the commit

@@ -8,7 +8,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 
 use super::direct::BLOCK;
 
-/// The framing of one file, whose `owner` and `length` have so many bytes.
+/// The framing of one file. `OWNER` and `LENGTH` are the sizes of those header fields in bytes.
 #[derive(Clone, Copy)]
 pub struct Framing<const OWNER: usize, const LENGTH: usize> {
     pub magic: [u8; 4],
@@ -17,7 +17,7 @@ pub struct Framing<const OWNER: usize, const LENGTH: usize> {
 }
 
 pub struct Record<'a> {
-    /// The records that fill the file once are a round.
+    /// The record's round. A round is one pass through the file.
     pub round: u64,
     /// The record's number within its round, from 0.
     pub number: u64,
@@ -29,7 +29,7 @@ impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
     /// Size of the header in bytes.
     pub const HEAD: usize = Self::ROUND_AT + 16 + LENGTH;
 
-    /// Returns how many bytes of the file a record takes whose body has `body` bytes.
+    /// Returns the size on disk of a record with a body of `body` bytes.
     pub fn taken(body: usize) -> usize {
         (Self::HEAD + body).next_multiple_of(BLOCK)
     }
@@ -57,7 +57,7 @@ impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
         is_whole.then(|| Record { round, number: integer(number), body: &record[Self::HEAD..] })
     }
 
-    /// Returns the round that the header at the start of `bytes` names, even if its record is damaged.
+    /// Returns the round field of the header at the start of `bytes`, even if the record is damaged.
     pub fn claimed_round(&self, bytes: &[u8]) -> Option<u64> {
         let head = bytes.get(..Self::HEAD)?;
         let is_ours = head.starts_with(&self.magic) && head[8..Self::ROUND_AT] == self.owner;

@@ -159,9 +159,9 @@ impl Store {
         self.send(Work::Placements { id, changes });
     }
 
-    /// Makes the identity durable, which [`StoreEvent::ClusterKept`] reports. This is
-    /// called once when the node has become part of its cluster, and again when the node
-    /// has stopped cleanly. Dropping the store waits for this too, unless the disk is full.
+    /// Makes the identity durable, which [`StoreEvent::ClusterKept`] reports. This is called once when the node has
+    /// become part of its cluster, and again when the node has stopped cleanly. Dropping the store also waits for this
+    /// write, unless the disk is full.
     pub fn keep_cluster(&mut self, identity: Identity) {
         self.send(Work::Cluster(Box::new(identity)));
     }
@@ -281,8 +281,7 @@ impl Writer {
         }
     }
 
-    /// Opens the database again, and retries while the disk has
-    /// no space for that. Work that comes meanwhile is refused.
+    /// Reopens the database, retrying while the disk is full. Work that arrives meanwhile is refused.
     fn reopen(&mut self, inbox: &Receiver<Work>) -> Result<(), End> {
         loop {
             let file = &self.file;

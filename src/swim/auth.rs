@@ -1,4 +1,4 @@
-//! The frame of every datagram: its sender, receiver and number, and the tag that authenticates all of it.
+//! The frame of every datagram: its sender, receiver and sequence number, and the tag that authenticates all of it.
 //!
 //! Control core, pure.
 //!
@@ -36,7 +36,7 @@ pub enum Reject {
     Key,
     /// The tag is wrong: the datagram is not authentic, or it is for another cluster, member or boot.
     Tag,
-    /// The datagram was received before, or is so old that this is unknown.
+    /// The datagram is a replay, or is older than the replay window.
     Replay,
     /// The sender's boot (its current process start) has not proven yet that it is live.
     UnknownBoot,
@@ -92,7 +92,7 @@ pub(super) struct Opened<'a> {
     pub body: &'a [u8],
 }
 
-/// Returns the number of the key in a datagram's header, which is not authenticated yet.
+/// Returns the key id in a datagram's header, which is not authenticated yet.
 pub(super) fn key_of(datagram: &[u8]) -> Option<u8> {
     datagram.get(1).copied()
 }
@@ -161,7 +161,7 @@ pub(super) fn seal(keys: &Keyring, own: Id, own_boot: u64, to: To, datagram: &mu
     datagram.extend_from_slice(&tag);
 }
 
-/// Replay window: the highest number among a peer's datagrams, and which of the 128 numbers up to it were received.
+/// Replay window: a peer's highest sequence number, and which of the latest 128 numbers were received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Window {
     highest: u64,

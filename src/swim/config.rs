@@ -13,40 +13,38 @@ use super::{DATAGRAM_BYTES_MAX, METADATA_BYTES_MAX, NAME_BYTES_MAX};
 pub struct SwimConfig {
     /// The member's name, unique in the cluster, 1 to 64 bytes long.
     pub name: String,
-    /// The address at which other members reach this one; never a wildcard.
+    /// The address advertised to other members; never a wildcard.
     pub addr: SocketAddr,
     /// Application data about this member that all members get, at most 512 bytes.
     pub metadata: Vec<u8>,
-    /// How many times this member has started. The caller counts this durably,
-    /// because news of a later start overrides news of earlier starts.
+    /// How many times this member has started. The caller persists the count, because updates from a later start
+    /// override those from earlier starts.
     pub boot_count: u32,
     /// Time between regular probes, each of which goes to one other member.
     pub ping_interval: Duration,
-    /// How long a probe waits for a direct answer before other members
-    /// are asked to probe, too. It must be less than `ping_interval`.
+    /// How long a probe waits for a direct ack before indirect probes are requested. It
+    /// must be less than `ping_interval`.
     pub ping_timeout: Duration,
     /// Number of other members that are asked to probe a member that does not answer directly.
     pub indirect_probes: usize,
-    /// Sets the length of the shortest suspicion, which is
-    /// `suspicion_multiplier * max(1, log10(members)) * ping_interval`.
+    /// Sets the minimum suspicion timeout, which is `suspicion_multiplier * max(1, log10(members)) * ping_interval`.
     pub suspicion_multiplier: u32,
-    /// The length of the longest suspicion, as a multiple of the shortest.
+    /// The maximum suspicion timeout, as a multiple of the minimum.
     pub suspicion_max_multiplier: u32,
-    /// Number of members that have to confirm a suspicion to make it as short as possible.
+    /// Number of confirmations that reduce the suspicion timeout to its minimum.
     pub suspicion_confirmations: u32,
-    /// Time between two rounds of gossip, which send queued news of members.
+    /// Time between two rounds of gossip, which send queued membership updates.
     pub gossip_interval: Duration,
     /// Number of members to which each round of gossip goes.
     pub gossip_fanout: usize,
-    /// Sets how often each piece of news is sent: this many times for each decimal digit of the number of members.
+    /// Each update is sent this many times per decimal digit of the member count.
     pub retransmit_multiplier: u32,
     /// How long after its death a member still gets news, so that it can refute the death if it is alive.
     pub gossip_to_dead: Duration,
-    /// Time between two attempts to tell a dead member that it
-    /// counts as dead, so that it can refute that if it is alive.
+    /// Interval between notices to a member that was declared dead, which let it refute its death if it is alive.
     pub reconnect_interval: Duration,
-    /// Time between two attempts to join the cluster through those seeds that are not live
-    /// members. While this member knows no other live member, it asks every `ping_interval`.
+    /// Time between two attempts to join the cluster through those seeds that are not live members. While this member
+    /// knows no other live member, it retries every `ping_interval`.
     pub seed_interval: Duration,
     /// How long a member is remembered after it died or left.
     pub tombstone_age: Duration,
@@ -59,12 +57,12 @@ pub struct SwimConfig {
 /// Extensions of SWIM. All are on in production; experiments switch some of them off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extensions {
-    /// Lifeguard's local health: a member whose probes fail slows down, because the fault may be its own.
+    /// Lifeguard's local health: a member whose probes fail slows down, because the fault may be local.
     pub local_health: bool,
     /// Lifeguard's dynamic suspicion: a suspicion lasts long unless other members confirm it.
     pub dynamic_suspicion: bool,
-    /// Lifeguard's buddy system: a datagram to a suspect tells it
-    /// first that it is a suspect, so that it can refute that.
+    /// Lifeguard's buddy system: a datagram to a suspect carries the suspicion first, so
+    /// that the suspect can refute it.
     pub buddy: bool,
     /// When a suspect is suspected again under a later incarnation, the timer of the suspicion restarts.
     pub fresh_timer: bool,
@@ -76,13 +74,13 @@ pub struct Extensions {
     /// not worsen the prober's local health if most relays report that they failed, too, and worsens it
     /// less if other members accuse the target as well. Suspects are not asked to probe for others.
     pub fair_health: bool,
-    /// A few of the members that hear of a suspicion probe the suspect immediately. So a crash
-    /// is confirmed sooner, and a live suspect hears of the suspicion sooner and refutes it.
+    /// A few of the members that learn of a suspicion probe the suspect immediately. So a crash is confirmed sooner,
+    /// and a live suspect learns of the suspicion sooner and refutes it.
     pub second_opinion: bool,
     /// Time in which this process was stalled counts neither for probes nor for suspicions.
     pub stall_aware: bool,
-    /// A member that hears from nobody assumes that the fault is its own.
-    /// For a limited time it accuses nobody, and its suspicions are paused.
+    /// A member that receives no datagrams assumes a local fault. For a limited time it accuses nobody,
+    /// and its suspicions are paused.
     pub silence_aware: bool,
 }
 

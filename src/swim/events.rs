@@ -20,12 +20,12 @@ pub enum Input<'a> {
     },
     /// The time that [`poll_timeout`](super::Membership::poll_timeout) returned has come.
     Timeout,
-    /// Joins a cluster through these addresses, and keeps trying. They replace earlier seeds.
+    /// Joins a cluster through these addresses, with retries. The addresses replace earlier seeds.
     Join {
         /// Addresses of members to contact.
         seeds: Vec<SocketAddr>,
     },
-    /// Leaves the cluster. [`Output::Gone`] follows when the other members have been told.
+    /// Leaves the cluster. [`Output::Gone`] follows when the other members have been notified.
     Leave,
     /// Replaces this member's metadata. Metadata of more than 512 bytes is ignored.
     Metadata(Vec<u8>),
@@ -43,8 +43,8 @@ pub enum Output<'a> {
     },
     /// Another member's state changed.
     Event(Event),
-    /// This member asks its seeds again to let it join. If the seeds are host
-    /// names, resolve them anew and hand in the addresses with [`Input::Join`].
+    /// This member is retrying its join through the seeds. If the seeds are host names, resolve them anew and hand in
+    /// the addresses with [`Input::Join`].
     ResolveSeeds,
     /// This member has left the cluster, and its socket can be closed.
     Gone,
@@ -130,7 +130,7 @@ pub struct SwimStats {
     pub probes: u64,
     /// Probes of live members that got neither a direct nor an indirect ack, excluding `probes_void`.
     pub probes_failed: u64,
-    /// Unanswered probes that were ignored, because this process was stalled or heard from nobody.
+    /// Unanswered probes that were ignored, because this process was stalled or received no datagrams.
     pub probes_void: u64,
     /// Probes that were acknowledged, directly or through a relay.
     pub acks: u64,

@@ -8,8 +8,8 @@ use super::identity::Id;
 use super::keyring::{Keyring, TAG_BYTES};
 use super::wire;
 
-/// Seals a datagram to the member `to` again after it was changed: recomputes its tag with the key in use, so that the
-/// datagram counts as authentic. A datagram that is too short for a tag stays as it is.
+/// Recomputes the tag of a modified datagram for the member `to` with the key in use, so that it passes authentication.
+/// A datagram that is too short for a tag is left unchanged.
 pub fn reseal(keys: &Keyring, to: &Membership, datagram: &mut [u8]) {
     if datagram.len() <= FRAME_BYTES {
         return;
@@ -20,7 +20,7 @@ pub fn reseal(keys: &Keyring, to: &Membership, datagram: &mut [u8]) {
     tag.copy_from_slice(&keys.tag(id.0, boot, sealed));
 }
 
-/// Returns how many members a datagram brings news of; `None` if it is malformed.
+/// Returns the number of membership updates in a datagram; `None` if it is malformed.
 pub fn news_in(datagram: &[u8]) -> Option<usize> {
     let body = datagram.get(FRAME_BYTES - TAG_BYTES..datagram.len().checked_sub(TAG_BYTES)?)?;
     let (_, news) = wire::read(body).ok()?;

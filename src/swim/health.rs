@@ -1,4 +1,4 @@
-//! Lifeguard's local health: a score that grows with each sign that this member, rather than another one, is slow.
+//! Lifeguard's local health: a score that grows with each sign that the local member itself is slow.
 //!
 //! Control core, pure.
 

@@ -4,8 +4,8 @@
 
 use siphasher::sip::SipHasher13;
 
-/// Orders the news of one member: a higher incarnation overrides a lower one. A new start of the member
-/// gives a higher incarnation, and so does each accusation that it refutes and each change of its metadata.
+/// Orders the updates about one member: a higher incarnation overrides a lower one. It grows when the member restarts,
+/// refutes an accusation or changes its metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Incarnation {
     /// How many times the member has started; compared before `refutation`.

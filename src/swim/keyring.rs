@@ -26,8 +26,8 @@ pub struct Keyring {
 
 struct Key {
     id: u8,
-    /// State of the MAC after the secret and the name of the cluster. It is
-    /// boxed, so that moving the keyring leaves no copy of it in memory.
+    /// The MAC state, initialized with the secret and the cluster name. It is boxed, so that moving the keyring
+    /// leaves no copy of it in memory.
     mac: Box<Hmac<Sha256>>,
     received: u64,
 }
@@ -45,13 +45,13 @@ pub enum KeyError {
     /// The keyring already holds the maximum of four keys.
     #[error("there are {KEYS_MAX} keys already: remove one first")]
     Full,
-    /// A key with this number is already installed.
+    /// A key with this id is already installed.
     #[error("key {0} is installed already: give the new one another number")]
     Twice(u8),
-    /// No key with this number is installed.
+    /// No key with this id is installed.
     #[error("key {0} is not installed")]
     Unknown(u8),
-    /// The key with this number seals outgoing datagrams, so it cannot be removed.
+    /// The key with this id seals outgoing datagrams, so it cannot be removed.
     #[error("key {0} is in use: use another one first")]
     InUse(u8),
 }
@@ -86,7 +86,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Makes this installed key the one in use, which seals all datagrams from now on.
+    /// Seals all further datagrams with the installed key `id`.
     pub fn use_key(&mut self, id: u8) -> Result<(), KeyError> {
         let place = self.find(id).ok_or(KeyError::Unknown(id))?;
         self.keys.swap(0, place);
@@ -105,12 +105,12 @@ impl Keyring {
         }
     }
 
-    /// Returns the number of the key in use, which seals new datagrams.
+    /// Returns the id of the key in use, which seals new datagrams.
     pub fn primary(&self) -> u8 {
         self.keys[0].id
     }
 
-    /// Returns the number of each key, and how many authentic datagrams arrived under it.
+    /// Returns `(key id, authentic datagrams received)` for each key.
     pub fn received(&self) -> impl Iterator<Item = (u8, u64)> + '_ {
         self.keys.iter().map(|key| (key.id, key.received))
     }

@@ -26,7 +26,7 @@ pub(super) struct Member {
     /// The suspicion against the member while it is a suspect.
     pub suspicion: Option<Box<Suspicion>>,
     pub session: Session,
-    /// When the member was last told that it counts as dead, which it can refute if it is alive.
+    /// When the member was last notified that it was declared dead, which it can refute if it is alive.
     pub told: Option<Instant>,
     pub relays: RelayAllowance,
 }
@@ -37,14 +37,14 @@ pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether the peer has sent a datagram, which shows that it knows this member. Before that,
-    /// datagrams to it are padded to the length of a challenge, because it may answer with one.
+    /// Whether the peer has sent a datagram, which shows that it knows this member. Before that, datagrams to it are
+    /// padded to the length of a challenge, because the reply may be a challenge.
     pub heard: bool,
     /// Whether this boot was forgotten before, and so has to prove that its datagrams are not replays.
     pub doubted: bool,
 }
 
-/// Counts the indirect probes that a member has asked for in the current second.
+/// Counts the indirect probes that a member has requested in the current second.
 #[derive(Debug, Default)]
 pub(super) struct RelayAllowance {
     pub since: Instant,

@@ -20,13 +20,13 @@ pub(super) struct Members {
     slots: Vec<Option<Member>>,
     free: Vec<Slot>,
     by_id: Map<Id, Slot>,
-    /// All live members except for this one, in the order in which they are probed.
+    /// All live members except the local member, in the order in which they are probed.
     order: Vec<Slot>,
     /// Index in `order` of the next member to probe.
     next: usize,
     /// Hashes of the live members in each bucket: the sums of their digests.
     hashes: [u32; BUCKETS],
-    /// Members that died or left, the earliest first. An entry is void if its member is live again or was forgotten.
+    /// Members that died or left, the earliest first. An entry is stale if its member is live again or was forgotten.
     tombstones: VecDeque<(Instant, Slot, Id)>,
     /// Number of members that are dead or have left.
     gone: usize,
@@ -74,12 +74,12 @@ impl Members {
         (0..).map(Slot).zip(&self.slots).filter_map(|(slot, member)| Some((slot, member.as_ref()?)))
     }
 
-    /// Returns the number of live members, including this one.
+    /// Returns the number of live members, including the local member.
     pub(super) fn live(&self) -> usize {
         self.order.len() + 1
     }
 
-    /// Returns the live members except for this one.
+    /// Returns the live members except the local member.
     pub(super) fn others(&self) -> &[Slot] {
         &self.order
     }
@@ -213,8 +213,8 @@ impl Members {
         }
     }
 
-    /// Returns the time at which the first of the remembered dead members died
-    /// or left. It may be too early, because that member may be live again.
+    /// Returns the time of the oldest tombstone (a member that died or left). The time may be too early, because
+    /// that member may be live again.
     pub(super) fn oldest_tombstone(&self) -> Option<Instant> {
         self.tombstones.front().map(|(since, _, _)| *since)
     }
@@ -258,8 +258,8 @@ impl Members {
         Some(slot)
     }
 
-    /// Replaces `picked` by up to `count` random live members. This
-    /// member is never among them, nor is any for which `not` holds.
+    /// Overwrites `picked` with up to `count` random live members, excluding the local member and
+    /// any for which `not` returns true.
     pub(super) fn pick(
         &self,
         count: usize,

@@ -48,10 +48,10 @@
 //!   once, that would slow down all live ones. So a failed probe does not count against the
 //!   prober if most relays report that they failed, too, and suspects are not chosen as relays.
 //! - *Second opinions.* A suspicion is short once three other members confirm it, but in a large cluster their regular
-//!   probes of the suspect come late. So each member that hears of a suspicion may probe the suspect immediately; on
+//!   probes of the suspect come late. So each member that learns of a suspicion may probe the suspect immediately; on
 //!   average, six members do. In exchange, a member that has accused a suspect skips it in its regular probes.
-//! - *Silence.* A member that hears from nobody, although there are at least two others, assumes that the fault is
-//!   its own. Its probes accuse nobody and its suspicions are paused, for at most as long as the longest suspicion.
+//! - *Silence.* A member that receives nothing, although there are at least two others, assumes that the fault is
+//!   local. Its probes accuse nobody and its suspicions are paused, for at most as long as the longest suspicion.
 //!
 //! benches/README.md shows the effect of each extension in numbers.
 //!
@@ -97,10 +97,9 @@ pub const METADATA_BYTES_MAX: usize = 512;
 pub const DATAGRAM_BYTES_MAX: usize = 1400;
 /// Maximum number of new members that one datagram can introduce.
 const NEW_PER_DATAGRAM_MAX: usize = 16;
-/// Maximum number of new members that are accepted per second. After a
-/// second without any, this many can be accepted at the same moment.
+/// Maximum number of new members that are accepted per second. It is also the burst size after an idle second.
 const NEW_PER_SECOND_MAX: u32 = 256;
-/// Maximum number of probes that this member has under way on behalf of others.
+/// Maximum number of probes in flight that this member relays for others.
 const RELAYS_MAX: usize = 256;
 /// Maximum number of indirect probes that one member can request per second.
 const RELAYS_PER_SECOND_MAX: u8 = 10;

@@ -1,5 +1,5 @@
-//! The queue of members about which news has to be sent, with at most one entry for each
-//! member. Entries that were sent the fewest times come first, and among equals the newest.
+//! The queue of membership updates to gossip, with at most one entry per member. Entries that were sent the fewest
+//! times come first, and among equals the newest.
 //!
 //! Control core, pure. The queue is a binary heap with an index of the members' entries, so
 //! adding, replacing and taking an entry costs O(log n). Once it has grown, it allocates nothing.
@@ -17,8 +17,7 @@ pub(super) struct Queue {
     age: u64,
 }
 
-/// An entry of the queue: one member about which news has to be sent.
-/// The entry with the smallest [`key`](Self::key) is sent first.
+/// A pending update about one member. The entry with the smallest [`key`](Self::key) is sent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub sent: u32,
@@ -47,7 +46,7 @@ impl Queue {
         self.places.get(slot.index()).is_some_and(|place| *place != NOWHERE)
     }
 
-    /// Queues news of this member. It replaces older news of the same member.
+    /// Queues an update about the member in `slot`, replacing any older update about it.
     pub(super) fn put(&mut self, slot: Slot) {
         self.remove(slot);
         self.age += 1;

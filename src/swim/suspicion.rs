@@ -1,5 +1,5 @@
-//! The length of a suspicion: long while only one member suspects another,
-//! short when others confirm it (Lifeguard's local health aware suspicion).
+//! The suspicion timeout: long with a single accuser, short once others confirm the suspicion (Lifeguard's
+//! local health aware suspicion).
 //!
 //! Control core, pure. Logarithms are in fixed point, so that a simulation repeats on every platform.
 
@@ -48,7 +48,7 @@ impl Suspicion {
         true
     }
 
-    /// Returns the latest accuser, which is the one that is named to other members.
+    /// Returns the latest accuser, whose id is gossiped to other members.
     pub(super) fn accuser(&self) -> Id {
         self.accusers[self.count - 1]
     }
@@ -86,7 +86,7 @@ impl Suspicion {
     }
 }
 
-/// Bounds for the length of a suspicion, which depend on the number of members.
+/// Bounds of the suspicion timeout, which depend on the number of members.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     least: Duration,
@@ -95,7 +95,7 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Computes the bounds for a cluster with this many live members, including this one.
+    /// Computes the bounds for a cluster with this many live members, including the local member.
     pub(super) fn new(config: &SwimConfig, members: usize) -> Self {
         let members = u32::try_from(members).unwrap_or(u32::MAX).max(1);
         let log10 = (log2(members) * 65536 / log2(10)).max(65536);
@@ -111,8 +111,8 @@ impl Limits {
         Self { least, most: least.saturating_mul(factor), confirmations }
     }
 
-    /// Returns the length of a suspicion after `confirmations` (C) of at most `self.confirmations` (K)
-    /// confirmations, as in the Lifeguard paper: `max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1))`.
+    /// Returns the suspicion timeout after `confirmations` (C) of at most `self.confirmations` (K) confirmations, as in
+    /// the Lifeguard paper: `max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1))`.
     pub(super) fn timeout(&self, confirmations: usize) -> Duration {
         if self.confirmations == 0 {
             return self.least;

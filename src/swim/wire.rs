@@ -1,4 +1,4 @@
-//! The body of a datagram: one message, followed by news of members.
+//! The body of a datagram: one message, followed by membership updates ("news").
 //!
 //! Control core, pure. Reading borrows from the datagram and allocates nothing. A body that cannot be read to
 //! its end is malformed. Numbers are little endian, and `view` is a hash of the sender's table of members.
@@ -37,8 +37,8 @@ pub(super) const BUCKETS: usize = 64;
 pub(super) const PING_BYTES: usize = FRAME_BYTES + 9;
 /// Maximum length of a member's record without its name and metadata, in bytes.
 pub(super) const ALIVE_FIXED_BYTES: usize = 1 + 1 + 8 + 8 + 19 + 2;
-/// Length of a challenge in bytes, including header and tag. No shorter datagram is
-/// answered with one, so that a reply is never larger than the datagram that caused it.
+/// Length of a challenge in bytes, including header and tag. Shorter datagrams get no challenge, so that a reply is
+/// never larger than the datagram that caused it.
 pub(super) const CHALLENGE_BYTES: usize = FRAME_BYTES + 17;
 /// Length of a join in bytes, including header and tag, and also of the challenge that answers it.
 pub(super) const JOIN_BYTES: usize = FRAME_BYTES + 33;
@@ -96,7 +96,7 @@ impl<'a> Numbers<'a, 16> {
     }
 }
 
-/// A piece of news in a datagram: what the sender says of one member.
+/// A membership update in a datagram: the sender's claim about one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum News<'a> {
     Record(Record<'a>),

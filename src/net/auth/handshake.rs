@@ -1,5 +1,5 @@
-//! Both ends of the handshake as state machines, which take the other end's messages and return the
-//! next one. This file also has the rules by which a node refuses another one that is authenticated.
+//! Both ends of the handshake as state machines, which take the other end's messages and return the reply. This file
+//! also has the rules for refusing an authenticated peer.
 //!
 //! Pure. Nothing is allocated before the other end is authenticated.
 
@@ -74,7 +74,7 @@ pub enum Refusal {
     WrongNode = 2,
     /// One node's disk differs from the disk that the other node has on record for it.
     OtherDisk = 3,
-    /// The two nodes have one node id but different disks.
+    /// The two nodes have the same node id but different disks.
     SameNodeId = 4,
     /// The acceptor has reached a limit on inbound connections or waiting streams.
     TooManyConnections = 5,
@@ -115,8 +115,7 @@ impl Refusal {
         }
     }
 
-    /// Whether the refusal resolves itself without an operator, such as when only one of the nodes has the
-    /// latest metadata.
+    /// Whether the refusal is transient and needs no operator, as when only one node has the latest metadata.
     pub fn is_passing(self) -> bool {
         matches!(self, Self::TooManyConnections | Self::NotRegistered | Self::NoSuchShard)
     }

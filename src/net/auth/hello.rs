@@ -36,7 +36,7 @@ const HAS_CLUSTER: u8 = 1;
 const MEANS_ONE: u8 = 2;
 const FOR_STREAM: u8 = 4;
 
-/// What a node says about itself. A peer's identity is authenticated once the handshake has succeeded.
+/// The identity that a node claims. A peer's identity is authenticated once the handshake has succeeded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerIdentity {
     /// The node's configured id (`cluster.node_id`).
@@ -112,8 +112,8 @@ pub(super) fn encode(
     hello
 }
 
-/// Decodes the hello of an end with this role; `None` if the bytes
-/// are not such a hello. The content is not authenticated yet.
+/// Decodes a hello whose sender has `role`; `None` if the bytes are not such a hello. The
+/// content is not authenticated yet.
 pub(super) fn decode(hello: &[u8; HELLO_LEN], role: Role) -> Option<Hello> {
     let flags = hello[11];
     let version = u16::from_le_bytes(array(hello, 8));

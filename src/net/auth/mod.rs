@@ -30,7 +30,7 @@
 //! the nodes could read or change them. The CRC-32C of records detects damage, but not an attacker.
 //!
 //! The protocol authenticates but does not encrypt, so anybody between the nodes can read the frames.
-//! Encryption needs TLS, and so does keeping earlier traffic secret after the secret has leaked.
+//! Encryption and forward secrecy need TLS.
 
 mod handshake;
 mod hello;
@@ -51,8 +51,8 @@ pub use hello::{ClusterId, DiskId, HELLO_LEN, NONCE_LEN, PeerIdentity, Purpose, 
 pub const SECRET_LEN_MIN: usize = 16;
 
 const LABEL_LEN: usize = 24;
-/// The beginning of the data for a MAC, which states what the MAC is for. All labels
-/// have the same length, so the data for one purpose never equals the data for another.
+/// Domain separation prefix of a MAC's input. All labels have the same length, so inputs for
+/// different purposes never collide.
 type Label = [u8; LABEL_LEN];
 const PROOF_OF_DIALER: &Label = b"highwater peers: dialer ";
 const PROOF_OF_ACCEPTOR: &Label = b"highwater peers: accept ";
@@ -89,8 +89,8 @@ impl Secret {
         Ok(Self { keyed: keyed(bytes) })
     }
 
-    /// Derives the key for gossip, and its number, from this secret, so that both are the same on all nodes. Neither of
-    /// them reveals anything about the secret.
+    /// Derives the gossip `(key id, key)` from this secret, so that all nodes get the same pair. Neither value
+    /// reveals anything about the secret.
     pub fn gossip_key(&self) -> (u8, Zeroizing<[u8; 32]>) {
         let labelled = |label: &Label| {
             let mut mac = (*self.keyed).clone();

@@ -1,8 +1,8 @@
 //! The keys of one connection, and the tag at the end of each of its frames.
 //!
 //! Pure. A tag is the first [`TAG_LEN`] bytes of HMAC-SHA256 over the frame's number (8 bytes, little endian, counted
-//! from 0 in each direction) and its bytes. So a frame is rejected if it was changed, repeated or moved, if one before
-//! it was left out, and if it belongs to another connection or to the other direction.
+//! from 0 in each direction) and its bytes. So a frame is rejected if it was modified, replayed or reordered, if an
+//! earlier frame is missing, or if it belongs to another connection or to the other direction.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
@@ -20,7 +20,7 @@ pub struct FrameKey {
     next: u64,
 }
 
-/// The frame was changed on its way, or is not the next one. The connection has to be closed.
+/// The frame was modified in transit, or is out of sequence. The connection has to be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a frame was altered in transit, or arrived out of order")]
 pub struct BadTag;
@@ -94,7 +94,7 @@ pub(super) fn keys(
 pub(crate) mod tests {
     use super::*;
 
-    /// Returns the keys of both ends of one connection, which are the same at each call.
+    /// Returns fixed keys for both ends of one connection.
     pub(crate) fn pair() -> (Keys, Keys) {
         let secret = Secret::new(b"the secret of this cluster").expect("it is long enough");
         let end = |is_dialer| keys(&secret, &[1; HELLO_LEN], &[2; HELLO_LEN], b"proof", b"proof", is_dialer);

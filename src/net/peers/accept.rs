@@ -31,7 +31,7 @@ use crate::{BODY_MAX, Class, Incoming, REFUSAL_MAX};
 /// Pause after a failed accept. Mostly it fails because no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// The connections that other nodes have opened to this one.
+/// This node's inbound connections.
 #[derive(Default)]
 pub(super) struct Inbound {
     next: u64,
@@ -282,7 +282,7 @@ struct Answerer {
     inner: Rc<Inner>,
     peer: Rc<PeerIdentity>,
     pipe: Rc<Pipe>,
-    /// Number of unanswered calls in each class, indexed by [`Class`].
+    /// Number of pending calls in each class, indexed by [`Class`].
     open: Rc<[Cell<usize>; 3]>,
     /// For the unfinished body in each class, the [`Charge`] that counts its bytes, indexed by [`Class`].
     charges: [Option<Charge>; 3],

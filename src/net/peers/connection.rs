@@ -1,5 +1,5 @@
-//! One authenticated connection over any byte stream. Its reader joins frames to messages, and its writer
-//! sends the content of the outbox. The calling end and the answering end differ in their [`Handler`].
+//! One authenticated connection over any byte stream. Its reader reassembles frames into messages, and its writer sends
+//! the content of the outbox. The calling end and the answering end differ in their [`Handler`].
 //!
 //! Runs on the control core's thread, and lets other tasks run after each large read or write.
 
@@ -18,10 +18,10 @@ use crate::stats::{PeerCounters, add};
 
 /// Initial size of the reader's buffer, in bytes. It grows when a frame needs more.
 const BUFFER_MIN: usize = 8 * 1024;
-/// After a read or write of at least this many bytes, other tasks can run.
+/// After a read or write of at least this many bytes, the task yields.
 const TURN: usize = FRAME_MAX / 2;
 
-/// What one end of a connection has to send, and the bell that wakes its writer.
+/// The outbox of one end of a connection, and the signal that wakes its writer.
 pub(super) struct Pipe {
     pub outbox: RefCell<Outbox>,
     pub bell: Notify,
@@ -37,7 +37,7 @@ impl Pipe {
 
 /// Handles the messages that the other end of a connection sends.
 pub(super) trait Handler {
-    /// Whether this end has use and room for the body that begins with this frame.
+    /// Whether this end wants and can buffer the body that begins with this frame.
     fn wanted(&mut self, header: &Header) -> bool;
     fn on_message(&mut self, message: Message) -> Result<(), FrameError>;
     /// Whether the connection is no longer used.

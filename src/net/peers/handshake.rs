@@ -1,5 +1,5 @@
-//! Runs both ends of the handshake over a byte stream. Until the other end
-//! is authenticated, the fixed buffers in this file are all that is needed.
+//! Runs both ends of the handshake over a byte stream. Until the other end is authenticated, only the fixed-size
+//! buffers in this file are used.
 
 use std::io;
 

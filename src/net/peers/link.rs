@@ -1,5 +1,4 @@
-//! The link to one peer: the calls that wait for answers, the
-//! connection while there is one, and the pause after a failure.
+//! The link to one peer: its calls in flight, its connection if any, and its reconnect backoff.
 //!
 //! Runs on the control core's thread. A connection is opened when there is something
 //! to send. Every call ends with an answer, at its deadline, or when the connection
@@ -26,7 +25,7 @@ use crate::outbox::Outgoing;
 use crate::stats::{PeerCounters, add};
 use crate::{BODY_MAX, CallError, Class, REFUSAL_MAX};
 
-/// If a connection lasted at least this long, there is no pause before the next one.
+/// A connection that lasted at least this long is reopened without backoff.
 const GOOD: Duration = Duration::from_secs(1);
 
 pub(super) struct Link {
@@ -40,7 +39,7 @@ pub(super) struct Link {
 }
 
 struct State {
-    /// After a failure, new calls fail without delay until this time, for this reason.
+    /// End of the backoff after a failure, and the error with which new calls fail immediately until then.
     away: Option<(Instant, String)>,
     failures: u32,
     pending: BTreeMap<u64, Pending>,
@@ -166,7 +165,7 @@ impl Link {
         self.rest(why, backoff, random);
     }
 
-    /// Makes new calls fail without delay for a while, with the reason `why`.
+    /// Starts a backoff, during which new calls fail immediately with the reason `why`.
     fn rest(&self, why: String, backoff: &Backoff, random: &mut Xoshiro256PlusPlus) {
         let mut state = self.state.borrow_mut();
         let pause = backoff.pause(state.failures, random);
@@ -184,8 +183,7 @@ impl Link {
         }
     }
 
-    /// Ends the pause after a failure, because the peer has just
-    /// connected to this node. The next call connects without delay.
+    /// Ends the backoff, because the peer has just connected to this node. The next call connects without delay.
     pub fn heard_of(&self) {
         let mut state = self.state.borrow_mut();
         state.away = None;
@@ -265,8 +263,8 @@ impl Handler for Caller<'_> {
     }
 }
 
-/// The pause after a failed attempt to connect. It doubles with each failure, and half of it is random.
-/// So nodes that lost their connections at the same moment do not all reconnect at the same moment.
+/// Exponential reconnect backoff. The pause doubles with each failure, and half of it is jitter, so that nodes that
+/// lost their connections together do not all reconnect together.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     /// Upper bound of the pause after the first failure.

@@ -54,7 +54,7 @@ const BAD_FRAME: &str = "bad frame";
 /// Limits on the memory and the sockets of peers.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum number of calls of one class to one peer that wait for their answers.
+    /// Maximum number of calls in flight per class and peer.
     pub calls_max: usize,
     /// Maximum number of bytes that wait to be sent to one peer, for
     /// each [`Class`]. An empty queue accepts a body of any length.
@@ -67,8 +67,7 @@ pub struct Limits {
     pub inbound_max: usize,
     /// Maximum number of authenticated connections from one IP address.
     pub inbound_per_address_max: usize,
-    /// Maximum number of connections from others that are not
-    /// authenticated yet. Above it, a new one replaces the oldest.
+    /// Maximum number of unauthenticated inbound connections. At the limit, a new connection evicts the oldest.
     pub unproven_max: usize,
     /// Maximum number of unauthenticated connections from one IP address. Above it, a new one replaces the oldest.
     pub unproven_per_address_max: usize,
@@ -194,8 +193,8 @@ enum DialError {
 }
 
 impl Peers {
-    /// Starts to accept connections, with tasks on the current `LocalSet`. The returned receiver gets the
-    /// calls of other nodes. Without a listener, no other node can call this one, but it can call others.
+    /// Starts to accept connections, with tasks on the current `LocalSet`. The returned receiver gets the calls of
+    /// other nodes. Without a listener, this node can make calls but not receive them.
     pub fn start(
         config: Config,
         secret: Secret,
@@ -243,8 +242,8 @@ impl Peers {
         self.inner.counters.borrow_mut().remove(&node);
     }
 
-    /// Sets the disk with which a node is accepted. A peer with this node
-    /// id but another disk is refused, and its connections are closed.
+    /// Sets a node's expected disk id. A peer with this node id but another disk is refused,
+    /// and its connections are closed.
     pub fn set_disk(&self, node: NodeId, disk: DiskId) {
         if self.inner.disks.borrow_mut().insert(node, disk) != Some(disk) {
             let is_other = |link: &Link| link.disk.get().is_some_and(|its| its != disk);
@@ -274,7 +273,7 @@ impl Peers {
         self.inner.me.get()
     }
 
-    /// Asks which node is at an address. Both ends authenticate each other.
+    /// Returns the identity of the node at an address. Both ends authenticate each other.
     pub async fn probe(&self, at: &Endpoint, deadline: Duration) -> Result<PeerIdentity, CallError> {
         let probe = async {
             let _one = self.inner.one_off()?;
@@ -285,7 +284,7 @@ impl Peers {
         tokio::time::timeout(deadline, probe).await.unwrap_or(Err(CallError::TimedOut))
     }
 
-    /// Calls the node at an address, over a connection of its own. Returns who answered, and the answer.
+    /// Calls the node at an address over a one-off connection. Returns the node's identity and its response.
     pub async fn call_endpoint(
         &self,
         at: &Endpoint,
@@ -473,7 +472,7 @@ impl Inner {
         }
     }
 
-    /// Counts a refusal that resolves itself. It is not logged as a warning.
+    /// Counts a transient refusal. It is not logged as a warning.
     fn count_refusal(&self, reason: &'static str, why: &str) {
         self.refusals.borrow_mut().count(reason);
         tracing::debug!("peer connection refused: {why}");

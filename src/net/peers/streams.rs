@@ -47,7 +47,7 @@ pub struct Stream {
     pub socket: OwnedFd,
     /// The node at the other end.
     pub node: NodeId,
-    /// The epoch of the other node's registration, which this node's metadata has for the authenticated incarnation.
+    /// The registration epoch of the peer's authenticated incarnation, from this node's metadata.
     pub epoch: RegistrationEpoch,
     /// The shard of this node that gets the socket.
     pub local_shard: ShardId,
@@ -65,7 +65,7 @@ pub(super) struct Streams {
     dials: BTreeMap<NodeId, Rc<Semaphore>>,
 }
 
-/// The channel for streams that other nodes open, and the number of shards that they can be for.
+/// The channel for inbound streams, and the number of local shards.
 struct Taker {
     shards: u16,
     accepted: mpsc::Sender<Stream>,

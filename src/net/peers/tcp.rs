@@ -25,9 +25,8 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
 /// The follower opened the stream. If the leader's host is dead, the follower closes the stream after at most this
 /// time plus [`STREAM_UNACKNOWLEDGED_MAX`]. Then it opens the next stream, which replaces the old one at the leader.
 ///
-/// The leader sends the records, and has no limit for unacknowledged bytes. While a live
-/// follower has no room for records (a window of zero), the kernel counts the time as
-/// time without an acknowledgement. So a limit would break the streams of slow followers.
+/// The leader sends the records, and has no time limit for unacknowledged bytes. The kernel would count a live
+/// follower's zero receive window against such a time limit. So a limit would break the streams of slow followers.
 const STREAM_KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 const STREAM_KEEPALIVE_BETWEEN: Duration = Duration::from_secs(1);
 const STREAM_UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);

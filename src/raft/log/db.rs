@@ -82,7 +82,7 @@ const ROUND: &str = "round";
 /// Size of a change in the journal without its value, in bytes.
 const CHANGE_HEAD: usize = 13;
 
-/// A change of the log. A batch of changes is durable as a whole, or not at all.
+/// A change of the log. A batch of changes becomes durable atomically.
 #[derive(Debug)]
 pub(super) enum Op<'a> {
     Append(&'a [LogEntry]),

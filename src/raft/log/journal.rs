@@ -1,14 +1,14 @@
 //! The journal of the Raft log: a small file in front of the database, which makes each batch durable with one write.
 //!
-//! This driver code runs on the log's thread. A record is durable when its write has returned. The records
-//! that fill the file once are called a round. When the file is full, the database takes the round's
-//! changes in one transaction. That transaction also stores the number of the next round, so the old round
-//! is over as soon as the database has it. Opening the journal returns the changes of the current round.
+//! This driver code runs on the log's thread. A record is durable when its write has returned. One pass through the
+//! file is called a round. When the file is full, the round's changes are applied to the database in one transaction.
+//! That transaction also stores the number of the next round, so its commit ends the old round. Opening the journal
+//! returns the changes of the current round.
 //!
-//! Records are framed as [`crate::store::record`] says. Their owner is the log's disk id, and their body the changes.
+//! Records use the framing of [`crate::store::record`], with the log's disk id as `owner` and the changes as the body.
 //!
-//! A record that a power failure cut off ends the round. But if a record with a later number follows an
-//! unreadable one, the unreadable one was complete before. The journal is damaged then, and opening it fails.
+//! A record torn by a power failure ends the round. But an unreadable record that is followed by a higher-numbered
+//! record was once complete: the journal is damaged, and opening it fails.
 //!
 //! The last record has no successor, so another file, the mark, says that it was complete:
 //! `[magic u32][crc u32][disk u128][round u64][number u64]`, with the number of the next
@@ -43,7 +43,7 @@ pub(super) struct Journal {
     record: Block,
     /// Changes in the records of this round, followed by the changes that are about to be written.
     changes: Vec<u8>,
-    /// Number of bytes at the start of `changes` that are in records.
+    /// Length of the prefix of `changes` that is already written to the journal, in bytes.
     recorded: usize,
 }
 
@@ -55,7 +55,7 @@ fn mark_of(disk: DiskId) -> Mark {
     Framing { magic: *b"HWRM", owner: disk.0.to_le_bytes() }
 }
 
-/// Reads the mark. It contains the round and number of the record after the last one that is known to be durable.
+/// Reads the mark: the `(round, number)` that follows the last record known to be durable.
 fn read_mark(mark: &Backend, disk: DiskId) -> io::Result<Option<(u64, u64)>> {
     let mut bytes = [0; MARK_BYTES];
     if mark.len()? < MARK_BYTES as u64 {
@@ -77,8 +77,8 @@ pub(super) fn make(file: &impl StorageBackend, bytes: u64) -> io::Result<()> {
 }
 
 impl Journal {
-    /// Opens the journal of a log whose database does not have the
-    /// changes of `round` yet. [`Self::changes`] returns them.
+    /// Opens the journal at `round`, whose changes are not in the database yet.
+    /// [`Self::changes`] returns those changes.
     pub fn open(file: Backend, mark: Backend, disk: DiskId, round: u64) -> Result<Self, Failure> {
         let io = |error| Failure::Redb(redb::Error::Io(error));
         let len = usize::try_from(file.len().map_err(io)?).unwrap_or(0) / BLOCK * BLOCK;

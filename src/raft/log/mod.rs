@@ -1,9 +1,9 @@
 //! The Raft log: votes and entries, which become durable in the order in which they were written.
 //!
-//! This code runs on the control core, and a thread of its own writes and flushes. Entries are
-//! readable as soon as `append` returns, from the copies in memory, which are called the tail.
-//! The tail keeps all entries that the database does not have yet, and as many others as
-//! [`TAIL_BYTES_MAX`] allows. Older entries are read from the database, in short transactions.
+//! This code runs on the control core, and a dedicated thread writes and flushes. Entries are readable as soon as
+//! `append` returns, from the copies in memory, which are called the tail. The tail keeps all entries that the
+//! database does not have yet, and as many others as [`TAIL_BYTES_MAX`] allows. Older entries are read from the
+//! database, in short transactions.
 
 mod db;
 mod journal;
@@ -40,17 +40,15 @@ use crate::store::StoreError;
 pub const FILE_NAME: &str = "log.redb";
 /// Name of the journal's file in the Raft folder.
 pub const JOURNAL_NAME: &str = "log.journal";
-/// Name of the file that says how far the journal is known to be
-/// durable. Older releases do not know it, and leave it as it is.
+/// Name of the file that records how far the journal is known to be durable. Older releases ignore the file.
 pub const MARK_NAME: &str = "log.mark";
 
-/// Maximum number of writes that wait for the log's thread.
-/// When there are this many, openraft waits before it adds one.
+/// Capacity of the log thread's write queue. openraft waits while the queue is full.
 const QUEUE_MAX: usize = 1024;
 /// Maximum number of bytes that one read returns, except for a single
 /// entry that is larger. It also bounds how much is sent at a time.
 const READ_BYTES_MAX: usize = 1024 * 1024;
-/// Size of the entries in memory, in bytes, above which the oldest ones are dropped if the database has them.
+/// Size limit of the in-memory tail in bytes. Above it, the oldest entries are evicted once they are in the database.
 const TAIL_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Interval at which readers try again while the database is being reopened, after the disk was full.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
@@ -162,7 +160,7 @@ struct State {
 struct Kept {
     entry: LogEntry,
     bytes: usize,
-    /// The number of the write that contains the entry. The database has the entry once it has that many writes.
+    /// Sequence number of the write that contains the entry. The entry is in the database once that write is.
     write: u64,
 }
 
@@ -256,7 +254,7 @@ impl LogReader {
         self.0.state.borrow().vote
     }
 
-    /// Whether someone waits for a write of the log's thread. Writes that wait for disk space do not count.
+    /// Whether a pending write has a waiter. Writes blocked on a full disk do not count.
     #[cfg(test)]
     pub fn is_writing(&self) -> bool {
         let waits_for_space = self.is_full() && !self.0.progress.ends.load(Ordering::Relaxed);
@@ -352,7 +350,7 @@ impl LogStore {
         self.queue.reserve().await.map_err(|_| io::Error::other("the thread of the metadata log has ended"))
     }
 
-    /// Counts one more write that someone waits for. This method itself does not wait.
+    /// Counts one more pending write that has a waiter. Does not block.
     fn wait(&self) {
         self.reader.0.progress.waiting.fetch_add(1, Ordering::Release);
     }

@@ -1,8 +1,8 @@
 //! The writer of the Raft log: takes all queued writes, makes them durable with one flush, and reports the result.
 //!
-//! It has a thread of its own, except in the simulator. Votes and entries go through one queue,
-//! so that no entry is durable before the vote that it relies on. Nobody waits for writes of
-//! committed indexes and purges, so they are delayed until the next write that someone waits for.
+//! It has a thread of its own, except in the simulator. Votes and entries go through one queue, so that no entry is
+//! durable before the vote that it relies on. Commit index updates and purges have no waiter, so they are deferred
+//! until the next write that has one.
 //!
 //! When the disk is full, the writer retries until there is space or the node ends, and acknowledges nothing
 //! meanwhile. After any other failed write the state of the disk is unknown, so all waiting and all later writes fail.
@@ -24,7 +24,7 @@ use crate::store::StoreError;
 
 /// Number of entries after which a batch takes no further writes.
 const BATCH_ENTRIES_MAX: usize = 4096;
-/// Maximum number of delayed writes. At this number, they are written although nobody waits for any of them.
+/// Maximum number of deferred writes. At this limit they are written even without a waiter.
 const LAZY_MAX: usize = 256;
 /// Delay before the next attempt of a write that found the disk full.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
@@ -55,7 +55,7 @@ impl Write {
         }
     }
 
-    /// Whether nobody waits for this write, so that it can be delayed until a later one.
+    /// Whether this write has no waiter, so that it can be deferred to a later batch.
     fn is_lazy(&self) -> bool {
         matches!(self, Self::Purge(_) | Self::Committed(_))
     }
@@ -64,13 +64,13 @@ impl Write {
 /// State that the log's thread and the control core share.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    /// Number of writes that the database has. Later writes are durable only in the journal, or not durable yet.
+    /// Number of writes applied to the database. Later writes are durable only in the journal, or not durable yet.
     pub written: AtomicU64,
-    /// Number of unfinished writes that someone waits for.
+    /// Number of pending writes that have a waiter.
     pub waiting: AtomicU64,
     /// Whether the last attempt to write found the disk full.
     pub full: AtomicBool,
-    /// Whether the node is ending, so that writes no longer wait for disk space.
+    /// Whether the node is shutting down, so that writes no longer wait for disk space.
     pub ends: AtomicBool,
 }
 
@@ -80,9 +80,9 @@ pub struct LogWriter {
     pub(super) progress: Arc<Progress>,
     pub(super) counters: Counters,
     pub(super) queue: mpsc::Receiver<Write>,
-    /// Writes that were taken off the queue and are not answered yet.
+    /// Writes that were taken off the queue and are not acknowledged yet.
     pub(super) batch: Vec<Write>,
-    /// Number of writes that the journal has but the database does not.
+    /// Number of writes that are in the journal but not yet in the database.
     pub(super) journaled: u64,
     pub(super) failed: Option<String>,
 }
@@ -132,8 +132,8 @@ impl LogWriter {
         Contents { votes, entries: self.batch.iter().map(Write::entries).sum() }
     }
 
-    /// Writes the current batch and answers it. While nobody waits for any of its writes, they are delayed
-    /// until there are many. If the disk is full, returns the delay after which to call this again.
+    /// Writes and acknowledges the current batch. A batch without waiters is deferred until it has many writes. If the
+    /// disk is full, returns the retry delay.
     pub fn write(&mut self) -> Option<Duration> {
         if self.failed.is_none() && self.batch.len() < LAZY_MAX && self.batch.iter().all(Write::is_lazy) {
             return None;
@@ -141,7 +141,7 @@ impl LogWriter {
         self.write_and_answer()
     }
 
-    /// Writes the delayed writes and closes the log. Call this when the queue is closed.
+    /// Writes the deferred writes and closes the log. Call this when the queue is closed.
     pub fn end(mut self) {
         if self.failed.is_none() && !self.batch.is_empty() {
             // A failure does not matter: these writes only save work at the next start.
@@ -199,8 +199,8 @@ impl LogWriter {
         None
     }
 
-    /// Tries to make the batch durable. When the disk is full, the whole batch
-    /// is tried again, which is safe because all of its writes can be repeated.
+    /// Tries to make the batch durable. When the disk is full, the whole batch is retried, which is safe because
+    /// all of its writes are idempotent.
     fn attempt(&self) -> Result<In, StoreError> {
         let was_full = self.progress.full.load(Ordering::Relaxed);
         // After a failed write, the database accepts no more until it is opened again.
@@ -230,8 +230,7 @@ impl LogWriter {
         result
     }
 
-    /// Sends `result` to everyone who waits for a write of the batch.
-    /// Nobody may be left out, or openraft would wait forever.
+    /// Sends `result` to every waiter of the batch. If one were skipped, openraft would wait forever.
     fn answer(&self, batch: Vec<Write>, result: Result<(), &String>) {
         let waited = batch.iter().filter(|write| !write.is_lazy()).count() as u64;
         self.counters.count(|stats| {

@@ -1,8 +1,8 @@
 //! Decides whether a founder with an empty folder founds its group, joins it, or is refused.
 //!
-//! A founder that lost its disk has forgotten its votes, so it must not vote again under its id. Before it takes part in
-//! Raft, an empty founder therefore asks the other founders for the group's members. It founds the group only if all of
-//! them answer and none knows any members.
+//! A founder that lost its disk has forgotten its votes, so it must not vote again under its id. Before it takes part
+//! in Raft, a founder with an empty folder therefore requests the member list from the other founders. It founds the
+//! group only if all of them respond with an empty list.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::net::peers::Peers;
 use crate::net::{CallError, Class, Incoming};
 use crate::raft::Member;
 
-/// The call that asks for the members of the group, and its answer.
+/// Schema of the member list request and its response.
 pub(super) const MEMBERS: Schema = Schema { name: "members of a Raft store", kind: 0x02f0, schema: 1 };
 pub(super) const CALL_MAX: Duration = Duration::from_secs(5);
 pub(super) const RETRY: Duration = Duration::from_millis(50);
@@ -29,7 +29,7 @@ pub(super) fn answer(call: Incoming, members: &Members) {
     call.answer(envelope::seal(MEMBERS, members).into());
 }
 
-/// Returns the members to found the group with, or `None` if it was founded with this member already.
+/// Returns the members to found the group with, or `None` if the group already exists and includes this member.
 pub(super) async fn agree(peers: &Peers, founders: &BTreeMap<NodeId, HostPort>) -> Result<Option<Members>> {
     let (me, mut logged) = (peers.me(), Vec::new());
     let lost = || {

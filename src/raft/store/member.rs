@@ -33,7 +33,7 @@ use crate::raft::{
 use crate::store::StoreError;
 use crate::store::folder::{Directory, Folder as _};
 
-/// Maximum number of proposals that wait for a member, and of other operations. Further ones fail.
+/// Capacity of each of a member's two queues, for proposals and for other operations. Beyond it, operations fail.
 const WAITING_MAX: usize = 65_536;
 /// How long a new member may take to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
@@ -42,7 +42,7 @@ const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
 /// The content of the file `member`: the member's id and its last incarnation.
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
 
-/// An encoded command, or without one a read that goes through the log.
+/// An encoded command or, if the command is `None`, a read that goes through the log.
 pub(super) struct Proposal {
     pub command: Option<Bytes>,
     pub done: Done,
@@ -56,7 +56,8 @@ pub(super) enum Order {
     Stop,
 }
 
-/// What handles see of their member. The channel closes when the member has ended and its folder is free.
+/// The member's state as published to its handles. The channel closes once the member has
+/// stopped and unlocked its folder.
 pub(super) struct Progress {
     pub version: u64,
     pub failure: Option<Error>,
@@ -335,7 +336,8 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
     }
 }
 
-/// Answers a founder from the state of Raft itself. Its metrics have no members for a moment after a start.
+/// Sends a founder the member list. Reads Raft's state directly, because Raft's metrics briefly
+/// list no members after a start.
 async fn tell_members(raft: Raft, call: Incoming) {
     let members = raft.0.group.with_raft_state(|state| {
         let nodes = state.membership_state.effective().nodes();
@@ -347,7 +349,7 @@ async fn tell_members(raft: Raft, call: Incoming) {
     }
 }
 
-/// Tells the connections the address and the disk of each member, whenever the members change.
+/// Passes each member's address and disk id to `peers` whenever the membership changes.
 async fn follow_members(raft: Raft, peers: Peers) {
     let mut metrics = raft.0.group.server_metrics();
     loop {

@@ -1,4 +1,4 @@
-//! A Raft group for a state machine of the program, with the log, the snapshots and the connections that a node uses.
+//! A Raft group for an application's state machine. It uses the same log, snapshot and network code as a node.
 //!
 //! This file is the handle that any thread uses. Each member has a thread, which runs `founding` and then `member`.
 //! `replica` is the state machine on that thread.
@@ -39,7 +39,7 @@ const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
     /// A change of the state. Encoded, it may have up to 1,023 KiB.
     type Command: Serialize + DeserializeOwned;
-    /// What the proposer of a command learns.
+    /// The result of a command, returned to its proposer.
     type Answer: Send + 'static;
 
     /// Applies a committed command. This runs on the member's thread, so heartbeats wait until it returns.
@@ -53,10 +53,10 @@ pub struct StoreConfig {
     pub node: NodeId,
     /// The folder for the log and the snapshot. It is created if it is missing.
     pub data_dir: PathBuf,
-    /// The socket on which other members reach this one.
+    /// The listener for connections from other members.
     pub listener: TcpListener,
-    /// The first members, the same on all of them. They found the group once each has reached all others.
-    /// Any other member waits for [`Store::add_member`].
+    /// The initial members, configured identically on each. They form the group once each has reached all others. Any
+    /// other member waits for [`Store::add_member`].
     pub founders: BTreeMap<NodeId, HostPort>,
     /// Authenticates the members to each other. Each group needs a secret of its own.
     pub secret: Secret,
@@ -164,8 +164,8 @@ impl<M: StateMachine> Store<M> {
     /// Replicates a command, and returns its answer once this member has applied it. Commands of one thread are applied
     /// in order and at most once, whatever happens to the leader. Commands that wait together share one log entry.
     ///
-    /// A command fails if no leader takes it for 10 s, or if 65,536 are waiting. One that a leader may have taken waits
-    /// until a majority is there again.
+    /// A command fails if no leader accepts it within 10 s, or if 65,536 are already queued. A command that a leader
+    /// may have accepted stays pending until a majority is available again.
     pub fn propose(&self, command: &M::Command) -> Pending<M::Answer> {
         let invalid = |why| Pending::ready(Err(Error::new(ErrorKind::Invalid, why)));
         // A committed command that cannot be decoded would stop every member.
@@ -184,18 +184,18 @@ impl<M: StateMachine> Store<M> {
         self.send(&self.proposals, take, |done| Proposal { command, done })
     }
 
-    /// Reads the state after every command that any member has answered before this call. This takes one round through
-    /// the log, which it shares with other reads and commands.
+    /// Linearizable read: sees every command that completed on any member before this call. It costs one round of log
+    /// replication, shared with other reads and commands.
     pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&M) -> T + Send + 'static) -> Pending<T> {
         self.send(&self.proposals, |state: &mut M| read(state), |done| Proposal { command: None, done })
     }
 
-    /// Reads this member's state without asking the others, so it may lack recent commands.
+    /// Reads this member's state without contacting other members, so the result may lack recent commands.
     pub fn read_local<T: Send + 'static>(&self, read: impl FnOnce(&M) -> T + Send + 'static) -> Pending<T> {
         self.send(&self.orders, |state: &mut M| read(state), Order::Read)
     }
 
-    /// Waits until this member's state has a version above `seen`, and returns it. The empty state has version 0.
+    /// Waits until the local state's version exceeds `seen`, and returns the version. The empty state has version 0.
     pub fn watch(&self, seen: u64) -> Pending<u64> {
         let mut progress = self.progress.clone();
         Pending::new(async move {
@@ -209,7 +209,7 @@ impl<M: StateMachine> Store<M> {
         self.send(&self.orders, |status: &mut Status| status.clone(), Order::Status)
     }
 
-    /// Adds a running member, and gives it a vote once it has caught up. Only the leader can do this.
+    /// Adds a running member, and promotes it to voter once it has caught up. Only the leader can do this.
     pub fn add_member(&self, node: NodeId, at: HostPort) -> Pending<()> {
         self.send(&self.orders, |(): &mut ()| (), |done| Order::Add(node, at, done))
     }
@@ -219,7 +219,7 @@ impl<M: StateMachine> Store<M> {
         self.send(&self.orders, |(): &mut ()| (), |done| Order::Remove(node, done))
     }
 
-    /// Stops the member and frees its folder. The error says why the member had ended before, if it had.
+    /// Stops the member and unlocks its folder. If the member had already failed, returns that error.
     pub fn shutdown(self) -> Pending<()> {
         let Self { orders, mut progress, .. } = self;
         Pending::begun(async move {
@@ -230,7 +230,7 @@ impl<M: StateMachine> Store<M> {
         })
     }
 
-    /// Queues a message whose callback gets a value of the type `V` on the member's thread. `finish` makes the outcome of it.
+    /// Queues a message whose callback gets a `V` on the member's thread. `finish` maps that value to the result.
     fn send<Q, V: 'static, T: Send + 'static>(
         &self,
         queue: &mpsc::Sender<Q>,

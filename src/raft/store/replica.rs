@@ -15,7 +15,7 @@ pub(super) const COMMANDS: Schema = Schema { name: "commands of a Raft store", k
 /// Maximum size of an encoded state in bytes.
 const STATE_BYTES_MAX: usize = 1 << 31;
 
-/// Completes an operation with a value whose type the handle knows.
+/// Completion callback of an operation. The value is type-erased, and the handle downcasts it.
 pub(super) type Done = Box<dyn FnOnce(Result<&mut dyn Any>) + Send>;
 
 pub(super) trait Erased: Any + Send {

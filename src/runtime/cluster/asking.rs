@@ -22,8 +22,8 @@ use crate::net::peers::Peers;
 use crate::net::{CallError, Class};
 use crate::raft::Raft;
 
-/// Time limit for resolving the name of a seed. One round of questions to
-/// all seeds may take longer than this limit and [`ASK_TIME_MAX`] together.
+/// Time limit for resolving the name of a seed. One round of requests to all seeds may take longer than this limit
+/// and [`ASK_TIME_MAX`] together.
 const RESOLVE_TIME_MAX: Duration = Duration::from_secs(2);
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a request to join, which may wait for an election.
@@ -32,7 +32,7 @@ const JOIN_TIME_MAX: Duration = Duration::from_secs(12);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Resolves the name of `seed`, and asks every node behind it who it is and which cluster it is in.
+    /// Resolves `seed`, and requests the identity and cluster of the node at each address.
     pub(super) fn ask(&self, call: CallId, seed: Endpoint) {
         let (Some(peers), me, tell) = (self.peers.clone(), self.member.clone(), self.tell.clone()) else {
             return;
@@ -100,7 +100,7 @@ async fn announce(
     }
 }
 
-/// Resolves the name of `seed`, asks the node at each address, and returns one result for each.
+/// Resolves `seed`, queries the node at each address, and returns one result per address.
 async fn ask_all(peers: &Peers, me: &Member, seed: &Endpoint) -> Result<Vec<Heard>, String> {
     let lookup = tokio::net::lookup_host((seed.host.as_str(), seed.port));
     let mut addresses: Vec<SocketAddr> = match tokio::time::timeout(RESOLVE_TIME_MAX, lookup).await {
@@ -158,7 +158,7 @@ async fn ask_one(peers: &Peers, me: &Member, address: SocketAddr) -> Heard {
     }
 }
 
-/// Asks the node at the address `at` to let this node join. If `node` is known, the answer must come from that node.
+/// Sends a join request to the address `at`. If `node` is set, the response must come from that node.
 async fn ask_to_join(
     peers: &Peers,
     joining: &Joining,

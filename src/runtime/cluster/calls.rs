@@ -1,5 +1,4 @@
-//! Answers the calls of other nodes: who this node is, requests to
-//! join and to change the members, and the calls of the metadata log.
+//! Handles calls from other nodes: identity, join and membership change requests, and Raft calls of the metadata log.
 //!
 //! This code runs on the control core. Calls of the metadata log are accepted only from nodes
 //! of this cluster, so a node that is in no cluster yet neither votes nor stores anything.

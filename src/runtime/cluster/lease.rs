@@ -1,4 +1,4 @@
-//! Carries requests for leadership leases and their answers between the nodes.
+//! Carries leadership lease requests and responses between nodes.
 //!
 //! This code runs on the control core. [`crate::control::lease`] decides who gets a lease, and how long it lasts.
 
@@ -15,13 +15,12 @@ use crate::control::{Input, LeaseId};
 use crate::net::{Class, Incoming, Network as _};
 use crate::raft::Status;
 
-/// Maximum number of unanswered requests for a lease. The next request does
-/// not wait for the answer to the last one, because that answer may be lost.
+/// Maximum number of lease requests in flight. A request does not wait for the previous response, which may be lost.
 const ASKED_MAX: usize = 4;
 
-/// The requests for leases that are not answered yet.
+/// The pending lease requests.
 pub(super) struct Leases {
-    /// How long this node waits for an answer. A later one would grant a lease that is over.
+    /// Timeout of a lease request. A later response would grant an expired lease.
     answer_time_max: Duration,
     /// Requests of this node.
     asked: Slots,
@@ -37,8 +36,8 @@ impl Leases {
 }
 
 impl Cluster {
-    /// Returns the input that lets the control core ask for the next lease. Call this every
-    /// [`super::LOOK_EVERY`]. A standalone node needs no lease, because no other node can lead in its place.
+    /// Returns the input that makes the control core renew its lease. Call this every [`super::LOOK_EVERY`]. A
+    /// standalone node needs no lease, because no other node can lead in its place.
     pub(super) fn renew_lease(&self) -> Option<Input> {
         let (State::Running(running), Some(_)) = (&self.state, &self.peers) else { return None };
         let (me, status) = (self.member.node, running.raft.status());
@@ -46,7 +45,7 @@ impl Cluster {
         Some(Input::RenewLease { standing: standing.filter(|_| status.leader == Some(me)) })
     }
 
-    /// Asks the leader of the metadata log for a lease. If the lease is refused or no answer comes, the last one expires.
+    /// Requests a lease from the metadata leader. If the request is refused or times out, the current lease runs out.
     pub fn ask_for_lease(&self, leader: NodeId, asking: &Asking, asked: Instant) {
         let (State::Running(running), Some(peers)) = (&self.state, &self.peers) else { return };
         let Some(slot) = running.leases.asked.take(ASKED_MAX) else { return };
@@ -94,8 +93,8 @@ pub(super) fn on_asking(running: &mut Running, call: Incoming) -> Option<Input> 
     Some(Input::LeaseAsked { id, asking, standing })
 }
 
-/// Returns how recently this leader heard a majority of the voters and the
-/// node `asking`. Returns `None` if it has not heard them in this term.
+/// Returns the time since this leader's last contact with a majority of the voters, and with the node `asking`. Returns
+/// `None` if either contact is missing in this term.
 fn standing(status: &Status, heard: &BTreeMap<NodeId, Duration>, asking: NodeId) -> Option<Standing> {
     let is_sole_voter = status.voters.iter().eq([&status.node]);
     let quorum_age = if is_sole_voter { Duration::ZERO } else { status.quorum_age? };

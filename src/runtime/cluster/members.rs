@@ -1,5 +1,5 @@
-//! Manages the members of the metadata log on the node that leads it: which of them
-//! vote, leave or are dead. On every node it also keeps the peers' addresses up to date.
+//! On the metadata leader, manages the Raft membership: which members vote, leave or are dead. On every node, keeps
+//! the peers' addresses up to date.
 //!
 //! This code runs on the control core. [`crate::control::membership`] decides what to do.
 //! This file collects the input for that and carries out the resulting steps, one at a time.
@@ -46,8 +46,7 @@ pub(super) struct Members {
     known: BTreeMap<NodeId, raft::Member>,
     /// The term in which this node leads the log, and the time when it became the leader. `None` if it does not lead.
     leading: Option<(u64, Clock)>,
-    /// A number that grows when this node becomes or stops being
-    /// the leader, so that results of earlier steps do not count.
+    /// Grows when this node gains or loses leadership, so that results of earlier steps are ignored.
     generation: u64,
     is_changing: bool,
     /// The term in which this node transferred its leadership.
@@ -251,7 +250,7 @@ impl Members {
         }
     }
 
-    /// Tells the control core how long ago this node, as the leader, last heard from each member.
+    /// Reports to the control core the time since this leader's last contact with each member.
     fn heard(&self, view: &View) -> Effect {
         let silent = view.nodes.iter().map(|(node, seen)| (*node, seen.silent)).collect();
         Effect::Input(control::Input::Heard(Heard { patience: self.patience, silent }))
@@ -371,8 +370,8 @@ impl Members {
         vec![request(node, how, asked)]
     }
 
-    /// Lets a node come back with an empty disk. First the metadata image records that the old disk is lost, which
-    /// it may refuse. Then the node is removed from the log's members, so that it can join with its new disk.
+    /// Lets a node come back with an empty disk. First the loss of the old disk is recorded in the metadata image; this
+    /// step may be refused. Then the node is removed from the log's members, so that it can join with its new disk.
     fn replace(
         &self,
         raft: &Raft,
@@ -483,10 +482,9 @@ impl Silences {
     }
 }
 
-/// Returns the length of a node's silence if the node has not answered this leader yet: at least
-/// `leading`, the time since this leader's term began. The previous leader last sent something
-/// `led` ago, so its silence before this term counts too. At most `patience` of it counts, so
-/// that the previous leader gets a chance to answer even after a long time without any leader.
+/// Returns how long a node that has not yet responded to this leader counts as silent. The minimum is `leading`, the
+/// age of this term. For the previous leader, whose last message was `led` ago, up to `patience` of silence before this
+/// term is added. The cap gives that node time to respond even after a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

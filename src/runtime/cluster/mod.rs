@@ -87,7 +87,7 @@ pub(in crate::runtime) struct Cluster {
     calls: Option<mpsc::Receiver<Incoming>>,
     /// Receives the streams that shards of other nodes open.
     streams: Option<mpsc::Receiver<Stream>>,
-    /// For each shard, counts the connections that it requested and does not have yet.
+    /// Counts each shard's pending connection requests.
     dials: Vec<Slots>,
     /// The registrations of the image's nodes, as they were last passed to `peers`.
     registered: Vec<(NodeId, Registration)>,
@@ -121,7 +121,7 @@ struct Start {
     gossip: Option<GossipStart>,
 }
 
-/// What gossip needs to start. `key` is the number and the bytes of the first gossip key.
+/// What gossip needs to start. `key` is the id and the bytes of the first gossip key.
 struct GossipStart {
     setup: GossipSetup,
     incarnation: Incarnation,
@@ -221,7 +221,7 @@ pub(in crate::runtime) enum TaskResult {
 /// An action that the control loop has to carry out.
 pub(in crate::runtime) enum Effect {
     Input(control::Input),
-    /// Make durable which cluster the node is in, then call [`Cluster::on_kept`].
+    /// Persist the node's cluster identity, then call [`Cluster::on_kept`].
     Keep {
         cluster: ClusterId,
         founders: Founders,
@@ -248,7 +248,7 @@ pub struct ClusterView {
     pub gossip: Option<GossipView>,
 }
 
-/// Receives the result of a requested change, and passes it on to whoever requested it.
+/// Callback that delivers the result of a change to its requester.
 pub(in crate::runtime) type OnChanged = Box<dyn FnOnce(Changed)>;
 
 impl Cluster {
@@ -323,8 +323,7 @@ impl Cluster {
         }
     }
 
-    /// Waits for the next event from peers, the metadata log, timers and tasks.
-    /// The future may be dropped and created again without losing an event.
+    /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
     pub async fn next(&mut self, now: impl Fn() -> Instant) -> Next {
         let Self { calls, streams, told, state, .. } = self;
         let call = next_of(calls);
@@ -382,9 +381,9 @@ impl Cluster {
         }
     }
 
-    /// Checks the members, and asks for the next lease. Call this regularly, and whenever the leader
-    /// of the metadata log changes. A new leader got its last lease from its predecessor, and needs
-    /// another one before that lease expires. The predecessor may also be known to be dead by then.
+    /// Checks the members, and requests a lease renewal. Call this regularly, and whenever the leader of the metadata
+    /// log changes. A new leader got its last lease from its predecessor, and must renew it before it expires. The
+    /// predecessor may also be known to be dead by then.
     pub fn look_and_renew(&mut self, image: &Image) -> Vec<Effect> {
         let mut effects = self.look(image);
         effects.extend(self.renew_lease().map(Effect::Input));
@@ -464,7 +463,7 @@ impl Cluster {
         Effect::Keep { cluster, founders }
     }
 
-    /// Starts the metadata log. Call this when it is durable which cluster the node is in.
+    /// Starts the metadata log. Call this once the node's cluster identity is durable.
     pub async fn on_kept(&mut self) -> Result<Vec<Effect>, NodeError> {
         self.start_log().await
     }
@@ -581,9 +580,9 @@ impl Cluster {
         running.members.look(&running.raft, self.peers.as_ref(), image)
     }
 
-    /// Handles a hint from gossip about another node. If that node is reported dead, the leader
-    /// checks without delay whether it still hears the node. If the leader itself is reported
-    /// dead, the other nodes try to take over from it without waiting for their election timeout.
+    /// Handles a hint from gossip about another node. If that node is reported dead, the leader immediately checks
+    /// whether the node still responds. If the leader itself is reported dead, the other nodes try to take over from it
+    /// without waiting for their election timeout.
     fn on_hint(&mut self, hint: Hint, image: &Image) -> Vec<Effect> {
         let mut effects = vec![Effect::Input(control::Input::Hint(hint))];
         if matches!(hint.sign, Sign::Died | Sign::Left) {
@@ -614,7 +613,7 @@ impl Cluster {
         }
     }
 
-    /// Tells the other nodes that this one has stopped, so that they need not detect it.
+    /// Announces that this node has stopped, so that other nodes need not wait for failure detection.
     pub fn leave(&mut self) {
         if let State::Running(running) = &mut self.state
             && let Some(gossip) = &mut running.gossip

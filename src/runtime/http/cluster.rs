@@ -1,8 +1,8 @@
 //! The routes that change the cluster: `POST /cluster/join`, `/cluster/remove`, `/cluster/replace`,
 //! `/cluster/transfer-leader`.
 //!
-//! These routes run on the control core's thread. They serve only clients on this host, and no browsers,
-//! because a web page from another host could otherwise use a browser on this one to change the cluster.
+//! These routes run on the control core's thread. They serve only clients on this host, and no browsers, because a web
+//! page from another host could otherwise use a browser on this host to change the cluster.
 //!
 //! | route | body | effect |
 //! |---|---|---|
@@ -67,7 +67,7 @@ pub(super) fn is_change(path: &str) -> bool {
     matches!(path, "/cluster/join" | "/cluster/remove" | "/cluster/replace" | "/cluster/transfer-leader")
 }
 
-/// Carries out the requested change, or answers why it is refused.
+/// Carries out the requested change, or responds with the reason for refusing it.
 pub(super) async fn change<B>(
     request: Request<B>,
     client: SocketAddr,
@@ -149,7 +149,7 @@ fn parse(path: &str, body: &[u8]) -> Result<Change, String> {
     }
 }
 
-/// Whether a client is on this host. If the listener uses IPv6, the address of an IPv4 client is a mapped one.
+/// Whether a client is on this host. On an IPv6 listener, IPv4 clients have IPv4-mapped addresses.
 fn is_local(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }

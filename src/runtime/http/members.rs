@@ -45,7 +45,7 @@ pub(super) fn is_change(path: &str) -> bool {
     matches!(path, "/members/keys/install" | "/members/keys/use" | "/members/keys/remove")
 }
 
-/// Carries out the requested change, or answers why it is refused.
+/// Carries out the requested change, or responds with the reason for refusing it.
 pub(super) async fn change<B>(
     request: Request<B>,
     client: SocketAddr,

@@ -1,8 +1,8 @@
 //! Renders the metrics of the node in the text format of Prometheus (version 0.0.4).
 //!
-//! Only the numbers of this process are read from the system; everything else is a function
-//! of a [`Snapshot`]. Metric families are entries of tables, so a new counter is one line.
-//! At most [`PARTITIONS_MAX`] partitions are listed one by one, however many the node has.
+//! Only the process statistics are read from the system; everything else is a function of a [`Snapshot`]. Metric
+//! families are entries of tables, so a new counter is one line. At most [`PARTITIONS_MAX`] partitions are listed one
+//! by one, however many the node has.
 
 mod peers;
 mod replication;
@@ -505,7 +505,7 @@ fn groups(out: &mut Exposition, snapshot: &Snapshot) {
     }
 }
 
-/// The operating system's numbers about this process, for the metrics that every exporter has.
+/// Process statistics from the operating system, for the standard process metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ProcessStats {
     cpu_seconds: f64,
@@ -514,7 +514,7 @@ pub(super) struct ProcessStats {
 }
 
 impl ProcessStats {
-    /// Reads the numbers of this process. Numbers that cannot be read are zero.
+    /// Reads this process's statistics. Unreadable values are zero.
     pub fn read() -> Self {
         let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         let pages = std::fs::read_to_string("/proc/self/statm").ok();

@@ -32,9 +32,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! All waiting datagrams are handled before any timer that is due, and the kernel is
-//! asked each time whether there are more. So a process that was stopped or starved
-//! first learns what happened meanwhile, and only then judges other members.
+//! All pending datagrams are handled before any due timer, and the kernel is polled for more each time. So a process
+//! that was stopped or starved catches up before it suspects other members.
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock")]
 
@@ -59,8 +58,8 @@ use crate::swim::{
 pub(in crate::runtime) use self::names::Names;
 pub use self::socket::bind;
 
-/// Maximum number of datagrams that are handled before timers get their turn. A socket's
-/// buffer holds fewer, so all datagrams that were waiting when the turn began are among them.
+/// Maximum number of datagrams handled before timers run. It exceeds the socket buffer's capacity, so a turn covers all
+/// datagrams that were pending when it began.
 const TURN_DATAGRAMS_MAX: usize = 8192;
 /// Maximum number of datagrams that are handled before the resulting outputs are sent.
 const BATCH_DATAGRAMS_MAX: usize = 64;
@@ -173,17 +172,17 @@ impl Swim {
         self.input(Input::Metadata(metadata));
     }
 
-    /// Returns the ring of keys, which may be changed while the member runs.
+    /// Returns the keyring, which may be changed while the member runs.
     pub fn keyring(&mut self) -> &mut Keyring {
         self.membership.keyring()
     }
 
-    /// Returns the number of each key with the number of datagrams that arrived under it. The key in use comes first.
+    /// Returns `(key id, datagrams received)` for each key. The key in use comes first.
     pub fn keys(&self) -> impl Iterator<Item = (u8, u64)> + '_ {
         self.membership.keys()
     }
 
-    /// Returns who last sent a datagram under a key that this member lacks; see [`Membership::take_foreign_key`].
+    /// Returns the source and key id of the last datagram with an unknown key; see [`Membership::take_foreign_key`].
     pub fn take_foreign_key(&mut self) -> Option<(SocketAddr, u8)> {
         self.membership.take_foreign_key()
     }

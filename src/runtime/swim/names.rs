@@ -1,5 +1,4 @@
-//! Resolves host names anew whenever their addresses are requested. There is one
-//! lookup at a time, and the pauses between lookups grow while a name is not found.
+//! Resolves host names anew on each request, one lookup at a time, with backoff while a name does not resolve.
 //!
 //! This code runs on the control core. The resolver of the operating system blocks, so it runs on another thread.
 
@@ -14,8 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::config::HostPort;
 
-/// Shortest pause between two lookups. It also follows a lookup
-/// that found all names. The longest pause is [`PAUSE_MAX`].
+/// Minimum pause between lookups, also used after a fully successful lookup. The maximum is [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of addresses that are used for one name.
@@ -77,7 +75,7 @@ impl Names {
         true
     }
 
-    /// Whether all names are addresses, so that there is nothing to look up.
+    /// Whether all names are IP literals, so that there is nothing to look up.
     pub(in crate::runtime) fn are_addresses(&self) -> bool {
         self.unresolved().next().is_none()
     }
@@ -87,7 +85,7 @@ impl Names {
         self.is_asked = true;
     }
 
-    /// Waits for the requested addresses. The future may be dropped and created again without loss.
+    /// Waits for the requested addresses. Cancel-safe.
     pub(in crate::runtime) async fn next(&mut self) -> Vec<SocketAddr> {
         loop {
             if let Some(lookup) = &mut self.lookup {

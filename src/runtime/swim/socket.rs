@@ -1,8 +1,8 @@
-//! A UDP socket whose reads and writes never wait.
+//! A non-blocking UDP socket.
 //!
-//! This code runs on the control core. It always asks the kernel whether a datagram is
-//! waiting, because the runtime's notification may be older than a stall of this process.
-//! Timers must not run before everything that arrived during the stall has been handled.
+//! This code runs on the control core. It always polls the kernel for datagrams, because the runtime's
+//! readiness event may predate a stall of this process. Timers must not run before everything that arrived
+//! during the stall has been handled.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -15,7 +15,7 @@ const RECEIVE_BYTES: usize = 1 << 20;
 
 pub(super) struct Socket {
     socket: UdpSocket,
-    /// The same socket, used only to wait for datagrams.
+    /// A second handle to the socket, used only to wait for readiness.
     ready: tokio::net::UdpSocket,
     is_v6: bool,
 }

@@ -7,12 +7,11 @@
 //! records of the last round to the database's file again, which restores everything that was flushed. As
 //! after any crash, writes that were not flushed may be there or not. The two files belong together.
 //!
-//! An empty record follows the last one, and the next record takes its place. The empty record
-//! is written after the last one was flushed, and is not flushed itself. If an unreadable
-//! record is followed by another one of the same round, it was complete before: the file is
-//! damaged, and opening it fails. Otherwise a power failure has cut the record off.
+//! After each record is flushed, an empty record is appended without a flush; the next record overwrites it. An
+//! unreadable record that has a successor in the same round was once complete: the file is damaged, and opening it
+//! fails. An unreadable record without one was torn by a power failure.
 //!
-//! Records are framed as [`super::record`] says, and their bodies consist of parts. A part is either
+//! Records use the framing of [`super::record`], and their bodies consist of parts. A part is either
 //! `[offset u64][length u64]` and `length` bytes, or the new length of the file and [`SET_LEN`].
 
 #![expect(clippy::disallowed_types, reason = "driver: the log thread writes while the control core reads")]
@@ -30,7 +29,7 @@ use super::record::{Framing, Record};
 type Records = Framing<0, 8>;
 const RECORDS: Records = Framing { magic: *b"1AWH", owner: [] };
 const HEAD: usize = Records::HEAD;
-/// Value in the place of a part's length. It means that the part sets the length of the file.
+/// Sentinel in a part's length field: the part sets the length of the file.
 const SET_LEN: u64 = u64::MAX;
 
 /// Returns the name of the write-ahead file for the database file `name`.
@@ -38,7 +37,7 @@ fn beside(name: &str) -> String {
     format!("{name}-ahead")
 }
 
-/// Returns the name that the database file `name` has until the new database is complete.
+/// Returns the temporary name of the database file `name` during its creation.
 fn unfinished(name: &str) -> String {
     format!("{name}.new")
 }
@@ -180,8 +179,8 @@ impl<B: StorageBackend> Ahead<B> {
 /// Writes the records of one round to the database's file.
 ///
 /// # Errors
-/// When a record is unreadable although it was flushed. An unreadable first record always means damage:
-/// it is so small that a power failure leaves either it or the first record of the previous round.
+/// When a record is unreadable although it was flushed. An unreadable first record always means damage: that record is
+/// too small to be torn, so a power failure leaves the new or the previous round's version.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

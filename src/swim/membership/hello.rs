@@ -1,5 +1,5 @@
-//! Makes every new boot (process start) of a member prove that it is live, by
-//! echoing a challenge. Also asks seeds to let this member join the cluster.
+//! Makes every new boot (process start) of a member prove that it is live, by echoing a challenge. Also
+//! sends join requests to the seeds.
 //!
 //! Control core, pure. A challenge is computed from the sender, a secret of this process and the
 //! time, so no state is kept for senders that never answer.
@@ -23,14 +23,14 @@ use crate::{GREETED_MAX, SEEDS_MAX};
 
 /// How often the challenges change. A challenge is valid for the rest of its period and for the next one.
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(10);
-/// Maximum number of boots that can prove within two periods that they are live. Others have to try again later.
+/// Maximum number of boots whose echoes are accepted within two challenge periods. Others have to retry later.
 const PROVEN_MAX: usize = 8192;
 
 #[derive(Debug)]
 pub(crate) struct Hello {
     key: [u64; 2],
     seeds: Vec<SocketAddr>,
-    /// Nonces of the joins that no seed has answered yet, the latest last.
+    /// Nonces of the pending join requests, oldest first.
     asked: Vec<u128>,
     due: Option<Instant>,
     /// Sequence number of the last datagram that was sent to an unknown boot. A new session continues from this number.
@@ -38,8 +38,8 @@ pub(crate) struct Hello {
     nonces: u64,
     greeted: Vec<Greeted>,
     greetings: u64,
-    /// For each boot that has echoed a valid challenge: the period in which it did, and the sequence number of the
-    /// echo's datagram. A replayed echo is refused, because its number is not higher.
+    /// `(challenge period, datagram sequence number)` of each boot's valid echo. A replayed echo is refused,
+    /// because its number is not higher.
     proven: Map<(Id, u64), (u64, u64)>,
 }
 
@@ -50,8 +50,7 @@ struct Greeted {
     boot: u64,
     addr: SocketAddr,
     session: Session,
-    /// Position in the order in which peers were greeted. When the
-    /// list is full, the peer with the lowest position is removed.
+    /// The peer's position in greeting order. A full list evicts the peer with the lowest position.
     greeting: u64,
 }
 
@@ -323,8 +322,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Sends this member's record to a peer that has proven that it is live. If the table has
-    /// another boot (process start) of the peer, the peer also gets the record of that one.
+    /// Sends this member's record to a peer that has proven that it is live. If the table has another boot (process
+    /// start) of the peer, the peer also gets that boot's record.
     pub(crate) fn welcome(&mut self, peer: Peer) {
         auth::begin(&mut self.packet);
         Message::Records.write(&mut self.packet);
@@ -340,8 +339,7 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Looks up the peer again after news from it was applied, because
-    /// the news may have made the peer a member or replaced its boot.
+    /// Looks up the peer again after applying its updates, which may have made it a member or replaced its boot.
     pub(crate) fn settled(&self, peer: Peer, id: Id, boot: u64) -> Option<Peer> {
         match peer {
             Peer::Member(slot) => self.members.same(slot, id).then_some(peer),

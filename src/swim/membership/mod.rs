@@ -51,7 +51,7 @@ impl Entropy {
     }
 }
 
-/// One member of a cluster, as a state machine. The module [crate root](crate) shows how to drive it.
+/// One member of a cluster, as a state machine. The [crate root](crate) shows how to drive it.
 pub struct Membership {
     pub(crate) config: SwimConfig,
     pub(crate) keys: Keyring,
@@ -68,13 +68,13 @@ pub struct Membership {
     pub(crate) allowance: Allowance,
     pub(crate) silence: Silence,
     pub(crate) suspects: Vec<Slot>,
-    /// When to look for suspicions that have ended. This may be too early, but never too late.
+    /// When to check for expired suspicions. The time may be early, but never late.
     pub(crate) suspects_due: Option<Instant>,
     pub(crate) gossip_due: Option<Instant>,
     pub(crate) reconnect_due: Option<Instant>,
     pub(crate) leaving: bool,
     pub(crate) stats: SwimStats,
-    /// Source and key number of the last datagram under a key that is not installed. The address is not authenticated.
+    /// Source and key id of the last datagram under a key that is not installed. The address is not authenticated.
     foreign_key: Option<(SocketAddr, u8)>,
     /// The datagram that is being written.
     pub(crate) packet: Vec<u8>,
@@ -163,7 +163,7 @@ impl Membership {
         self.due().into_iter().chain(tombstone).min()
     }
 
-    /// Returns the earliest timer, apart from the one after which dead members and those that left are forgotten.
+    /// Returns the earliest deadline, excluding the expiry of tombstones (members that died or left).
     fn due(&self) -> Option<Instant> {
         [
             self.probes.due(),
@@ -178,8 +178,8 @@ impl Membership {
         .min()
     }
 
-    /// Returns all known members, this one first. Dead members and those that
-    /// left are included until they are forgotten.
+    /// Returns all known members, the local member first. Dead members and those that left are
+    /// included until they are forgotten.
     pub fn members(&self) -> impl Iterator<Item = MemberView<'_>> {
         self.members.iter().map(|(_, member)| MemberView {
             name: &member.name,
@@ -190,7 +190,7 @@ impl Membership {
         })
     }
 
-    /// Returns the number of live members, including this one.
+    /// Returns the number of live members, including the local member.
     pub fn live_count(&self) -> usize {
         self.members.live()
     }
@@ -200,13 +200,12 @@ impl Membership {
         &mut self.keys
     }
 
-    /// Returns the number of each key, and how many authentic datagrams arrived under it. The key in use comes first.
+    /// Returns `(key id, authentic datagrams received)` for each key. The key in use comes first.
     pub fn keys(&self) -> impl Iterator<Item = (u8, u64)> + '_ {
         self.keys.received()
     }
 
-    /// Returns the source and the key number of the last datagram under a key
-    /// that is not installed, and forgets them. The address is not authenticated.
+    /// Takes the source address and key id of the last datagram with an unknown key. The address is not authenticated.
     pub fn take_foreign_key(&mut self) -> Option<(SocketAddr, u8)> {
         self.foreign_key.take()
     }
@@ -247,8 +246,7 @@ impl Membership {
         self.on_body(now, peer, opened.body)
     }
 
-    /// Returns the peer from whose current boot (process start) the datagram comes, or
-    /// `None` if that boot is unknown. Refuses a datagram that was received before.
+    /// Returns the datagram's sender, or `None` if the sender's boot (process start) is unknown. Rejects replays.
     fn session_of(&mut self, opened: &auth::Opened<'_>) -> Result<Option<Peer>, Reject> {
         let slot = self.members.find(opened.from).filter(|slot| {
             let member = self.members.get(*slot);
@@ -357,7 +355,7 @@ impl Membership {
         self.suspects_due = self.suspects_due.map(|at| at + by);
     }
 
-    /// Sends a message to the peer. If `news` is true, queued news of members fills the rest of the datagram.
+    /// Sends a message to the peer. If `news` is true, queued updates are piggybacked in the remaining space.
     pub(crate) fn send(&mut self, peer: Peer, message: Message<'_>, news: bool) {
         let mut packet = std::mem::take(&mut self.packet);
         auth::begin(&mut packet);
@@ -406,12 +404,12 @@ impl Membership {
         self.outbox.notify(Notice::Event(event));
     }
 
-    /// Returns the bounds for the length of a suspicion at the current size of the cluster.
+    /// Returns the bounds of the suspicion timeout at the current size of the cluster.
     pub(crate) fn limits(&self) -> Limits {
         Limits::new(&self.config, self.members.live())
     }
 
-    /// Queues news of this member itself.
+    /// Queues an update about the local member.
     pub(crate) fn spread_self(&mut self, now: Instant) {
         self.queue.put(Slot::SELF);
         self.arm_gossip(now);
@@ -451,7 +449,7 @@ impl Membership {
     }
 }
 
-/// Maximum number of members that a leaving member tells directly.
+/// Maximum number of members that a leaving member notifies directly.
 const LEAVE_TOLD_MAX: usize = 16;
 
 pub(crate) fn nanos(time: Duration) -> u64 {

@@ -16,7 +16,7 @@ use crate::{RELAYS_MAX, RELAYS_PER_SECOND_MAX};
 
 /// Average number of members in a cluster that immediately probe a new suspect, as a second opinion.
 const SECOND_OPINIONS: usize = 6;
-/// Maximum number of second opinions (extra probes of new suspects) that one member has under way.
+/// Maximum number of second opinions (extra probes of new suspects) that one member has in flight.
 const OUT_OF_TURN_MAX: usize = 4;
 
 /// Maximum number of suspects that are skipped before one regular probe.
@@ -24,14 +24,13 @@ const PASSED_OVER_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
-    /// Probes without an answer so far: at most one regular probe and [`OUT_OF_TURN_MAX`] second opinions.
+    /// Probes in flight: at most one regular probe and [`OUT_OF_TURN_MAX`] second opinions.
     under_way: Vec<Probe>,
     /// When the current regular probe ends and the next one begins.
     next_at: Option<Instant>,
     nonce: u32,
     relays: Vec<Relay>,
-    /// When to look for probes on behalf of others that have ended or
-    /// have to send a nack. This may be too early, but never too late.
+    /// When to check for relayed probes that have expired or are due a nack. The time may be early, but never late.
     relays_due: Option<Instant>,
 }
 
@@ -43,7 +42,7 @@ struct Probe {
     /// Whether this is the regular probe of an interval. Otherwise it is a second opinion on a new suspect.
     in_turn: bool,
     began: Instant,
-    /// When other members are asked to probe the same member; `None` once they were asked.
+    /// When to request indirect probes; `None` once they were requested.
     ask_at: Option<Instant>,
     ends_at: Instant,
     relays: u32,
@@ -167,7 +166,7 @@ impl Membership {
     }
 
     /// Returns the next member for a regular probe. Suspects that this member or enough others have accused are
-    /// skipped, because probing them could not shorten the suspicion. They are only told that they are suspects.
+    /// skipped, because probing them could not shorten the suspicion. They are only notified of the suspicion.
     fn next_in_turn(&mut self) -> Option<Slot> {
         let limits = self.limits();
         for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {
@@ -183,8 +182,8 @@ impl Membership {
         self.members.next_target(&mut self.rng)
     }
 
-    /// Immediately probes a new suspect, as a second opinion. Each member decides at random
-    /// whether it does, so that [`SECOND_OPINIONS`] members of the cluster do it on average.
+    /// Immediately probes a new suspect, as a second opinion. Each member decides at random whether to probe, so that
+    /// [`SECOND_OPINIONS`] members probe on average.
     pub(crate) fn consider_second_opinion(&mut self, now: Instant, slot: Slot) {
         let probes = &self.probes.under_way;
         if self.config.extensions.second_opinion
@@ -197,7 +196,7 @@ impl Membership {
         }
     }
 
-    /// Asks other members to probe the same member, because its direct answer is late.
+    /// Requests indirect probes of the target, because its direct ack is late.
     fn ask_others(&mut self, at: usize) {
         let probe = &mut self.probes.under_way[at];
         probe.ask_at = None;
@@ -216,8 +215,8 @@ impl Membership {
         self.picked = picked;
     }
 
-    /// Ends a probe that got no answer, and suspects the member. If this
-    /// process was stalled or heard from nobody, the missing answer is ignored.
+    /// Ends a probe that got no answer, and suspects the member. If this process was stalled or received no datagrams,
+    /// the missing answer is ignored.
     fn judge_probe(&mut self, now: Instant, probe: &Probe) {
         let silent = self.is_silent_since(probe.began, now);
         if probe.void || silent {

@@ -1,9 +1,9 @@
-//! Applies the news of members that other members send, and passes it on.
+//! Applies membership updates ("news") from other members, and gossips them on.
 //!
-//! Control core, pure. An accusation counts only if it names the known incarnation of the accused.
-//! If it names an older one, this member answers with the known one. If it names a newer one, this
-//! member asks the sender for the record of the accused. It must not apply such an accusation,
-//! because an invented incarnation could override everything that the accused will ever say.
+//! Control core, pure. An accusation counts only if it names the known incarnation of the accused. For an older
+//! incarnation, this member replies with the known incarnation. For a newer incarnation, it requests the accused's
+//! record from the sender. It must not apply such an accusation, because a forged incarnation could override all
+//! future updates from the accused.
 
 use std::time::Duration;
 
@@ -173,8 +173,8 @@ impl Membership {
         }
     }
 
-    /// Queues news of a member for others. With `merge`, nothing is
-    /// queued, because others also learn it by comparing tables.
+    /// Queues an update about a member for gossip. With `merge`, nothing is queued, because
+    /// anti-entropy spreads the update.
     fn pass_on(&mut self, now: Instant, slot: Slot, merge: bool) {
         if merge {
             // Older news of the member may be queued, and has to be replaced.
@@ -294,7 +294,7 @@ impl Membership {
         }
     }
 
-    /// Queues news of the member's current state, unless news of it is queued already.
+    /// Queues the member's current state for gossip, unless an update about the member is already queued.
     fn reassert(&mut self, now: Instant, slot: Slot) {
         if !self.queue.contains(slot) {
             self.stats.reassertions += 1;
@@ -392,7 +392,7 @@ impl Membership {
         self.suspects_due = self.suspects.iter().filter_map(|slot| deadline(&self.members, *slot)).min();
     }
 
-    /// Reacts to an authentic datagram that came directly from this member.
+    /// Reacts to an authentic datagram that came directly from the member in `slot`.
     pub(crate) fn on_sign_of_life(&mut self, now: Instant, slot: Slot) {
         match self.members.get(slot).status {
             Status::Suspect if self.config.extensions.evidence_veto => {
@@ -406,8 +406,8 @@ impl Membership {
         }
     }
 
-    /// Tells a dead member that it counts as dead, so that it can refute that if
-    /// it is alive. Without `again`, it is told at most once per `ping_interval`.
+    /// Notifies a member that it was declared dead, so that it can refute that if it is alive. Unless `again` is set,
+    /// sends at most one notice per `ping_interval`.
     pub(crate) fn tell_dead(&mut self, now: Instant, slot: Slot, again: bool) {
         let member = self.members.get(slot);
         if !again && member.told.is_some_and(|told| now.since(told) < self.config.ping_interval) {
@@ -528,7 +528,8 @@ impl Membership {
         }
     }
 
-    /// Writes the news of a member. Returns whether it is a full record, which can introduce the member to others.
+    /// Writes an update about a member. Returns whether the update is a full record, which can
+    /// introduce the member to others.
     fn put_news(&self, slot: Slot, packet: &mut Vec<u8>) -> bool {
         let member = self.members.get(slot);
         match (member.status, &member.suspicion) {

@@ -1,9 +1,9 @@
-//! Notices when this member hears from nobody at all, which suggests that the fault is its own.
+//! Detects that this member receives no datagrams at all, which suggests a local fault.
 //!
-//! Control core, pure. A member whose network is gone, or whose reads hang while its timers run, would
-//! accuse all others and finally declare them dead. So a member that hears from nobody accuses nobody. This
-//! has a time limit, because the last live member of a cluster has to find out that all others have
-//! crashed. With only one other member, silence does not count, because it does not show whose fault it is.
+//! Control core, pure. A member whose network is gone, or whose reads hang while its timers run, would accuse all
+//! others and finally declare them dead. So a member that receives nothing accuses nobody. This has a time limit,
+//! because the last live member of a cluster has to find out that all others have crashed. With only one other member,
+//! silence does not count, because it does not show which side has failed.
 
 use std::time::Duration;
 
@@ -37,8 +37,8 @@ impl Silence {
         self.waited = self.waited + by;
     }
 
-    /// Returns by how much longer suspicions have to be postponed. Silence begins to count when
-    /// the time `usual` has passed without a datagram, and counts for at most the time `most`.
+    /// Returns the additional time by which to postpone suspicions. Silence starts to count after `usual` without a
+    /// datagram, and is capped at `most`.
     fn wait(&mut self, now: Instant, usual: Duration, most: Duration) -> Duration {
         let start = self.heard + usual;
         let from = self.waited.max(start);
@@ -59,7 +59,7 @@ impl Membership {
         self.counts_silence() && heard < then && now < heard + self.usual_silence() + self.longest_silence()
     }
 
-    /// Postpones suspicions for as long as this member hears from nobody.
+    /// Postpones suspicions for as long as this member receives no datagrams.
     pub(crate) fn notice_silence(&mut self, now: Instant) {
         if !self.counts_silence() {
             return;

@@ -1,9 +1,9 @@
-//! Compares the table of members with those of others, page by page, until they agree.
+//! Anti-entropy: compares the local member table with those of peers, page by page, until they agree.
 //!
-//! Control core, pure. Every ping and ack carries one hash of the sender's table. If two tables differ, one
-//! member sends the hashes of 64 buckets, and the other lists its members in the buckets that differ. The
-//! first then asks for the records that it lacks, and sends those that the other lacks. Deaths are not
-//! exchanged in this way: they are told to the dead member itself, so that it can refute them if it is alive.
+//! Control core, pure. Every ping and ack carries one hash of the sender's table. If two tables differ, one member
+//! sends the hashes of 64 buckets, and the other lists its members in the buckets that differ. The initiator then
+//! requests the records that it lacks, and sends those that the other lacks. Deaths are not exchanged in this way: the
+//! dead member itself is notified, so that it can refute its death if it is alive.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ use crate::wire::{self, BUCKETS, Message, Numbers, PAGE_ENTRY_BYTES, PAGE_FIXED_
 const PAGES_MAX: usize = 4;
 /// Maximum number of datagrams with records in answer to one page or pull.
 const RECORD_DATAGRAMS_MAX: usize = 10;
-/// Number of ping intervals between two comparisons while only a few
-/// pieces of news are queued. They spread by gossip, so there is no hurry.
+/// Number of ping intervals between two comparisons while only a few updates are queued. Those updates spread
+/// by gossip, so there is no hurry.
 const PATIENCE_INTERVALS: u32 = 10;
 const FEW_NEWS: usize = 16;
 
@@ -204,7 +204,7 @@ impl Membership {
         }
     }
 
-    /// Asks the peer for the records of these members.
+    /// Requests the records of these members from the peer.
     pub(crate) fn pull(&mut self, peer: Peer, ids: &[Id]) {
         let bytes: Vec<u8> = ids.iter().flat_map(|id| id.0.to_le_bytes()).collect();
         self.send(peer, Message::Pull(wire::list(&bytes)), false);

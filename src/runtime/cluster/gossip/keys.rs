@@ -1,10 +1,10 @@
 //! The file of gossip keys in the data directory, so that keys which were changed at run time survive a restart.
 //!
-//! This code runs on the control core. The file exists only once keys were changed. Until then a node
-//! uses the key that is derived from the cluster's secret. The file lists all keys in the order of the
-//! key ring, beginning with the key in use, so a key that was removed does not come back at the next
-//! start. The file is written under another name and then renamed, and only its owner can read it.
-//! Between changes this module keeps no key in memory, except the first one while there is no file.
+//! This code runs on the control core. The file exists only once keys were changed. Until then a node uses the key
+//! that is derived from the cluster's secret. The file lists all keys in the order of the key ring, beginning with the
+//! key in use, so a key that was removed does not come back at the next start. The file is written under another name
+//! and then renamed, and only its owner can read it. Between changes this module keeps no key in memory, except the
+//! derived key while there is no file.
 //!
 //! | line | content |
 //! |---|---|

@@ -1,5 +1,5 @@
-//! Runs gossip for the node. This code sets what the node says about itself, its seeds and its keys. It
-//! passes what the node hears about other nodes to [`crate::control`] as hints, and decides nothing itself.
+//! Runs gossip for the node, and sets its gossip metadata, seeds and keys. Membership events go to [`crate::control`]
+//! as hints; this code decides nothing itself.
 //!
 //! Gossip runs on the control core. It starts when the node is in
 //! a cluster, because every datagram is bound to the cluster's id.
@@ -25,11 +25,11 @@ use crate::runtime::NodeError;
 use crate::runtime::swim::{Names, Swim};
 use crate::swim::{self, Event, KeyError, Keyring, Status, SwimConfig, SwimStats};
 
-/// How many times per ping interval this node sends news about members.
+/// Number of gossip rounds per ping interval.
 const GOSSIP_PER_PING: u32 = 5;
-/// Minimum interval between two warnings that other nodes use other keys.
+/// Minimum interval between two warnings that other nodes use unknown keys.
 const WARN_OF_KEYS_EVERY: Duration = Duration::from_secs(60);
-/// First byte of the metadata that a member sends about itself. The version of its program follows.
+/// First byte of a member's gossip metadata. The member's software version follows.
 const METADATA_FORMAT: u8 = 1;
 
 /// The settings of gossip that are known before the node is in a cluster.
@@ -47,11 +47,11 @@ pub(super) struct Gossip {
     state: State,
     keys: KeyFile,
     seeds: Vec<HostPort>,
-    /// The gossip port of all nodes. `None` if the gossip port of each node has the same number as its TCP port.
+    /// The gossip port of all nodes. `None` if each node gossips on its TCP port number.
     port: Option<u16>,
     /// The endpoints of the image's nodes at the time when the seeds were last set.
     nodes: Vec<Endpoint>,
-    /// When this node last warned that other nodes have other keys.
+    /// When this node last warned that other nodes use unknown keys.
     warned_of_keys: Option<Instant>,
 }
 
@@ -94,9 +94,9 @@ impl Start {
 pub enum KeyChange {
     /// Derives a key from the secret, and also accepts datagrams under that key.
     Install(KeySecret),
-    /// Sends datagrams under the installed key with this number.
+    /// Sends datagrams under the installed key with this id.
     Use(u8),
-    /// Removes the key with this number, which must not be in use for sending.
+    /// Removes the key with this id. The key must not be in use for sending.
     Remove(u8),
 }
 
@@ -130,7 +130,7 @@ pub struct GossipView {
     pub local_health: u32,
     /// Datagrams that the operating system refused to send.
     pub send_failures: u64,
-    /// The number of each key, with the number of datagrams that arrived under it. The key in use comes first.
+    /// `(key id, datagrams received)` for each gossip key. The key in use comes first.
     pub keys: Vec<(u8, u64)>,
 }
 
@@ -182,8 +182,8 @@ impl Gossip {
         HostPort { host: node.host.clone(), port: self.port.unwrap_or(node.port) }
     }
 
-    /// Waits for the next hint about another node. The future may be dropped and created again
-    /// without losing a hint, but datagrams are received and sent only while it is awaited.
+    /// Waits for the next hint about another node. The future is cancel-safe, but datagrams are received and
+    /// sent only while it is awaited.
     pub async fn next(&mut self) -> Hint {
         loop {
             match &mut self.state {
@@ -254,8 +254,7 @@ impl Gossip {
         swim.set_seeds(all);
     }
 
-    /// Warns if other nodes use a key that this node lacks. Such nodes and
-    /// this one cannot hear each other, and nothing else would show that.
+    /// Warns if other nodes use a key that this node lacks. Gossip with those nodes would otherwise fail silently.
     pub fn check_keys(&mut self) {
         let State::Running(swim) = &mut self.state else { return };
         let Some((from, key)) = swim.take_foreign_key() else { return };
@@ -267,14 +266,14 @@ impl Gossip {
         tracing::warn!("{}", foreign_key(from, key, &own.join(", ")));
     }
 
-    /// Tells the other members that this node stops.
+    /// Announces to the other members that this node is stopping.
     pub fn leave(&mut self) {
         if let State::Running(swim) = &mut self.state {
             swim.leave();
         }
     }
 
-    /// Changes the keys, also for later starts of the node. Returns a message for the operator.
+    /// Changes and persists the keys. Returns a message for the operator.
     pub fn change_keys(&mut self, change: KeyChange) -> Result<String, String> {
         let keys = match &mut self.state {
             State::Finding { start, .. } => &mut start.keys,

@@ -13,8 +13,7 @@ use crate::metadata::image::{Image, NodeInfo};
 use crate::net::peers::{Registration, Stream};
 use crate::runtime::fronts::Fronts;
 
-/// Maximum number of connections that one shard has requested
-/// and not received yet. Further requests fail without delay.
+/// Maximum number of pending connection requests per shard. Further requests fail immediately.
 pub(super) const DIALS_MAX: usize = 1024;
 
 impl Cluster {
