@@ -1,8 +1,8 @@
-//! What a program should set for the node inside of it. The engine itself changes nothing of its process.
+//! Recommended process settings for a program that embeds a node. The engine never changes them itself.
 
 use crate::config::{Config, CorePlan};
 
-/// Returns a sentence for each setting of this process that costs the node time or connections.
+/// Returns one sentence for each process setting that slows the node down or limits its connections.
 pub(super) fn of(config: &Config, plan: &CorePlan) -> Vec<String> {
     let mut advice = Vec::new();
     if matches!(rustix::thread::transparent_huge_pages_are_disabled(), Ok(false)) {

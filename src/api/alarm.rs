@@ -1,4 +1,4 @@
-//! Runs small jobs of the engine's handles at a later time, on one thread for the whole engine.
+//! Runs small delayed jobs for the engine's handles, on one thread per engine.
 
 #![expect(clippy::disallowed_methods, reason = "driver: a thread that sleeps")]
 
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Clones run their jobs on the same thread, which ends with the last of them.
+/// All clones share one thread, which exits when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Alarm(mpsc::Sender<(Instant, Job)>);
 

@@ -23,13 +23,13 @@ const RETRY: Duration = Duration::from_millis(20);
 /// Where to begin to read a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Start {
-    /// The first record that is left.
+    /// The oldest retained record.
     Earliest,
-    /// Only records that are written from now on. On another node, that is when the consumer's request arrives.
+    /// Only records written from now on. For a remote leader, "now" is when it receives the consumer's request.
     Latest,
     /// The record with this offset.
     Offset(u64),
-    /// The first record that is at least this new, in ms since 1970.
+    /// The first record at or after this timestamp, in ms since 1970.
     TimestampMs(i64),
 }
 
@@ -69,7 +69,7 @@ impl ConsumerBuilder {
         self.open_in(State::Starting(start), State::Starting(Start::Earliest))
     }
 
-    /// Opens a consumer that reads only the partitions that it is told to [`Consumer::seek`].
+    /// Opens a consumer whose partitions are all paused; [`Consumer::seek`] starts reading a partition.
     pub(super) fn open_resting(self) -> Result<Consumer> {
         self.open_in(State::Resting, State::Resting)
     }
@@ -129,26 +129,27 @@ impl Owner for Signal {
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// It is not known yet at which offset to begin.
+    /// The start offset is not resolved yet.
     Starting(Start),
-    /// The first record of this time is looked for. If there is none, reading begins where the log ended before.
+    /// Looking up the offset for `timestamp_ms`. If no record matches, reading starts at `end`, the
+    /// log's end before the lookup.
     Searching { timestamp_ms: i64, end: Offset },
-    /// This offset is the next one to read.
+    /// The next offset to read.
     At(Offset),
-    /// The partition is not read.
+    /// The partition is paused.
     Resting,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Lane {
     state: State,
-    /// The number of [`Consumer::seek`]s. Answers to questions from before the last one are ignored.
+    /// Counts [`Consumer::seek`] calls, so that responses to requests from before the latest seek can be ignored.
     changes: u32,
 }
 
-/// Reads the records of one topic. Records of a partition come in order, and only once they cannot be lost any more.
+/// Reads the records of one topic. Each partition's records arrive in order, and only once they are committed.
 ///
-/// When records were deleted before they were read, reading goes on with the first one that is left.
+/// If records are deleted before they are read, the consumer skips to the oldest retained record.
 pub struct Consumer {
     site: Arc<Site>,
     topic: String,
@@ -157,13 +158,13 @@ pub struct Consumer {
     inbox: Arc<Inbox>,
     signal: Arc<Signal>,
     lanes: Vec<Lane>,
-    /// Partitions to ask for their next records.
+    /// Partitions to fetch from next.
     todo: Vec<usize>,
     ready: VecDeque<Result<Records>>,
     /// The error that every call gets once the topic is deleted.
     deleted: Option<Error>,
     bytes_max: u32,
-    /// The state in which partitions begin that are added to the topic.
+    /// The initial state of partitions that are added to the topic later.
     state_of_new: State,
 }
 
@@ -180,7 +181,7 @@ impl Consumer {
         Next(self)
     }
 
-    /// Goes on elsewhere in a partition. Records that were read ahead are dropped.
+    /// Moves the read position of a partition. Prefetched records are dropped.
     ///
     /// # Errors
     /// When there is no such partition.
@@ -188,7 +189,7 @@ impl Consumer {
         self.change(partition, State::Starting(to))
     }
 
-    /// Begins to read a partition that a coordinator has assigned. This node may not have heard of it yet.
+    /// Starts reading a partition assigned by the coordinator. The partition may not be in this node's metadata yet.
     pub(super) fn take(&mut self, partition: u32, from: Start) -> Result<()> {
         let count = self.lanes.len().max(partition as usize + 1);
         self.lanes.resize(count, Lane { state: self.state_of_new, changes: 0 });
@@ -214,7 +215,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Takes up partitions that were added to the topic, from their first record on.
+    /// Picks up partitions that were added to the topic, starting at their first record.
     fn grow(&mut self) {
         for index in self.lanes.len()..self.site.partitions(&self.topic) {
             self.lanes.push(Lane { state: self.state_of_new, changes: 0 });
@@ -254,7 +255,7 @@ impl Consumer {
         }
     }
 
-    /// Asks for the next records of a partition, or first for the offset at which to begin.
+    /// Requests a partition's next records, or its start offset if that is still unresolved.
     fn ask(&mut self, index: usize) {
         let Lane { state, changes } = &mut self.lanes[index];
         let partition = u32::try_from(index).expect("partitions are few");
@@ -290,7 +291,7 @@ impl Consumer {
         }
     }
 
-    /// Looks at a partition again after a pause, as if its shard had said that there is something to read.
+    /// Retries a partition after a backoff, as if its shard had reported it readable.
     fn later(&self, token: Token) {
         let inbox = Arc::clone(&self.inbox);
         self.site.alarm().after(RETRY, move || {

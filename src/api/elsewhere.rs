@@ -1,4 +1,4 @@
-//! Operations on partitions that other nodes lead: a thread for each such node speaks to its Kafka port.
+//! Operations on partitions that other nodes lead. One thread per remote node sends them to its Kafka port.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, Pa
 use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 
-/// The last version of Produce and Fetch that names topics instead of their ids.
+/// The last version of Produce and Fetch that identifies topics by name instead of id.
 const BY_NAME: i16 = 12;
-/// How long another node may take to answer.
+/// Timeout for a request to another node.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a read waits at the other node for records.
 const READ_WAIT_MS: i32 = 250;
@@ -34,7 +34,7 @@ pub(super) struct Job {
     pub op: Op,
 }
 
-/// The way to one other node. Its thread ends when this is dropped.
+/// A link to one remote node. Dropping the link ends its thread.
 pub(super) struct Link {
     address: String,
     jobs: mpsc::Sender<Job>,
@@ -212,7 +212,7 @@ fn index(partition: PartitionIndex) -> i32 {
     i32::try_from(partition.0).unwrap_or(i32::MAX)
 }
 
-/// Splits the records of an answer into batches, as a shard returns them. The last one may be cut.
+/// Splits the records of a Fetch response into batches, as a shard returns them. Drops a truncated last batch.
 fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     let high_watermark = Offset::from_wire(told.high_watermark).unwrap_or_default();
     let log_start = Offset::from_wire(told.log_start_offset).unwrap_or_default();
@@ -230,14 +230,15 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     Ok(ReadOut { high_watermark, log_start, records, watching: true, nearer: None })
 }
 
-/// Translates the error code of a read. A full disk and a failed one share a code, and only the latter fails reads.
+/// Translates the error code of a read. `StorageFull` and `StorageFailed` share a code, but only `StorageFailed`
+/// applies to reads.
 fn check_read(code: i16) -> Result<(), PartitionError> {
     check(code).map_err(|error| {
         if error == PartitionError::StorageFull { PartitionError::StorageFailed } else { error }
     })
 }
 
-/// Translates an error code back into the error of the partition for which the node answers with it.
+/// Maps a Kafka error code back to the partition error that produces it.
 fn check(code: i16) -> Result<(), PartitionError> {
     use PartitionError as E;
     const ERRORS: [PartitionError; 15] = [

@@ -1,4 +1,4 @@
-//! What happens in the cluster, as the node of this program hears of it.
+//! Cluster events, as observed by the embedded node.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -19,9 +19,9 @@ use crate::metadata::image::{Image, Topic};
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the fields of a change name themselves")]
 pub enum Event {
-    /// Another node leads the partition, or the same one in a new epoch, or none.
+    /// The partition has a new leader, a new leader epoch, or no leader.
     LeaderChanged { topic: Arc<str>, partition: u32, leader: Option<NodeId>, epoch: u32 },
-    /// Other replicas of the partition are in sync than before.
+    /// The partition's set of in-sync replicas changed.
     IsrChanged { topic: Arc<str>, partition: u32, isr: Vec<NodeId> },
     /// There is a new topic.
     TopicCreated { topic: Arc<str> },
@@ -29,12 +29,12 @@ pub enum Event {
     TopicDeleted { topic: Arc<str> },
     /// The node died, stopped, or was removed.
     NodeLeft { node: NodeId },
-    /// The node serves, for the first time or again.
+    /// The node started or resumed serving.
     NodeCame { node: NodeId },
 }
 
-/// The changes in the cluster from the time on at which this was made. Who looks rarely is told what is different by then, and
-/// not what came and went meanwhile, so nothing piles up.
+/// A stream of the cluster changes since its creation. A slow reader gets only the net difference and misses transient
+/// changes, so events do not pile up.
 pub struct Events {
     images: watch::Receiver<Arc<Image>>,
     seen: Arc<Image>,
@@ -104,7 +104,7 @@ impl Future for NextChange<'_> {
     }
 }
 
-/// Calls `tell` with everything that differs between two states of the cluster. Topics that are the same take no time.
+/// Calls `tell` for each difference between two metadata images. Unchanged topics are skipped.
 fn differences(old: &Image, new: &Image, mut tell: impl FnMut(Event)) {
     for (id, info) in &new.nodes {
         if !info.fenced && !old.serves(*id) {

@@ -1,4 +1,4 @@
-//! The answers to a handle's operations, on their way from the threads of the engine to those of the program.
+//! Carries the responses to a handle's operations from the engine's threads to the program's threads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -7,13 +7,13 @@ use crossbeam_queue::SegQueue;
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::reactor::outside::Answers;
 
-/// Who handles the answers in an [`Inbox`].
+/// Handles the responses in an [`Inbox`].
 pub(super) trait Owner: Send + Sync {
-    /// There are new answers, or none will come any more. This is called on the shard's thread and must not wait.
+    /// Called when responses arrive, or when no more will arrive. Runs on the shard's thread and must not block.
     fn on_answers(&self);
 }
 
-/// The answers to one handle's operations, until the handle looks at them.
+/// Queues the responses to one handle's operations until the handle processes them.
 pub(super) struct Inbox {
     answers: SegQueue<(Token, Answer)>,
     has_ended: AtomicBool,
@@ -33,7 +33,7 @@ impl Inbox {
         self.answers.is_empty()
     }
 
-    /// Whether a shard of the node has ended, so that answers may be missing for ever.
+    /// Whether a shard has stopped, so that some responses may never arrive.
     pub fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::SeqCst)
     }

@@ -18,7 +18,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Everything that takes time can be awaited in any async runtime, or waited for by a plain thread.
+//! Every asynchronous operation can be awaited in any async runtime, or blocked on by a plain thread.
 //!
 //! A broker with a protocol of its own implements [`highwater_shards::front::Front`], and adds it with
 //! [`Config::serve`](crate::Config::serve).
@@ -79,7 +79,7 @@ impl EngineBuilder {
         Self::default()
     }
 
-    /// Sets the folder with everything that the node stores.
+    /// Sets the data directory, which holds everything that the node stores.
     #[must_use]
     pub fn data_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.settings.push(setting("storage.data_dir", path.into().display().to_string()));
@@ -110,7 +110,7 @@ impl EngineBuilder {
     }
 }
 
-/// What an engine can be started with: a [`Config`] that the program has made, or one that was [`load`]ed.
+/// A configuration to start an engine with: a [`Config`] built by the program, or the result of [`load`].
 pub trait Settings {
     /// Checks the configuration as a whole.
     ///
@@ -118,7 +118,7 @@ pub trait Settings {
     /// When a value is not valid, or values contradict each other.
     fn checked(self) -> Result<Loaded, Failure>;
 
-    /// Returns what the program puts on the node's cores.
+    /// Returns the program's extensions that run on the node's cores.
     fn on_cores(&self) -> OnCores {
         OnCores::default()
     }
@@ -248,23 +248,22 @@ impl Engine {
         })
     }
 
-    /// Begins a [`Producer`] of records for a topic.
+    /// Returns a builder for a [`Producer`] that writes to `topic`.
     pub fn producer(&self, topic: &str) -> ProducerBuilder {
         ProducerBuilder::new(&self.site, topic)
     }
 
-    /// Begins a [`Consumer`] of the records of a topic.
+    /// Returns a builder for a [`Consumer`] that reads `topic`.
     pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
         ConsumerBuilder::new(&self.site, topic)
     }
 
-    /// Begins to join a [`Group`], whose members share the partitions of a topic.
+    /// Returns a builder for joining a [`Group`], whose members share the partitions of `topic`.
     pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
         GroupBuilder::new(&self.site, group, topic)
     }
 
-    /// Returns the way to the program's state on the node's cores, if it was started with such state
-    /// ([`Config::resident`]).
+    /// Returns a handle for calling the program's per-core state, if the node was started with [`Config::resident`].
     pub fn resident<R: Resident>(&self) -> Option<Calls<R>> {
         Calls::new(&self.site, self.resident.as_deref()?)
     }
@@ -274,7 +273,7 @@ impl Engine {
         Events::new(&self.site)
     }
 
-    /// Returns what this process should set for the node, one sentence each. The `highwater` program does all of it.
+    /// Returns recommended process settings, one sentence each. The `highwater` binary applies all of them.
     pub fn advice(&self) -> &[String] {
         &self.advice
     }

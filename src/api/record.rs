@@ -46,14 +46,14 @@ impl<'a> Record<'a> {
         self
     }
 
-    /// Chooses the partition. Otherwise the key does, and records without a key go to all partitions in turn.
+    /// Sets the partition. By default the key determines it, and records without a key rotate over all partitions.
     #[must_use]
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// Sets the time of the record, in ms since 1970. Otherwise it is now.
+    /// Sets the record's timestamp, in ms since 1970. The default is the current time.
     #[must_use]
     pub fn timestamp_ms(mut self, timestamp_ms: i64) -> Self {
         self.timestamp_ms = Some(timestamp_ms);
@@ -66,7 +66,7 @@ impl<'a> Record<'a> {
         self.key.map_or(0, <[u8]>::len) + self.value.map_or(0, <[u8]>::len) + headers.sum::<usize>() + 32
     }
 
-    /// Adds the record to a batch. `now_ms` is its time unless it has one.
+    /// Adds the record to a batch. `now_ms` is the default timestamp.
     pub(super) fn write(&self, batch: &mut BatchWriter, now_ms: i64) {
         batch.push(self.timestamp_ms.unwrap_or(now_ms), self.key, self.value, &self.headers);
     }
@@ -104,13 +104,13 @@ impl OwnedRecord {
     }
 }
 
-/// Records of one partition that a consumer read together. They share the memory that the log keeps.
+/// Records from one read of one partition. They share memory with the log.
 #[derive(Clone)]
 pub struct Records {
     partition: u32,
     /// Each batch with its decompressed records.
     batches: Vec<(BatchHeader, Bytes)>,
-    /// Records before this offset were not asked for.
+    /// The requested start offset; the first batch may also hold earlier records.
     from: Offset,
     /// The offset after the last record.
     pub(super) next: Offset,
@@ -123,7 +123,7 @@ impl fmt::Debug for Records {
 }
 
 impl Records {
-    /// Takes over batches as the log returns them.
+    /// Wraps the batches returned by a log read.
     pub(super) fn new(partition: u32, from: Offset, stored: Vec<Bytes>) -> Result<Self> {
         let damaged = |why: String| {
             Error::new(
@@ -154,7 +154,7 @@ impl Records {
         self.partition
     }
 
-    /// Returns the offset after the last of these records, from which to read on.
+    /// Returns the offset after the last record, where the next read starts.
     pub fn next_offset(&self) -> u64 {
         self.next.0
     }
@@ -207,12 +207,12 @@ impl<'a> Read<'a> {
         self.partition
     }
 
-    /// Returns the record's number in its partition.
+    /// Returns the record's offset in its partition.
     pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Returns the time of the record, in ms since 1970.
+    /// Returns the record's timestamp, in ms since 1970.
     pub fn timestamp_ms(&self) -> i64 {
         self.timestamp_ms
     }

@@ -1,5 +1,5 @@
-//! The ways from a handle to the leaders of partitions: to the shards of this node without a socket, and to
-//! other nodes over their Kafka port.
+//! Routes a handle's operations to partition leaders: to local shards without a socket, and to other
+//! nodes over their Kafka port.
 
 #![expect(clippy::disallowed_types, reason = "driver: several threads may open a way to the same node")]
 
@@ -19,11 +19,11 @@ use crate::metadata::image::Topic;
 /// Sends the operations of one handle on one topic.
 pub(super) struct Roads {
     topic: Arc<str>,
-    /// A topic that is created again under the same name has another id, and other offsets.
+    /// Distinguishes the topic from a recreated topic of the same name, which has different offsets.
     id: TopicId,
     site: Arc<Site>,
     inbox: Arc<Inbox>,
-    /// One for each shard of this node.
+    /// One channel to each local shard.
     here: Vec<Visitor>,
     elsewhere: Mutex<BTreeMap<NodeId, Link>>,
 }
@@ -41,7 +41,7 @@ impl Roads {
         }
     }
 
-    /// Sends an operation to the leader of a partition. Returns `false` if nobody leads it now.
+    /// Sends an operation to the leader of a partition. Returns `false` if the partition has no leader.
     ///
     /// # Errors
     /// When the topic was deleted.

@@ -1,4 +1,4 @@
-//! Protocols of the program's own, served by the shards of a whole node.
+//! Custom protocols of the embedding program, served by the shards of a full node.
 
 use std::any::Any;
 use std::fmt;
@@ -19,14 +19,14 @@ use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::runtime::fronts::Protocol;
 
-/// A [`Config`] with what the program puts on the node's cores. [`Engine::start`](super::Engine::start) takes it.
+/// A [`Config`] plus the program's per-core extensions. Pass it to [`Engine::start`](super::Engine::start).
 #[derive(Clone)]
 pub struct Serving {
     config: Config,
     on_cores: OnCores,
 }
 
-/// What the program puts on the cores of a node.
+/// The program's extensions that run on a node's cores.
 #[derive(Clone, Default)]
 pub struct OnCores {
     protocols: Vec<Protocol>,
@@ -40,16 +40,16 @@ impl fmt::Debug for Serving {
     }
 }
 
-/// The calls that wait for the program's state, whose type [`Engine::resident`](super::Engine::resident) knows.
+/// The residents' call queues, type-erased. [`Engine::resident`](super::Engine::resident) downcasts them.
 pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
 
-/// Makes the state of the program for a node with so many shards.
+/// Prepares the residents for a node with the given number of shards.
 type Prepare = Arc<dyn Fn(&Config, usize) -> std::io::Result<(Waiting, Protocol)> + Send + Sync>;
 
 impl Config {
-    /// Serves a protocol of the program's own at this address, on the cores that own the partitions. `make` is called once on
-    /// each of them. Kafka clients keep the address of the configuration. With port 0 the system chooses one, which
-    /// [`Addresses::protocols`](crate::runtime::boot::Addresses::protocols) names.
+    /// Serves a custom protocol at `address`, on the cores that own the partitions. `make` is called
+    /// once per shard. Kafka clients still use the configured address. With port 0 the OS picks a port,
+    /// which [`Addresses::protocols`](crate::runtime::boot::Addresses::protocols) reports.
     pub fn serve<F>(self, address: SocketAddr, make: impl Fn(ShardId) -> F + Send + Sync + 'static) -> Serving
     where
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
@@ -57,8 +57,8 @@ impl Config {
         Serving { config: self, on_cores: OnCores::default() }.serve(address, make)
     }
 
-    /// Puts state of the program beside its partitions: one [`Resident`] for each shard, made by `make` on the shard's thread.
-    /// A node has one kind of them.
+    /// Colocates application state with its partitions: `make` creates one [`Resident`] per shard, on the shard's
+    /// thread. A node has only one resident type.
     pub fn resident<R: Resident>(self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Serving {
         Serving { config: self, on_cores: OnCores::default() }.resident(make)
     }
@@ -107,7 +107,7 @@ impl Config {
 }
 
 impl Serving {
-    /// Serves one more protocol. There can be a hundred.
+    /// Serves an additional protocol. A node supports up to 100.
     #[must_use]
     pub fn serve<F>(
         mut self,
@@ -121,7 +121,7 @@ impl Serving {
         self
     }
 
-    /// Does the same as [`Config::resident`]. The last one counts.
+    /// Like [`Config::resident`]. Replaces any resident that was set earlier.
     #[must_use]
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);
@@ -143,7 +143,7 @@ impl Serving {
 }
 
 impl OnCores {
-    /// Returns what each of so many shards runs, and the calls that wait for the program's state.
+    /// Returns the protocols that each shard runs, and the residents' call queues.
     pub(super) fn prepare(
         &self,
         config: &Config,
@@ -193,7 +193,7 @@ mod tests {
 
     #[derive(Default)]
     struct Session {
-        /// What came after the last whole line.
+        /// The bytes received after the last complete line.
         rest: Vec<u8>,
         open: usize,
         offsets: VecDeque<u64>,

@@ -1,4 +1,4 @@
-//! What all handles of one engine share.
+//! The state shared by all handles of one engine.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -51,7 +51,7 @@ impl Site {
         self.images.has_changed().is_err()
     }
 
-    /// Returns where Kafka clients reach the nodes of the cluster, this one first.
+    /// Returns the Kafka addresses of the cluster's nodes, the local node first.
     pub fn nodes(&self) -> impl Iterator<Item = String> + use<> {
         let image = self.image();
         let mut nodes: Vec<_> =
@@ -60,7 +60,7 @@ impl Site {
         nodes.into_iter().map(|(_, info)| format!("{}:{}", info.client.host, info.client.port))
     }
 
-    /// Returns how many partitions a topic has, which may grow.
+    /// Returns a topic's current partition count, which may grow.
     pub fn partitions(&self, topic: &str) -> usize {
         self.image().topic(topic).map_or(0, |topic| topic.partitions.len())
     }
@@ -73,7 +73,7 @@ impl Site {
         }
     }
 
-    /// Waits until this node knows a topic with a leader for each of its partitions.
+    /// Waits until the local metadata contains the topic and each of its partitions has a leader.
     pub async fn topic_is_ready(&self, name: &str) -> Result<()> {
         let mut images = self.images.clone();
         let is_ready = |image: &Arc<Image>| {

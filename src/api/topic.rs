@@ -1,4 +1,4 @@
-//! Topics as a program creates them.
+//! The builder for new topics.
 
 use crate::metadata::request::NewTopic;
 
@@ -7,19 +7,19 @@ use crate::metadata::request::NewTopic;
 pub struct Topic(pub(super) NewTopic);
 
 impl Topic {
-    /// Returns a topic with the settings of the configuration.
+    /// Returns a topic with the configured default settings.
     pub fn new(name: impl Into<String>) -> Self {
         Self(NewTopic { name: name.into(), ..Default::default() })
     }
 
-    /// Sets the number of partitions. The default is that of the configuration.
+    /// Sets the number of partitions, overriding the configured default.
     #[must_use]
     pub fn partitions(mut self, partitions: u32) -> Self {
         self.0.partitions = Some(partitions);
         self
     }
 
-    /// Sets the number of replicas of each partition. The default is that of the configuration.
+    /// Sets the replication factor, overriding the configured default.
     #[must_use]
     pub fn replicas(mut self, replicas: u16) -> Self {
         self.0.replication_factor = Some(replicas);

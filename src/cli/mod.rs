@@ -22,8 +22,7 @@ use crate::config::{
 use crate::error::{ExitStatus, Failure};
 pub use crate::runtime::boot::plan_cores;
 
-/// Maximum number of bytes that are read from a configuration file. It is
-/// one more than a configuration may have, so that a longer file is noticed.
+/// Maximum number of bytes read from a configuration file: the size limit plus one, to detect oversized files.
 const READ_BYTES_MAX: u64 = FILE_BYTES_MAX as u64 + 1;
 
 /// The command line of `highwater`. Without a subcommand, it takes the arguments of `serve`.

@@ -1,7 +1,7 @@
-//! One group of the classic protocol: who is a member, and how its rebalances go.
+//! One group of the classic protocol: its membership and rebalances.
 //!
-//! Pure. In a rebalance all members join again, and one of them, the leader, gets the subscriptions of all. It computes
-//! the assignments and sends them with its Sync. They are stored in the metadata log before any member hears of them.
+//! Pure. In a rebalance all members rejoin, and the group leader receives every subscription. The leader computes the
+//! assignments and sends them in its SyncGroup. They are stored in the metadata log before any member receives them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,12 +16,12 @@ use highwater_metadata::groups::request::{
 };
 use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 
-/// The range of session timeouts that members may ask for.
+/// The allowed range of session timeouts.
 const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
-/// The shortest rebalance timeout. A group of absent static members repeats its wait, which must take some time.
+/// Minimum rebalance timeout. It must be nonzero, because a group of absent static members keeps restarting it.
 const REBALANCE_MIN: Duration = Duration::from_millis(10);
-/// What is allowed for a member in the metadata log, besides its subscription and assignment.
+/// Bytes budgeted per member in the metadata log, excluding its subscription and assignment.
 const MEMBER_BYTES: usize = 400;
 /// How long a new member may wait for its first rebalance to end.
 const NEW_MEMBER_MAX: Duration = Duration::from_secs(5 * 60);
@@ -36,13 +36,13 @@ pub struct Group {
     members: BTreeMap<String, Member>,
     /// The present member id of each static member, by instance id.
     statics: BTreeMap<String, String>,
-    /// Ids that were given to new members which have not joined with them yet, each with its expiry.
+    /// Pending member ids (issued to new members, but not yet used to join), each with its expiry.
     promised: BTreeMap<String, Instant>,
-    /// The time until which all members must have sent a Sync, unless they have.
+    /// The deadline for all members to send SyncGroup; `None` once they all have.
     sync_until: Option<Instant>,
     /// When the group became empty, in ms since the epoch.
     since_ms: i64,
-    /// States that are to be stored in the metadata log, oldest first, each with what follows then.
+    /// States to store in the metadata log, oldest first, each with its follow-up action.
     stores: VecDeque<(ClassicGroup, Then)>,
 }
 
@@ -50,8 +50,8 @@ pub struct Group {
 enum Phase {
     #[default]
     Empty,
-    /// The members join. In the first rebalance, `first` is how much longer it may wait for
-    /// further members after `until`, and `has_newcomer` whether one came since the last wait began.
+    /// Waiting for members to join. In the initial rebalance, `first` is how far the wait may be extended past `until`,
+    /// and `has_newcomer` is whether a new member joined during the current wait.
     Joining {
         until: Instant,
         first: Option<Duration>,
@@ -81,13 +81,13 @@ struct Member {
     expires: Instant,
 }
 
-/// What follows once a state is stored.
+/// The action to take once a state is stored.
 #[derive(Debug)]
 enum Then {
     Nothing,
     /// The members get the stored assignments.
     Assign,
-    /// A static member that came back hears the present generation.
+    /// A rejoining static member gets a JoinGroup response with the current generation.
     Answer(AskId, Box<Joined>),
 }
 
@@ -97,7 +97,7 @@ impl Member {
         found.map(|(_, subscription)| subscription.clone()).unwrap_or_default()
     }
 
-    /// Whether the member keeps its session without heartbeats, because it waits for an answer.
+    /// Whether the member's session stays alive without heartbeats, because its JoinGroup or SyncGroup is pending.
     fn waits(&self) -> bool {
         !self.is_new && (self.joining.is_some() || self.syncing.is_some())
     }
@@ -111,13 +111,13 @@ fn ms_of(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
 
-/// Whether a member asks for a session that it may have.
+/// Whether the requested session timeout is in the allowed range.
 pub fn has_valid_session(join: &Join) -> bool {
     (SESSION_MIN..=SESSION_MAX).contains(&ms(join.session_timeout_ms))
 }
 
 impl Group {
-    /// Takes over a group from its stored state. All sessions begin anew, at `from`.
+    /// Restores a group from its stored state. All session timeouts restart at `from`.
     pub fn restored(from: Instant, stored: &ClassicGroup) -> Self {
         let mut group = Self {
             phase: if stored.members.is_empty() { Phase::Empty } else { Phase::Stable },
@@ -150,7 +150,7 @@ impl Group {
         group
     }
 
-    /// Begins with the members of a group that had the consumer protocol. They all have to join again.
+    /// Creates a group converted from the consumer protocol. All members must rejoin.
     pub fn converted(cx: &mut Cx<'_>, from: &ClassicGroup) -> Self {
         let mut group = Self::restored(cx.now, from);
         group.stores.push_back((from.clone(), Then::Nothing));
@@ -158,7 +158,7 @@ impl Group {
         group
     }
 
-    /// Returns the group's members with what they subscribe to now, so that it can be converted.
+    /// Returns the group with its members' current subscriptions, for conversion to the consumer protocol.
     pub fn to_convert(&self) -> ClassicGroup {
         let protocol = self.select_protocol();
         let mut stored = self.to_stored();
@@ -212,12 +212,12 @@ impl Group {
         Described { state: self.state(), protocol_type: self.protocol_type.clone(), protocol, members }
     }
 
-    /// Returns the subscriptions of a stable group, to find out to which topics it is subscribed.
+    /// Returns the encoded subscriptions of a stable group, which list its topics.
     pub fn subscriptions(&self) -> impl Iterator<Item = Bytes> + '_ {
         self.members.values().map(|member| member.subscription(&self.protocol))
     }
 
-    /// Checks that a caller is a member, and not one that another has replaced.
+    /// Checks that the caller is a member and has not been fenced by a newer instance.
     fn check_member(&self, member: &str, instance: Option<&String>) -> Result<(), GroupError> {
         if let Some(instance) = instance {
             let known = self.statics.get(instance).ok_or(GroupError::UnknownMember)?;
@@ -293,7 +293,7 @@ impl Group {
         Ok(())
     }
 
-    /// Refuses a member with which the group could not be stored any more. Ids that were promised count too.
+    /// Rejects a member that would make the group too large to store. Pending member ids count towards the size.
     fn weigh(&self, join: &Join) -> Result<(), GroupError> {
         let subscriptions = |protocols: &[(String, Bytes)]| -> usize {
             protocols.iter().map(|(_, subscription)| subscription.len()).max().unwrap_or(0) + MEMBER_BYTES
@@ -326,7 +326,7 @@ impl Group {
         self.go_on(cx);
     }
 
-    /// Notes what a member says about itself in its Join, which then waits for the end of the rebalance.
+    /// Updates a member from its JoinGroup request, and holds the request until the rebalance ends.
     fn update(&mut self, cx: &mut Cx<'_>, ask: AskId, join: &Join, id: &str) {
         let member = self.members.get_mut(id).expect("the caller found or added it");
         member.client_id.clone_from(&join.client_id);
@@ -339,7 +339,7 @@ impl Group {
         }
     }
 
-    /// Gives a static member that has restarted a new id. The process that had the old one is fenced.
+    /// Gives a restarted static member a new member id, and fences the process with the old id.
     fn replace(&mut self, cx: &mut Cx<'_>, ask: AskId, join: &Join, old: &str, id: String) {
         let mut member = self.members.remove(old).expect("a static id names a member");
         if let Some((waiting, _)) = member.joining.take() {
@@ -371,7 +371,7 @@ impl Group {
         self.stores.push_back((stored, Then::Answer(ask, Box::new(joined))));
     }
 
-    /// Returns the present generation as the member hears it.
+    /// Returns the JoinGroup response for `member` in the current generation.
     fn joined(&self, member: &str) -> Joined {
         let is_leader = member == self.leader;
         let joined = |(id, m): (&String, &Member)| JoinedMember {
@@ -390,7 +390,7 @@ impl Group {
         }
     }
 
-    /// Begins a rebalance, or ends the present one if all members have joined.
+    /// Starts a rebalance, or completes the current join phase if all members have joined.
     fn go_on(&mut self, cx: &mut Cx<'_>) {
         match self.phase {
             Phase::Joining { .. } => {}
@@ -612,7 +612,7 @@ impl Group {
         }
     }
 
-    /// Ends the present rebalance if nobody is missing any more.
+    /// Completes the current join phase if all members have joined.
     fn go_on_joining(&mut self, cx: &mut Cx<'_>) {
         if let Phase::Joining { .. } = self.phase {
             self.go_on(cx);
@@ -644,7 +644,7 @@ impl Group {
         members.chain(self.promised.values().copied()).chain(phase).chain(self.sync_until).min()
     }
 
-    /// Does what is due. Returns the members that are removed because they were silent for too long.
+    /// Handles expired deadlines. Returns the members removed for missing their session or SyncGroup deadline.
     pub fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<String> {
         let now = cx.now;
         let promised = self.promised.len();
@@ -680,7 +680,7 @@ impl Group {
         self.stores.front().map(|(stored, _)| stored)
     }
 
-    /// Goes on after the state that [`Self::to_store`] returned was stored or refused.
+    /// Continues after the state from [`Self::to_store`] was stored or rejected.
     pub fn on_stored(&mut self, cx: &mut Cx<'_>, result: Result<(), GroupError>) {
         let (stored, then) = self.stores.pop_front().expect("a state was to be stored");
         match (then, result) {
@@ -715,7 +715,7 @@ impl Group {
         }
     }
 
-    /// Refuses all requests that wait, because another node coordinates the group now.
+    /// Fails all pending requests, because another node now coordinates the group.
     pub fn give_up(&mut self, cx: &mut Cx<'_>, error: GroupError) {
         for (id, member) in &mut self.members {
             if let Some((ask, _)) = member.joining.take() {
@@ -735,7 +735,7 @@ fn refuse_join(cx: &mut Cx<'_>, ask: AskId, error: GroupError, member: String) {
     cx.replies.push((ask, GroupReply::Join(Err(JoinRefused { error, member }))));
 }
 
-/// Draws the id of a new member. It begins with a name that people know: the instance's or the client's.
+/// Generates a random member id with a recognizable prefix: the instance id or client id.
 pub fn new_id(draw: &mut dyn Draw, name: &str) -> String {
     let hex = format!("{:032x}", draw.draw());
     format!("{name:.255}-{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])

@@ -1,6 +1,6 @@
-//! Converts a live group from one protocol to the other, while its members go on (KIP-848).
+//! Converts a live group between the classic and consumer protocols, without stopping its members (KIP-848).
 //!
-//! Pure. A group has the consumer protocol as long as one of its members has it.
+//! Pure. A group uses the consumer protocol as long as at least one member does.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use highwater_metadata::groups::consumer::{
 use highwater_metadata::groups::{CONSUMER, ClassicGroup, ClassicMember};
 use highwater_metadata::image::Image;
 
-/// Finds partitions by the names of their topics. Those that do not exist any more are left out.
+/// Resolves topic names to ids, and omits partitions that no longer exist.
 pub fn partitions_of(image: &Image, named: &Named) -> Partitions {
     let mut partitions = Partitions::new();
     for (name, indexes) in named {
@@ -35,8 +35,8 @@ pub fn encode(image: &Image, subscription: &[u8], partitions: &Partitions) -> By
     encode_assignment(&Subscription::decode(subscription).unwrap_or_default(), &named.collect())
 }
 
-/// Converts a group so that a member with the consumer protocol can join. Returns `None` if its members are not
-/// consumers, or if an assignor of their own has told them more than their partitions.
+/// Converts a group so that a consumer-protocol member can join. Returns `None` if its members are not consumers, or if
+/// a client-side assignor attached user data to their assignments.
 pub fn to_consumer(image: &Image, group: &ClassicGroup) -> Option<ConsumerGroup> {
     if group.protocol_type != CONSUMER {
         return None;

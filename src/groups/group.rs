@@ -1,6 +1,6 @@
 //! A group with either protocol, and its conversion from one to the other.
 //!
-//! Pure. An empty group takes the protocol of whoever comes first.
+//! Pure. An empty group adopts the protocol of the first member to join.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ impl Default for Group {
 }
 
 impl Group {
-    /// Takes over a group from its stored state. All sessions begin anew, at `from`.
+    /// Restores a group from its stored state. All session timeouts restart at `from`.
     pub fn restored(from: Instant, stored: &StoredGroup) -> Self {
         match stored {
             StoredGroup::Classic(stored) => Self::Classic(classic::Group::restored(from, stored)),
@@ -87,7 +87,7 @@ impl Group {
         }
     }
 
-    /// Returns what a group with the classic protocol looks like.
+    /// Describes the group if it uses the classic protocol.
     pub fn describe(&self) -> Option<Described> {
         match self {
             Self::Classic(group) => Some(group.describe()),
@@ -95,7 +95,7 @@ impl Group {
         }
     }
 
-    /// Returns what a group with the consumer protocol looks like.
+    /// Describes the group if it uses the consumer protocol.
     pub fn describe_consumers(&self) -> Option<DescribedConsumers> {
         match self {
             Self::Classic(_) => None,
@@ -103,7 +103,7 @@ impl Group {
         }
     }
 
-    /// Returns the topics to which the members are subscribed, or `None` if they are not Kafka's consumers.
+    /// Returns the subscribed topics, or `None` if the members are not Kafka consumers.
     pub fn subscribed(&self, image: &Image) -> Option<BTreeSet<String>> {
         match self {
             Self::Consumer(group) => Some(group.subscribed(image)),
@@ -176,7 +176,7 @@ impl Group {
         self.look_whether_classic(cx);
     }
 
-    /// Converts the group if its last member with the consumer protocol has gone. The others rebalance.
+    /// Converts the group to the classic protocol once only classic members remain. Those members then rebalance.
     fn look_whether_classic(&mut self, cx: &mut Cx<'_>) {
         if let Self::Consumer(group) = self
             && group.is_classic()
@@ -201,7 +201,7 @@ impl Group {
         }
     }
 
-    /// Checks a member that asks for committed offsets.
+    /// Validates the member that sent an OffsetFetch request.
     pub fn check_fetch(&self, member: &str, epoch: i32) -> Result<(), GroupError> {
         match self {
             Self::Classic(_) => Ok(()),
@@ -217,7 +217,7 @@ impl Group {
         }
     }
 
-    /// Does what is due. Returns the members that are removed.
+    /// Handles expired deadlines. Returns the removed members.
     pub fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<String> {
         let removed = match self {
             Self::Classic(group) => group.on_timeout(cx),
@@ -234,7 +234,7 @@ impl Group {
         }
     }
 
-    /// Returns what is to be stored next.
+    /// Returns the next update to store in the metadata log.
     pub fn to_store(&self) -> Option<GroupUpdate> {
         match self {
             Self::Classic(group) => group.to_store().cloned().map(GroupUpdate::Classic),
@@ -242,14 +242,14 @@ impl Group {
         }
     }
 
-    /// Notes that what [`Self::to_store`] returned is being stored.
+    /// Marks the update from [`Self::to_store`] as in flight.
     pub fn on_storing(&mut self) {
         if let Self::Consumer(group) = self {
             group.on_storing();
         }
     }
 
-    /// Goes on after it was stored or refused.
+    /// Continues after the in-flight update was stored or rejected.
     pub fn on_stored(&mut self, cx: &mut Cx<'_>, result: Result<(), GroupError>) {
         match self {
             Self::Classic(group) => group.on_stored(cx, result),
@@ -257,14 +257,14 @@ impl Group {
         }
     }
 
-    /// Notes that it could not be stored and is to be stored again.
+    /// Marks the in-flight update as failed, so that it is retried.
     pub fn on_store_failed(&mut self) {
         if let Self::Consumer(group) = self {
             group.on_stored(false);
         }
     }
 
-    /// Refuses all requests that wait, because another node coordinates the group now.
+    /// Fails all pending requests, because another node now coordinates the group.
     pub fn give_up(&mut self, cx: &mut Cx<'_>, error: GroupError) {
         if let Self::Classic(group) = self {
             group.give_up(cx, error);

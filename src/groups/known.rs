@@ -1,4 +1,4 @@
-//! A group with its committed offsets, and how far the metadata log has its state.
+//! A group, its committed offsets, and the progress of storing its state in the metadata log.
 //!
 //! Pure.
 
@@ -11,22 +11,22 @@ use highwater_metadata::image::Image;
 
 #[derive(Debug, Default)]
 pub struct Known {
-    /// Names the group in timers.
+    /// Identifies the group in timers.
     pub no: u64,
     pub group: Group,
     pub offsets: Offsets,
-    /// Whether a state of the group is in a proposal to the metadata log.
+    /// Whether a metadata log proposal with this group's state is in flight.
     pub is_storing: bool,
-    /// Whether that state is of before the group was converted to the other protocol.
+    /// Whether the group changed protocol after the in-flight proposal was made.
     was_converted: bool,
-    /// Replies that wait until the present state is stored, and those that wait for the state in the proposal.
+    /// Replies held until the current state is stored. `after_storing` holds the replies for the in-flight proposal.
     pub after_store: Vec<(AskId, GroupReply)>,
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
     pub is_going: bool,
     /// Whether the offsets of a group that is being removed are gone.
     pub is_emptied: bool,
-    /// The requests that remove the group, each with the group's index in it.
+    /// The pending requests to delete the group, each with the group's index in that request.
     pub removed_by: Vec<(AskId, usize)>,
 }
 
@@ -35,12 +35,12 @@ impl Known {
         Self { no, group, offsets, ..Self::default() }
     }
 
-    /// Returns what the metadata log should store next.
+    /// Returns the next update to store in the metadata log.
     pub fn update(&self) -> Option<GroupUpdate> {
         if self.is_going { self.is_emptied.then_some(GroupUpdate::Remove) } else { self.group.to_store() }
     }
 
-    /// Notes that [`Self::update`] is in a proposal.
+    /// Marks the result of [`Self::update`] as in flight.
     pub fn on_storing(&mut self) {
         self.is_storing = true;
         if !self.is_going {
@@ -49,12 +49,13 @@ impl Known {
         }
     }
 
-    /// Notes that the group has the other protocol now.
+    /// Records that the group has changed protocol.
     pub fn on_converted(&mut self) {
         self.was_converted |= self.is_storing;
     }
 
-    /// Ends the proposal and releases the replies that waited for it. Returns whether the group still has to hear of it.
+    /// Completes the proposal and releases the replies held for it. Returns whether the caller must pass
+    /// the result on to `group`.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,
@@ -71,7 +72,7 @@ impl Known {
         !std::mem::take(&mut self.was_converted)
     }
 
-    /// Ends a proposal of which nothing is stored, so that the state has to be proposed again.
+    /// Handles a proposal that stored nothing. The state must be proposed again.
     pub fn on_store_failed(&mut self) {
         self.is_storing = false;
         if !std::mem::take(&mut self.was_converted) {
@@ -81,13 +82,13 @@ impl Known {
         self.after_store.extend(since);
     }
 
-    /// Refuses all requests whose replies wait to be stored.
+    /// Fails all requests whose replies are held until the state is stored.
     pub fn refuse_waiting(&mut self, error: GroupError, replies: &mut Vec<(AskId, GroupReply)>) {
         let waiting = self.after_storing.drain(..).chain(self.after_store.drain(..));
         replies.extend(waiting.map(|(ask, reply)| (ask, reply.refuse(error))));
     }
 
-    /// Returns the partitions whose offsets nobody has needed since `oldest_ms`.
+    /// Returns the partitions whose offsets have expired, given the retention cutoff `oldest_ms`.
     pub fn old_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
         let (is_empty, since_ms) = (self.group.is_empty(), self.group.since_ms());
         let subscribed = self.group.subscribed(image);

@@ -1,9 +1,9 @@
 //! Consumer groups: who coordinates them, their members and their committed offsets.
 //!
-//! Control core, pure. Read [`coordinator`] first: it has the groups of the slots that this node leads. `group.rs` is one
-//! group with the protocol of `classic.rs` or `consumer/`, and `convert.rs` turns one into the other. `slot.rs` reads and
-//! appends the offsets of one slot, and `offsets.rs` has their format. [`highwater_metadata::groups`] has what the cluster's
-//! metadata knows of groups.
+//! Pure; runs on the control core. Read [`coordinator`] first: it manages the groups of the slots (partitions of the
+//! offsets topic) that this node leads. `group.rs` is one group, which uses the protocol in `classic.rs` or
+//! `consumer/`; `convert.rs` converts between the two. `slot.rs` reads and appends a slot's offsets, and `offsets.rs`
+//! defines their format. [`highwater_metadata::groups`] defines the group state in the cluster metadata.
 
 mod classic;
 mod consumer;
@@ -29,7 +29,7 @@ use highwater_metadata::image::Image;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct AskId(pub u64);
 
-/// What a group needs from outside in each call, and the replies that the call causes.
+/// The context of each call into a group: its inputs, and the queues for its replies.
 #[derive(Debug)]
 pub struct Cx<'a> {
     /// The current monotonic time.

@@ -10,7 +10,7 @@ use highwater_shards::batch::{self, Records};
 
 use highwater_metadata::groups::request::{Committed, FetchedOffsets};
 
-/// The version of keys for offsets. Version 2 is for groups, which the metadata log holds here.
+/// The key version of offset records. Kafka uses version 2 for group state, which Highwater keeps in the metadata log.
 const KEY_VERSION: u16 = 1;
 const VALUE_VERSION: u16 = 3;
 /// Maximum size of the decompressed records of one batch, in bytes. Only another tool could have written a larger one.
@@ -40,7 +40,7 @@ impl Offsets {
         self.0.iter()
     }
 
-    /// Returns the offset of each of these partitions, or of all that have one.
+    /// Returns the committed offsets of the given partitions, or all committed offsets if `topics` is `None`.
     pub fn fetch(&self, topics: Option<&[(String, Vec<i32>)]>) -> FetchedOffsets {
         let Some(topics) = topics else {
             let of = |(topic, all): (&String, &BTreeMap<i32, Kept>)| {

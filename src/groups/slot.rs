@@ -1,8 +1,8 @@
 //! One slot that this node coordinates: reads the committed offsets of its groups, and appends new ones.
 //!
-//! Pure. The slot is a partition of the internal topic. After an election, the coordinator reads it up to its high
-//! watermark, which the shard tells only once it has reached the start of the leader epoch. After that, the offsets in
-//! memory are those in the log: an append that may or may not have worked is followed by reading on from the log.
+//! Pure. A slot is a partition of the internal offsets topic. After an election, the coordinator loads it up to the
+//! high watermark. The shard reports that watermark only once it has reached the leader epoch's start offset. From then
+//! on the offsets in memory match the log: after an append with an unknown outcome, the slot catches up from the log.
 
 use std::time::Duration;
 
@@ -14,15 +14,15 @@ use highwater_shards::time::Instant;
 
 use super::offsets::{Change, replay};
 
-/// Delay before an operation that failed is tried again.
+/// Backoff before a failed operation is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// How long an append may wait for the other replicas.
 const APPEND_MAX: Duration = Duration::from_secs(5);
-/// Commits share an append up to this size in bytes, which is half of what Kafka allows a batch by default.
+/// Commits are batched into one append up to this size in bytes, half of Kafka's default batch limit.
 const APPEND_BYTES_MAX: usize = 512 * 1024;
 const READ_BYTES: u32 = 1024 * 1024;
 
-/// Changes that are appended together, and who waits for them.
+/// Changes that are appended together, and their waiter.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Commit<W> {
     pub changes: Vec<Change>,
@@ -31,9 +31,9 @@ pub struct Commit<W> {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// The offset at which the log begins is not known yet.
+    /// Looking up the log start offset.
     Beginning,
-    /// The log is read from `next` on, and it is not known how far.
+    /// Looking up the high watermark, in order to read from `next` up to it.
     Looking,
     Reading {
         end: Offset,
@@ -46,24 +46,24 @@ pub struct Slot<W> {
     pub partition: PartitionId,
     pub epoch: LeaderEpoch,
     phase: Phase,
-    /// Everything before this offset is known.
+    /// All records before this offset have been loaded.
     next: Offset,
-    /// The operation that the shard has not answered yet.
+    /// The number that identifies the in-flight shard operation.
     asked: Option<u64>,
     retry_at: Instant,
     waiting: Vec<Commit<W>>,
     appending: Vec<Commit<W>>,
     /// Whether the whole log was read once.
     was_read: bool,
-    /// The number of commits that have ended, however they did.
+    /// The number of completed commits, successful or not.
     pub ended: u64,
 }
 
-/// What an answer of the shard means for the slot's groups.
+/// The effect of a shard's response on the slot's groups.
 #[derive(Debug)]
 pub enum Heard<W> {
     Nothing,
-    /// Changes that the log holds. With `is_first`, these were the last ones that the slot lacked after an election.
+    /// Changes read from the log. `is_first` is set if they complete the initial load after an election.
     Read {
         changes: Vec<Change>,
         is_first: bool,
@@ -97,31 +97,31 @@ impl<W> Slot<W> {
         self.waiting.push(commit);
     }
 
-    /// Returns what [`Self::ended`] will be once the commits of a group that wait now have ended.
+    /// Returns the value that [`Self::ended`] will have once the group's currently pending commits complete.
     pub fn ends_of(&self, group: &str) -> u64 {
         let pending = self.appending.iter().chain(&self.waiting);
         let last = (1..).zip(pending).filter(|(_, commit)| commit.changes[0].group == group).last();
         self.ended + last.map_or(0, |(count, _)| count)
     }
 
-    /// Returns the changes of a group that are not answered yet.
+    /// Returns a group's queued and in-flight changes.
     pub fn pending(&self, group: &str) -> impl Iterator<Item = &Change> {
         let commits = self.appending.iter().chain(&self.waiting);
         commits.filter(move |commit| commit.changes[0].group == group).flat_map(|commit| &commit.changes)
     }
 
-    /// Returns all commits that are not answered yet.
+    /// Removes and returns all queued and in-flight commits.
     pub fn take_all(&mut self) -> impl Iterator<Item = Commit<W>> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
     }
 
-    /// Returns when [`Self::poll_op`] has something to do without a further answer or commit.
+    /// Returns when [`Self::poll_op`] is next due, assuming that no response or commit arrives first.
     pub fn due(&self) -> Option<Instant> {
         let has_work = self.phase != Phase::Ready || !self.waiting.is_empty();
         (has_work && self.asked.is_none()).then_some(self.retry_at)
     }
 
-    /// Returns the next operation for the shard that has the partition. There is one at a time.
+    /// Returns the next operation for the shard that owns the partition. Only one operation is in flight at a time.
     pub fn poll_op(&mut self, now: Instant, wall_ms: i64, number: u64) -> Option<Op> {
         if self.asked.is_some() || now < self.retry_at {
             return None;
@@ -156,7 +156,7 @@ impl<W> Slot<W> {
         Some(op)
     }
 
-    /// Handles the answer to the operation with this number. Late answers to others are ignored.
+    /// Handles the response to operation `number`. Late responses to earlier operations are ignored.
     pub fn on_answer(&mut self, now: Instant, number: u64, answer: Answer) -> Heard<W> {
         if self.asked != Some(number) {
             return Heard::Nothing;

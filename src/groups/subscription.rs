@@ -1,6 +1,6 @@
-//! What Kafka's consumers put into the classic protocol: their subscriptions and assignments.
+//! The subscriptions and assignments that Kafka consumers embed in classic-protocol messages.
 //!
-//! Pure. Versions add fields at the end, so a text that ends early is one of an older version.
+//! Pure. New versions append fields, so a payload that ends early is from an older version.
 
 use bytes::{Buf, BufMut, Bytes};
 

@@ -7,7 +7,7 @@ use highwater_shards::mail::PartitionError;
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::request::{Refusal, Why};
 
-/// What the handles of an engine or of a Raft store return.
+/// The result type of engine and Raft store handles.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation failed.
@@ -26,9 +26,9 @@ pub enum ErrorKind {
     Unknown,
     /// There is such a topic already.
     Exists,
-    /// The engine or the topic does not accept this.
+    /// The request is not valid for the engine or the topic.
     Invalid,
-    /// No node leads the partition, or it cannot be reached.
+    /// The partition has no leader, or the leader is unreachable.
     NotAvailable,
     /// Too few replicas are in sync.
     NotEnoughReplicas,
@@ -36,22 +36,22 @@ pub enum ErrorKind {
     StorageFull,
     /// Stored data could not be read or written.
     Damaged,
-    /// Nobody answered in time.
+    /// No response arrived in time.
     TimedOut,
     /// The engine has stopped.
     Stopped,
     /// A queue is full, so the operation was not begun.
     Overloaded,
-    /// The host lacks something that the engine needs: a port, a core, memory, a right.
+    /// The host lacks something that the engine needs: a port, a core, memory or a permission.
     Environment,
 }
 
-/// What is known about a write that failed.
+/// Whether a failed write may have reached the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// None of the records is in the log.
     NotWritten,
-    /// The records may have been written all the same.
+    /// The records may have been written despite the error.
     Unknown,
 }
 
@@ -99,7 +99,7 @@ impl Error {
         matches!(self.kind, NotAvailable | NotEnoughReplicas | Overloaded | StorageFull | TimedOut)
     }
 
-    /// What is known about the records of a write that failed.
+    /// Returns whether the records of a failed write may be in the log.
     pub fn outcome(&self) -> Outcome {
         self.outcome
     }

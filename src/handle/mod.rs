@@ -1,4 +1,4 @@
-//! What the handles of an engine and of a Raft store return: outcomes that any thread can wait for, and their errors.
+//! The return types of engine and Raft store handles: results that any thread can wait for, and their errors.
 
 #![cfg_attr(not(feature = "node"), expect(dead_code, reason = "a Raft store alone needs only a part"))]
 

@@ -1,4 +1,4 @@
-//! Waiting for the engine: by any async runtime, or by a plain thread.
+//! Waiting for the engine's results, from any async runtime or from a plain thread.
 
 #![expect(clippy::disallowed_methods, reason = "driver: a waiting thread looks at the clock")]
 
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
 
-/// The outcome of something that takes time. It needs no runtime of any kind: await it anywhere, or call
+/// The result of an asynchronous operation. It needs no runtime: await it anywhere, or call
 /// [`Pending::wait`] on a plain thread.
 ///
 /// Dropping it cancels the operation only while the operation still waits for room in a queue.
@@ -35,7 +35,7 @@ impl<T: Send + 'static> Pending<T> {
         Self::new(std::future::ready(outcome))
     }
 
-    /// Polls `future` once, so that its request is on its way before anybody waits.
+    /// Polls `future` once, so that its request is sent even before the caller waits.
     pub(crate) fn begun(future: impl Future<Output = Result<T>> + Send + 'static) -> Self {
         // The budget of a surrounding tokio task must not hold the request back.
         let mut pending = Self::new(tokio::task::unconstrained(future));
@@ -45,7 +45,7 @@ impl<T: Send + 'static> Pending<T> {
         }
     }
 
-    /// Returns an outcome and its sender. If the sender is dropped, the outcome is `unanswered`.
+    /// Returns a sender and its pending result. If the sender is dropped, the result is the error from `unanswered`.
     pub(crate) fn channel(unanswered: fn() -> Error) -> (oneshot::Sender<Result<T>>, Self) {
         let (sender, outcome) = oneshot::channel();
         (sender, Self::new(async move { outcome.await.unwrap_or_else(|_| Err(unanswered())) }))
@@ -53,15 +53,16 @@ impl<T: Send + 'static> Pending<T> {
 }
 
 impl<T> Pending<T> {
-    /// Blocks this thread until the outcome is there.
+    /// Blocks this thread until the operation completes.
     ///
     /// # Errors
-    /// Those of the operation.
+    /// When the operation fails.
     pub fn wait(self) -> Result<T> {
         block_on(self.0)
     }
 
-    /// Blocks this thread until the outcome is there, or returns `None` after `time`. It can be waited for again.
+    /// Blocks this thread until the operation completes, or returns `None` after `time`. The caller may
+    /// then wait again.
     pub fn wait_for(&mut self, time: Duration) -> Option<Result<T>> {
         block_on_for(&mut self.0, time)
     }
@@ -75,7 +76,7 @@ impl<T> Future for Pending<T> {
     }
 }
 
-/// How long a thread looks for the outcome before it sleeps. A shard acknowledges a record in memory sooner than the system
+/// How long a thread spins before it sleeps. A shard acknowledges an in-memory record faster than the OS
 /// wakes a thread.
 const SPIN: Duration = Duration::from_micros(20);
 
@@ -96,7 +97,7 @@ impl Wake for Signal {
 }
 
 impl Signal {
-    /// Waits until somebody wakes this thread. Returns `false` if that took until the time `until`.
+    /// Waits until this thread is woken. Returns `false` if the deadline `until` passes first.
     fn wait(&self, until: Option<Instant>) -> bool {
         let began = Instant::now();
         while began.elapsed() < SPIN {
@@ -121,12 +122,12 @@ impl Signal {
     }
 }
 
-/// Blocks this thread until others complete `future`.
+/// Blocks this thread until other threads complete `future`.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     run(future, None).expect("without a limit there is an outcome")
 }
 
-/// Does the same for at most `time`.
+/// Like `block_on`, but returns `None` after `time`.
 pub(crate) fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), time: Duration) -> Option<T> {
     run(future, Instant::now().checked_add(time))
 }

@@ -1,6 +1,5 @@
-//! Translates CreateTopics, DeleteTopics and CreatePartitions into requests to the control
-//! core, and the control core's replies into answers to the client. Only what such a
-//! request cannot express is refused here. The control core checks everything else.
+//! Translates CreateTopics, DeleteTopics and CreatePartitions into requests to the control core, and its replies into
+//! client responses. This module rejects only input that it cannot translate; the control core validates the rest.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -26,7 +25,7 @@ use highwater_metadata::request::{
 };
 use highwater_metadata::topic_config;
 
-/// A request that waits for the control core, with the known part of its answer.
+/// A request that waits for the control core, with the known part of its response.
 #[derive(Debug)]
 pub(super) enum Waiting {
     Create(Asking<CreatableTopicResult>),

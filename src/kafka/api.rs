@@ -105,7 +105,7 @@ impl ApiKey {
     }
 }
 
-/// The keys and names of APIs that clients may ask for but this node does not support.
+/// The keys and names of APIs that clients may request but this node does not support.
 const ABSENT: &[(i16, &str)] = &[
     (17, "SaslHandshake"),
     (24, "AddPartitionsToTxn"),
@@ -134,7 +134,7 @@ pub fn name_of(key: i16) -> &'static str {
 /// The oldest version of Produce that carries record batches of format 2.
 pub const PRODUCE_VERSION_MIN: i16 = 3;
 
-/// A request message, with its API and the type of its answer.
+/// A request message, with its API and the type of its response.
 pub trait Call: Wire + Default {
     /// The API that the request belongs to.
     const API: ApiKey;
@@ -176,7 +176,7 @@ impl Head {
     }
 }
 
-/// Begins the answer to a request; [`Writer::finish_frame`] ends it.
+/// Begins the response to a request; [`Writer::finish_frame`] ends it.
 pub fn begin_response(api: ApiKey, v: Version, correlation: i32, capacity: usize) -> Writer {
     let mut w = Writer::frame(capacity + 5);
     w.i32(correlation);
@@ -187,7 +187,7 @@ pub fn begin_response(api: ApiKey, v: Version, correlation: i32, capacity: usize
     w
 }
 
-/// Encodes a complete answer, which begins with its length.
+/// Encodes a complete response, which begins with its length.
 pub fn response_frame<M: Wire>(api: ApiKey, v: Version, correlation: i32, body: &M) -> Bytes {
     let mut w = begin_response(api, v, correlation, 256);
     body.encode(&mut w, v);
@@ -207,13 +207,13 @@ pub fn request_frame<C: Call>(version: i16, correlation: i32, client_id: &str, b
     w.finish_frame(0)
 }
 
-/// Maximum number of array elements that a client accepts in one answer. The metadata of a whole cluster fits.
+/// Maximum number of array elements that a client accepts in one response. The metadata of a whole cluster fits.
 const ANSWER_ELEMENTS_MAX: usize = 1 << 24;
 
-/// Decodes an answer as a client does, from a frame without its length. Returns the correlation id and the message.
+/// Decodes a response as a client does, from a frame without its length. Returns the correlation id and the message.
 ///
 /// # Errors
-/// When the frame is not an answer to this type of request in this version.
+/// When the frame is not a response to this type of request in this version.
 pub fn decode_response<C: Call>(version: i16, frame: &Bytes) -> Result<(i32, C::Response), DecodeError> {
     let v = C::API.version(version);
     let mut r = Reader::with_elements_max(frame, ANSWER_ELEMENTS_MAX);

@@ -1,5 +1,5 @@
-//! Requests that ask the control core for one change per topic or resource. An invalid change is refused without
-//! asking the control core. The results of the other changes are filled in when the control core has replied.
+//! Requests that submit one change per topic or resource to the control core. Invalid changes are rejected locally. The
+//! results of the other changes are filled in from the control core's reply.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -9,7 +9,7 @@ use super::messages::cluster::AlterConfigsResourceResponse;
 use super::request::{Header, Kafka};
 use highwater_metadata::request::Refusal;
 
-/// The part of an answer that is about one topic, partition or resource.
+/// The part of a response that is about one topic, partition or resource.
 pub(super) trait Element {
     /// Returns the error code and the error message of this part, to be filled in.
     fn error(&mut self) -> (&mut i16, &mut Option<String>);
@@ -32,7 +32,7 @@ elements! {
     AlterConfigsResourceResponse,
 }
 
-/// An unfinished answer, with one element for each topic or
+/// An unfinished response, with one element for each topic or
 /// resource. Elements are filled in as their results become known.
 #[derive(Debug)]
 pub(super) struct Asking<E> {
@@ -46,7 +46,7 @@ impl<E: Element> Asking<E> {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
 
-    /// Adds the next element to the answer. Its change is appended to `questions` for
+    /// Adds the next element to the response. Its change is appended to `questions` for
     /// the control core. If `question` is a refusal, the element gets the error instead.
     pub fn put<Q>(
         &mut self,

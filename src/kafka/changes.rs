@@ -1,4 +1,4 @@
-//! Requests that change metadata, from their arrival to their answers. Many changes of one
+//! Requests that change metadata, from their arrival to their responses. Many changes of one
 //! connection can wait for the control core at the same time. The control core handles them
 //! in the order of their arrival, so several of them can share one entry of the metadata log.
 //!
@@ -16,10 +16,10 @@ use super::{admin, configs};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::Reply;
 
-/// Maximum number of changes that one connection has under way. Further ones start when earlier ones are answered.
+/// Maximum number of in-flight changes per connection. Further changes start as earlier changes are answered.
 pub(super) const CHANGES_MAX: usize = 64;
-/// Maximum total size, in bytes, of the requests whose changes one connection has under way. Once it is
-/// reached, no more changes start, because an answer may be a hundred times as large as its request.
+/// Maximum total size of one connection's in-flight change requests, in bytes. No more changes start at this limit,
+/// because a response may be a hundred times as large as its request.
 pub(super) const CHANGES_BYTES_MAX: usize = 128 << 10;
 
 /// Whether requests of this API change metadata and can start
@@ -44,11 +44,11 @@ pub(super) enum PendingChange {
 #[derive(Debug)]
 enum Stage {
     PendingChange(PendingChange),
-    /// The answer is complete, and waits until the answers to all earlier changes are sent.
+    /// The response is complete, and waits until the responses to all earlier changes are sent.
     Answered(Parts),
 }
 
-/// A change between the arrival of its request and its answer.
+/// A change between the arrival of its request and its response.
 #[derive(Debug)]
 struct Change {
     header: Header,
@@ -72,7 +72,7 @@ impl Changes {
         self.changes.is_empty()
     }
 
-    /// Whether no more changes can start until some of these are answered.
+    /// Whether the in-flight limit is reached, so that no more changes can start.
     pub fn is_full(&self) -> bool {
         self.changes.len() >= CHANGES_MAX || self.bytes >= CHANGES_BYTES_MAX
     }
@@ -104,7 +104,7 @@ impl Changes {
         true
     }
 
-    /// Removes the oldest change and returns its answer, if it has one.
+    /// Removes the oldest change and returns its response, if that response is ready.
     pub fn pop_answered(&mut self, kafka: &mut Kafka, now: Instant) -> Option<Parts> {
         let Change { header, stage: Stage::Answered(answer) } = self.changes.front_mut()? else {
             return None;

@@ -1,5 +1,5 @@
-//! The consumer protocol (KIP-848): turns heartbeats and descriptions of its groups into questions to their coordinator,
-//! and its replies into answers.
+//! The consumer protocol (KIP-848): translates ConsumerGroupHeartbeat and ConsumerGroupDescribe into coordinator
+//! requests, and the coordinator's replies into responses.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -25,11 +25,11 @@ const HEARTBEAT_MS: i32 = 5000;
 /// From this version on, members choose their ids themselves.
 const OWN_IDS_FROM: i16 = 1;
 
-/// The type of a member, as a description tells it.
+/// The member types in a ConsumerGroupDescribe response.
 const CLASSIC_MEMBER: i8 = 0;
 const CONSUMER_MEMBER: i8 = 1;
 
-/// Checks a heartbeat and turns it into a question to the coordinator.
+/// Validates a heartbeat and translates it into a coordinator request.
 pub(super) fn heartbeat(
     header: &Header,
     request: ConsumerGroupHeartbeatRequest,
@@ -91,7 +91,7 @@ fn owned(topics: Vec<TopicPartitions>) -> Partitions {
     all
 }
 
-/// Converts partitions to what the client protocol has. Their indexes come from the metadata and are small.
+/// Converts partition indexes to the protocol's `i32`. They come from the metadata, so they fit.
 fn indexes<'a>(partitions: impl IntoIterator<Item = &'a u32>) -> Vec<i32> {
     partitions.into_iter().filter_map(|&index| i32::try_from(index).ok()).collect()
 }

@@ -17,7 +17,7 @@ use highwater_metadata::groups::slots::new_offsets_topic;
 use highwater_metadata::image::Image;
 use highwater_metadata::request::Request;
 
-/// The key types of FindCoordinator, which say what the client needs a coordinator for.
+/// The key types of FindCoordinator, which select the kind of coordinator.
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
 /// How long a request waits for the creation of the internal topic.
@@ -38,7 +38,7 @@ pub(super) fn find(
     Ok(Step::Wait(request))
 }
 
-/// Answers from the metadata. If the internal topic could not be created, the client asks again later.
+/// Responds from the metadata. If the internal topic could not be created, the client retries later.
 pub(super) fn answer(
     kafka: &mut Kafka,
     image: &Image,

@@ -1,18 +1,18 @@
 //! Fetch: reads from the shards that own the partitions, and answers once there are enough bytes, a partition has an
 //! error, or the client's maximum wait is over. Record bytes are sent without being copied.
 //!
-//! A client that names its rack (KIP-392) is sent to an in-sync follower in that rack, if the leader
-//! is in another rack and knows that the follower's log contains the requested offset. Every in-sync
-//! follower answers such a client, up to the high watermark that the follower knows. If a follower
-//! refuses, the client asks the leader. A client that names no rack reads from leaders only.
+//! A client that sends its rack (KIP-392) is redirected to an in-sync follower in that rack, if the leader is in
+//! another rack and knows that the follower's log contains the requested offset. Every in-sync follower serves such a
+//! client, up to the follower's high watermark. If a follower rejects the fetch, the client falls back to the leader. A
+//! client without a rack reads from leaders only.
 //!
 //! Pure. Runs on the shard core that has the client's connection. There are no fetch sessions (KIP-227): every request
-//! names all of its partitions, and every answer has the session id 0.
+//! names all of its partitions, and every response has the session id 0.
 //!
-//! The client's limit for the whole answer is a budget that the partitions use in their order. Each read gets
+//! The client's limit for the whole response is a budget that the partitions use in their order. Each read gets
 //! what is left of the budget, and returns what it does not use. If nothing is left, partitions are still
 //! read with a limit of zero bytes, to get their offsets and errors. A batch that is larger than the limits
-//! is returned whole if the answer would have no records otherwise, so that a consumer always makes progress.
+//! is returned whole if the response would have no records otherwise, so that a consumer always makes progress.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use super::route::{Brokers, TopicKey, followers_in, read_topic, route_read, topi
 use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::Image;
 
-/// One Fetch request from its arrival to its answer.
+/// One Fetch request from its arrival to its response.
 #[derive(Debug)]
 pub(super) struct Fetch {
     /// The topics in the order of the request, each with its number of partitions. `partitions` has the same order.
@@ -38,15 +38,15 @@ pub(super) struct Fetch {
     partitions: Vec<Partition>,
     read_committed: bool,
     bytes_min: usize,
-    /// The latest time for the answer. `None` means that the request is answered as soon as all reads are done.
+    /// The response deadline. `None` means that the response is sent as soon as all reads are done.
     deadline: Option<Instant>,
     timer_set: bool,
     /// Index of the first partition that has not been read yet.
     next: usize,
-    /// Number of bytes that further reads can add to the answer. It
-    /// excludes records that are held and the limits of current reads.
+    /// Bytes that further reads can add to the response. Excludes buffered records and bytes reserved by
+    /// in-flight reads.
     budget: usize,
-    /// Number of record bytes that are held for the answer.
+    /// Number of record bytes that are held for the response.
     held: usize,
     reading: usize,
     watching: usize,
@@ -61,8 +61,7 @@ struct Partition {
     offset: i64,
     current_epoch: Option<LeaderEpoch>,
     bytes_max: usize,
-    /// Maximum number of bytes that the partition's current read
-    /// can return. They are taken from the budget of the request.
+    /// The byte limit of the partition's in-flight read, reserved from the request's budget.
     granted: usize,
     /// Whether the partition's last read had to return the first batch whole, however large it was.
     forced: bool,
@@ -258,7 +257,7 @@ impl Fetch {
         self.proceed(kafka, cx, header)
     }
 
-    /// Submits reads while there is budget for them. Returns the answer once there is nothing left to wait for.
+    /// Submits reads while there is budget for them. Returns the response once there is nothing left to wait for.
     fn proceed(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, header: &Header) -> Option<Vec<Bytes>> {
         while self.next < self.partitions.len() {
             if self.partitions[self.next].target.is_none() {
@@ -448,7 +447,7 @@ fn non_negative(wire: i32) -> usize {
     usize::try_from(wire).unwrap_or(0)
 }
 
-/// Encodes an answer that has an error code and no partitions.
+/// Encodes a response that has an error code and no partitions.
 fn without_partitions(header: &Header, code: ErrorCode) -> Bytes {
     let mut w = begin_response(ApiKey::Fetch, header.v, header.correlation, 32);
     w.i32(0);
@@ -459,7 +458,7 @@ fn without_partitions(header: &Header, code: ErrorCode) -> Bytes {
     w.finish_frame(0)
 }
 
-/// Builds an answer without copying the records. One buffer has all other
+/// Builds a response without copying the records. One buffer has all other
 /// fields, and `records` has the records, each with its position in that buffer.
 struct Parts {
     w: Writer,

@@ -2,7 +2,7 @@
 //! They are answered when the shards of all these partitions have replied.
 //!
 //! Pure. Runs on the shard core that has the client's connection. The APIs that implement
-//! [`Gather`] define the operations and the answers.
+//! [`Gather`] define the operations and the responses.
 
 use std::fmt::Debug;
 
@@ -19,33 +19,32 @@ use highwater_metadata::image::{Image, Topic};
 
 /// An API whose requests are answered partition by partition.
 pub(super) trait Gather: Call {
-    /// What a request asks about one partition.
+    /// The request's entry for one partition.
     type Question;
-    /// The answer for one partition.
+    /// The response for one partition.
     type Item: Debug;
 
-    /// Takes the questions about partitions out of the request, grouped by the name of the topic.
+    /// Takes the partition entries out of the request, grouped by topic name.
     fn take_topics(&mut self) -> impl Iterator<Item = (String, Vec<Self::Question>)>;
 
     fn index(asked: &Self::Question) -> i32;
 
-    /// Returns the operation that the partition's shard has to
-    /// run, or `None` if the question can be answered without one.
+    /// Returns the operation for the partition's shard, or `None` if the entry needs no operation.
     fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode>;
 
-    /// Returns the answer for one partition, with only its index filled in.
+    /// Returns the response for one partition, with only its index filled in.
     fn told(index: i32) -> Self::Item;
 
     fn error_code(told: &mut Self::Item) -> &mut i16;
 
-    /// Fills the reply of the partition's shard into the answer for that partition.
+    /// Fills the reply of the partition's shard into the response for that partition.
     fn fill(told: &mut Self::Item, header: &Header, answer: Answer) -> Result<(), ErrorCode>;
 
     fn response(topics: impl Iterator<Item = (String, Vec<Self::Item>)>) -> Self::Response;
 }
 
-/// What [`Gather::question`] can use to choose the operation for one
-/// partition: the node's state, the request and the partition's topic.
+/// The context in which [`Gather::question`] chooses a partition's operation: the node's state, the
+/// request and the partition's topic.
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
     pub kafka: &'a Kafka,
@@ -54,12 +53,12 @@ pub(super) struct Place<'a> {
     pub topic: &'a Topic,
 }
 
-/// A request that waits for the replies of shards, with the answer so far.
+/// A request that waits for the replies of shards, with the response so far.
 #[derive(Debug)]
 pub(super) struct Gathering<G: Gather> {
     /// The topics in the order of the request, each with its number of partitions. `told` has the same order.
     topics: Vec<(String, usize)>,
-    /// The answers for all partitions, in the order of the request.
+    /// The responses for all partitions, in the order of the request.
     told: Vec<G::Item>,
     /// Number of partitions whose shards have not replied yet.
     waiting: usize,
@@ -116,7 +115,7 @@ impl<G: Gather> Gathering<G> {
     }
 
     /// Fills in the shard's reply for the partition with the index
-    /// `part`. Returns the complete answer after the last reply.
+    /// `part`. Returns the complete response after the last reply.
     pub fn on_answer(
         &mut self,
         kafka: &mut Kafka,

@@ -1,5 +1,5 @@
-//! Consumer groups: turns the requests of members and tools into questions to the groups' coordinator, which
-//! is the control core of a node, and its replies into answers.
+//! Consumer groups: translates requests from members and tools into coordinator requests, and the coordinator's replies
+//! into responses. The coordinator runs on a node's control core.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -23,12 +23,12 @@ use highwater_metadata::groups::request::{
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Reply, Request};
 
-/// Maximum length of the text that a client stores with an offset, in characters.
+/// Maximum length of the metadata string that a client commits with an offset, in characters.
 const METADATA_MAX: usize = 4096;
 /// The set of all operations on a group, as a bit field of Kafka's operation numbers (KIP-430).
 const GROUP_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
 
-/// A request that waits for the coordinator, with what its answer needs.
+/// A request that waits for the coordinator, with the data needed to build its response.
 #[derive(Debug)]
 pub(super) enum Waiting {
     Find(FindCoordinatorRequest),
@@ -37,11 +37,11 @@ pub(super) enum Waiting {
     Heartbeat,
     ConsumerHeartbeat,
     Leave(Vec<MemberIdentity>),
-    /// The answer, in which the partitions without an error get that of the reply.
+    /// The partial response. Partitions that have no error yet get the coordinator's error code.
     Commit(OffsetCommitResponse),
-    /// The groups of the request, each with its reply once that is there.
+    /// The requested groups, each with the coordinator's reply once it has arrived.
     Fetch(Vec<(OffsetFetchRequestGroup, Option<Result<FetchedOffsets, GroupError>>)>),
-    /// The answer, in which the partitions without an error get their results.
+    /// The partial response. Partitions that have no error yet get their results from the coordinator.
     DeleteOffsets(OffsetDeleteResponse),
     List,
     Describe(DescribeGroupsRequest),
@@ -62,7 +62,7 @@ fn exists(image: &Image, topic: &str, partition: i32) -> bool {
     index.is_some_and(|index| image.topic(topic).is_some_and(|topic| topic.partition(index).is_some()))
 }
 
-/// Starts a request of one of the groups' APIs. `peer` and `client_id` say who asks.
+/// Starts a request of one of the group APIs. `peer` and `client_id` identify the client.
 pub(super) fn start(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
@@ -199,7 +199,7 @@ pub(super) fn start(
     Ok(Step::Wait(waiting))
 }
 
-/// Starts an OffsetCommit. Partitions that do not exist are refused here, the others by the coordinator.
+/// Starts an OffsetCommit. Nonexistent partitions are rejected here; the rest go to the coordinator.
 fn commit(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
@@ -253,7 +253,7 @@ fn commit(
     Ok(Step::Wait(Waiting::Commit(response)))
 }
 
-/// Starts an OffsetFetch. Each group has a question of its own.
+/// Starts an OffsetFetch, with one coordinator request per group.
 fn fetch(cx: &mut Cx<'_, Kafka>, header: &Header, r: &mut Reader<'_>) -> Result<Step<Waiting>, DecodeError> {
     let request: OffsetFetchRequest = header.body(r)?;
     let groups = if header.v.number >= 8 {
@@ -289,7 +289,7 @@ fn fetch(cx: &mut Cx<'_, Kafka>, header: &Header, r: &mut Reader<'_>) -> Result<
     Ok(Step::Wait(Waiting::Fetch(groups.into_iter().map(|group| (group, None)).collect())))
 }
 
-/// Handles the reply of the control core to a request, or to its part with this index.
+/// Handles the control core's reply to a request, or to the sub-request with index `part`.
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     image: &Image,
@@ -476,8 +476,8 @@ fn described_group(group: DescribedGroup, found: Described) -> DescribedGroup {
     }
 }
 
-/// Answers an OffsetFetch. An error stands both at the group and at each
-/// partition that was asked for, because some clients look only there.
+/// Builds an OffsetFetch response. A group's error is repeated on each requested partition, because some clients check
+/// only partition errors.
 fn fetched(
     kafka: &mut Kafka,
     header: &Header,

@@ -1,8 +1,8 @@
-//! Which nodes Metadata names as brokers: those that serve clients, and for a while those that did.
+//! The brokers listed in Metadata responses: nodes that serve clients, and nodes that recently stopped serving.
 //!
-//! Since its version 2.10, librdkafka forgets a broker that Metadata no longer names, but not that this broker
-//! coordinates a group. It then waits for it for minutes. While the broker is named, the client tries to connect, fails,
-//! and asks for the new coordinator. So a node that restarts never leaves the list.
+//! Since version 2.10, librdkafka drops a broker that Metadata no longer lists, but still treats it as the group's
+//! coordinator and waits minutes for it. While the broker stays listed, the client fails to connect and looks up the
+//! new coordinator. So a restarting node is never removed from the list.
 //!
 //! Pure. Runs on each shard core.
 
@@ -15,14 +15,14 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 use imbl::OrdMap;
 
-/// How long a node is named after it went: longer than most restarts, and not much longer than clients should try to
-/// reach a machine that is gone.
+/// How long a node stays listed after it stops serving: longer than most restarts, but not much longer than clients
+/// should retry a dead machine.
 const NAMED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct Listed {
     known: OrdMap<NodeId, Arc<NodeInfo>>,
-    /// When each node went that does not serve clients now, but did.
+    /// When each departed node stopped serving clients.
     gone: BTreeMap<NodeId, Instant>,
 }
 

@@ -52,7 +52,7 @@ pub(super) fn api_versions(header: &Header, r: &mut Reader<'_>) -> Result<Parts,
     Ok(header.answer(&ApiVersionsResponse { api_keys, ..ApiVersionsResponse::default() }))
 }
 
-/// Answers an ApiVersions request whose version is too new. The answer lists the
+/// Answers an ApiVersions request whose version is too new. The response lists the
 /// supported versions of ApiVersions itself, in the oldest encoding (KIP-511).
 pub(super) fn api_versions_unsupported(kafka: &mut Kafka, header: Header) -> Parts {
     kafka.stats.error(ApiKey::ApiVersions, ErrorCode::UnsupportedVersion);
@@ -99,7 +99,7 @@ pub(super) fn start(
     Ok(Step::Wait(Waiting { request, made }))
 }
 
-/// Returns the valid topic names in the request for which there is no topic.
+/// Returns the requested topic names that are valid but do not exist.
 fn missing(request: &MetadataRequest, image: &Image) -> Vec<String> {
     let names = request.topics.iter().flatten().filter(|t| t.topic_id == TopicId::default());
     let names: BTreeSet<&str> = names.filter_map(|t| t.name.as_deref()).collect();

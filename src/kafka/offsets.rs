@@ -1,5 +1,5 @@
 //! ListOffsets, OffsetForLeaderEpoch and DeleteRecords: the operations that
-//! shards run for them, and the answers that are made from the results.
+//! shards run for them, and the responses that are made from the results.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -24,7 +24,7 @@ mod place {
     pub const LATEST: i64 = -1;
     pub const EARLIEST: i64 = -2;
     pub const LARGEST_TIMESTAMP: i64 = -3;
-    /// The first record on the node's own disk (KIP-405). It is the first of all records, because all are on that disk.
+    /// The local log start offset (KIP-405). It equals the log start offset, because all records are local.
     pub const EARLIEST_LOCAL: i64 = -4;
     /// The last record that was moved to remote storage. There is none, because there is no remote storage.
     pub const LATEST_TIERED: i64 = -5;

@@ -1,5 +1,5 @@
 //! Produce: submits records to the shards that own their partitions, and answers when all of
-//! these shards have replied. Requests and answers are decoded and encoded without the tables
+//! these shards have replied. Requests and responses are decoded and encoded without the tables
 //! in `messages`. So records are slices of the frame, and nothing is allocated per record.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
@@ -18,22 +18,22 @@ use super::route::{TopicKey, read_topic, route, topic_size_min};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::groups::slots::OFFSETS_TOPIC;
 
-/// One Produce request from its arrival to its answer.
+/// One Produce request from its arrival to its response.
 #[derive(Debug)]
 pub(super) struct Produce {
     header: Header,
-    /// Whether the client wants no answer (acks 0). If there is an error, the connection is closed instead (R14).
+    /// Whether the client wants no response (acks 0). If there is an error, the connection is closed instead (R14).
     silent: bool,
     /// The topics in the order of the request, each with its number of partitions. `partitions` has the same order.
     topics: Vec<(TopicKey, usize)>,
     partitions: Vec<Partition>,
     /// Number of partitions whose shards have not replied yet.
     waiting: usize,
-    /// How long the producer is asked to pause. This is the longest pause that any of its partitions needs.
+    /// The producer's throttle time: the maximum over the request's partitions.
     throttle: Duration,
 }
 
-/// The longest pause that a producer can be asked for. During a pause, nothing is read from its connection.
+/// Maximum throttle time for a producer. Its connection is not read while it is throttled.
 pub const THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -141,15 +141,15 @@ impl Produce {
         self.waiting == 0
     }
 
-    /// Returns how long the producer should pause after it has received the answer, at most [`THROTTLE_MAX`].
+    /// Returns the throttle time that applies after the response, at most [`THROTTLE_MAX`].
     pub fn throttle(&self) -> Duration {
         self.throttle
     }
 
-    /// Returns the answer; `None` if the client wants none.
+    /// Returns the response; `None` if the client wants none.
     ///
     /// # Errors
-    /// When the connection has to be closed, because the request failed and its client wants no answer.
+    /// When the connection has to be closed, because the request failed and its client wants no response.
     pub fn finish(self, kafka: &mut Kafka, now: Instant) -> Result<Option<Bytes>, CloseReason> {
         kafka.stats.answered(ApiKey::Produce, now - self.header.arrived);
         let mut failed = false;

@@ -1,4 +1,4 @@
-//! InitProducerId: gets each idempotent producer an id of its own from the control core.
+//! InitProducerId: obtains a unique id for each idempotent producer from the control core.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 

@@ -2,7 +2,7 @@
 //! replicas, and elections of leaders on demand (KIP-455, KIP-460).
 //!
 //! Pure. Runs on the shard core that has the client's connection. The control core carries out the changes,
-//! partition by partition. Reassignments under way are listed from the shard's copy of the metadata.
+//! partition by partition. Reassignments in progress are listed from the shard's copy of the metadata.
 
 use highwater_shards::front::Cx;
 use highwater_shards::ids::PartitionIndex;
@@ -22,7 +22,7 @@ use super::wire::{DecodeError, Reader};
 use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::request::{ElectionKind, PartitionRef, Reassignment, Refusal, Reply, Request, Why};
 
-/// A request that waits for the control core, with the known part of its answer.
+/// A request that waits for the control core, with the known part of its response.
 #[derive(Debug)]
 pub(super) enum Waiting {
     Reassign {
@@ -34,7 +34,7 @@ pub(super) enum Waiting {
     ElectAll,
 }
 
-/// The result for one partition. Successive results for the same topic are grouped in the answer.
+/// The result for one partition. Successive results for the same topic are grouped in the response.
 #[derive(Debug, Default)]
 pub(super) struct OfPartition {
     topic: String,

@@ -26,14 +26,13 @@ pub struct KafkaConfig {
     pub topic_defaults: TopicDefaults,
     /// Maximum length of a request, in bytes. The driver that reads requests has the same limit.
     pub request_bytes_max: usize,
-    /// Maximum number of record bytes in one Fetch answer, except for a single larger batch.
+    /// Maximum number of record bytes in one Fetch response, except for a single larger batch.
     pub fetch_bytes_max: u32,
-    /// Maximum number of requests of one connection that wait for earlier ones. One
-    /// more closes the connection. The shard stops reading at a lower limit of its
-    /// own, so this one is reached only if too many requests arrive in one read.
+    /// Maximum number of queued requests per connection; exceeding it closes the connection. The shard stops reading at
+    /// a lower limit, so this maximum is reached only if too many requests arrive in one read.
     pub waiting_frames_max: usize,
-    /// Total size of one connection's waiting requests, in bytes, above
-    /// which nothing more is read from it. See [`highwater_shards::front::Front::in_flight`].
+    /// Reading from a connection pauses while its queued requests exceed this many bytes. See
+    /// [`highwater_shards::front::Front::in_flight`].
     pub waiting_bytes_max: usize,
 }
 
@@ -69,10 +68,11 @@ impl Kafka {
     }
 }
 
-/// The bytes of an answer, in pieces that are sent one after the other.
+/// The bytes of a response, in pieces that are sent one after the other.
 pub(super) type Parts = Vec<Bytes>;
 
-/// The result of starting a request: its answer, or the state `W` in which it waits for shards or for the control core.
+/// The result of starting a request: its response, or the state `W` in which it waits for shards or for
+/// the control core.
 #[derive(Debug)]
 pub(super) enum Step<W> {
     Answer(Parts),
@@ -104,12 +104,12 @@ pub(super) struct Header {
 /// in a request. The other bits hold the number of the request.
 const PART_BITS: u32 = 20;
 const PART_MASK: u64 = (1 << PART_BITS) - 1;
-/// The bits that a [`Token`] has for the number of a request. Request numbers start again at 0 after this value.
+/// Mask for the request number in a [`Token`]. Request numbers wrap to 0 after this value.
 pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
 /// The partition index in a [`Token`] that stands for the request as a
 /// whole. No request has so many partitions ([`super::wire::ELEMENTS_MAX`]).
 const WHOLE: u64 = PART_MASK;
-/// The token of the timer that ends a pause. No request has so many partitions that one of them could have this token.
+/// The token of the timer that ends throttling. No request has enough partitions to collide with it.
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
 
 impl Header {
@@ -123,7 +123,7 @@ impl Header {
         Token(self.number << PART_BITS | WHOLE)
     }
 
-    /// Encodes an answer to this request, as one piece.
+    /// Encodes a response to this request, as one piece.
     pub fn answer(&self, body: &impl Wire) -> Parts {
         vec![response_frame(self.api, self.v, self.correlation, body)]
     }

@@ -1,5 +1,5 @@
-//! Finds the nodes and shards for the topics, partitions and brokers that clients name,
-//! and the broker ids of nodes. Pure; reads only the image of the cluster's metadata.
+//! Maps the topics, partitions and broker ids in requests to nodes and shards, and maps nodes to broker ids. Pure;
+//! reads only the metadata image.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::errors::ErrorCode;
 use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
 
-/// A topic as the request names it, by name or by id. The answer has to name it in the same way.
+/// A topic as the request names it, by name or by id. The response has to name it in the same way.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum TopicKey {
     Name(Arc<str>),
@@ -113,7 +113,7 @@ const SHARDS_PER_NODE: i32 = 1024;
 #[derive(Clone, Copy, Debug)]
 pub struct Brokers<'i> {
     pub image: &'i Image,
-    /// This node, which answers the client. Only for its own partitions does it know which shard owns them.
+    /// The local node. It knows the owning shard only for local partitions.
     pub this: NodeId,
 }
 
@@ -169,8 +169,7 @@ impl<'i> Brokers<'i> {
         state.leader.filter(|&node| self.serves(node))
     }
 
-    /// Returns the node that a client means by a broker id. An unknown id
-    /// gives a node that does not exist, and a negative one gives `None`.
+    /// Maps a broker id to its node. An unknown id yields a nonexistent node, and a negative id yields `None`.
     pub fn node(&self, broker: i32) -> Option<NodeId> {
         let by_core = NodeId(u32::try_from(broker / SHARDS_PER_NODE).ok()?);
         let by_node = NodeId(u32::try_from(broker).ok()?);

@@ -1,17 +1,17 @@
-//! One client connection: the requests that are under way, those that wait, and the order in which they are answered.
+//! One client connection: its in-flight and queued requests, and the order of their responses.
 //!
 //! Pure. Runs on the shard core that has the client's connection. It never touches a partition: operations go to the
 //! owning shard by [`Cx::submit`], and changes of metadata go to the control core by [`Cx::ask`].
 //!
 //! Requests are answered in the order of their arrival, but some start before the previous ones are answered:
 //!
-//! - Produce requests start while earlier Produce requests are under way.
-//! - Changes of metadata start while earlier changes are under way, within
+//! - Produce requests start while earlier Produce requests are in flight.
+//! - Changes of metadata start while earlier changes are in flight, within
 //!   the limits of `changes.rs`. The control core keeps their order.
 //! - Any other request starts when everything before it is answered, as in Kafka.
 //!
 //! So a client that pipelines requests sees the effects of its earlier
-//! ones, and a connection holds at most one long answer at a time.
+//! ones, and a connection holds at most one long response at a time.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -37,7 +37,7 @@ use super::{admin, configs, groups, metadata, producer_ids, replicas};
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::topic_config::timestamp_ahead_ms_max;
 
-/// Maximum number of kinds of unsupported requests that have a log limit of their own.
+/// Maximum number of kinds of unsupported requests whose log lines are rate-limited separately.
 const UNSERVED_MAX: usize = 64;
 
 /// The state of one connection.
@@ -55,7 +55,7 @@ pub struct Session {
     /// Frames of the requests that have not started yet, the oldest first.
     waiting: VecDeque<Bytes>,
     waiting_bytes: usize,
-    /// No request of this client starts before this time, because its producer was asked to pause (KIP-219).
+    /// The end of the producer's throttle time (KIP-219). No request from this client starts before it.
     paused_until: Option<Instant>,
     /// Whether a request could not be decoded. No request after it starts,
     /// and the connection is closed once all requests before it are answered.
@@ -129,9 +129,8 @@ impl Front for Kafka {
         self.listed.on_view(now, view);
     }
 
-    /// Whether there is a node that clients can be sent to. Requests wait until there is
-    /// one, because some clients that hear of no node at all ask again only minutes later.
-    /// If the metadata lists no nodes at all, this is true as well: then there is no cluster to wait for.
+    /// Whether any node can serve clients. Requests are held until then, because some clients take minutes to retry
+    /// after an empty broker list. Also true if the metadata has no nodes, since there is no cluster to wait for.
     fn is_ready(&self, view: &Self::View) -> bool {
         view.nodes.is_empty() || Brokers { image: view, this: self.config.node }.controller().is_some()
     }
@@ -271,7 +270,7 @@ impl Front for Kafka {
 }
 
 impl Kafka {
-    /// Sends the answers that are complete, and starts the requests that waited for them.
+    /// Sends the responses that are complete, and starts the requests that waited for them.
     fn advance(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
         loop {
             while session.produces.front().is_some_and(Produce::is_done) {
@@ -301,7 +300,7 @@ impl Kafka {
         }
     }
 
-    /// Starts a request. If it cannot be decoded to its end, it has no other effect than to close the connection.
+    /// Starts a request. If it cannot be fully decoded, its only effect is to close the connection.
     fn take_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
         let acts_before = cx.acts.len();
         let Err(why) = self.try_take_up(cx, session, frame) else { return };
@@ -440,7 +439,7 @@ impl Kafka {
         }
     }
 
-    /// Sends the answer to the request in `session.other`, if `answer` has one.
+    /// Sends the response to the request in `session.other`, if `answer` is `Some`.
     fn answer_other(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, answer: Option<Parts>) {
         let Some(parts) = answer else { return };
         let Some((header, _)) = session.other.take() else { return };
@@ -467,7 +466,7 @@ impl Session {
         }
     }
 
-    /// Starts no requests of this client for a while. This slows down even a client that ignores the request to pause.
+    /// Holds back this client's requests for `pause`, which slows down even a client that ignores the throttle time.
     fn pause(&mut self, cx: &mut Cx<'_, Kafka>, pause: Duration) {
         let until = cx.now + pause;
         if self.paused_until.is_none_or(|at| at < until) {

@@ -16,7 +16,7 @@ pub(super) struct Stats {
     errors: BTreeMap<(ApiKey, ErrorCode), u64>,
     /// Requests that could not be decoded, or whose API or version is not supported.
     pub malformed: u64,
-    /// How often a producer was asked to pause.
+    /// How often a producer was throttled.
     pub pauses: u64,
 }
 
@@ -46,7 +46,7 @@ impl Stats {
         self.by_api[api as usize].record(took);
     }
 
-    /// Counts one error in an answer. This is called for each partition, topic or resource that gets an error.
+    /// Counts one error in a response. This is called for each partition, topic or resource that gets an error.
     pub fn error(&mut self, api: ApiKey, code: ErrorCode) {
         if code != ErrorCode::None {
             *self.errors.entry((api, code)).or_default() += 1;

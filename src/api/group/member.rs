@@ -1,5 +1,5 @@
-//! The thread that speaks with the coordinator of a group for one member: it says that the member is there, takes and gives
-//! up partitions, and commits offsets.
+//! The background thread of one group member. It sends heartbeats to the coordinator, handles assigned and revoked
+//! partitions, and commits offsets.
 
 #![expect(clippy::disallowed_methods, reason = "driver: a thread that reads the clock")]
 
@@ -23,20 +23,20 @@ use crate::kafka::messages::groups::{
     OffsetFetchRequestGroup, OffsetFetchRequestTopics,
 };
 
-/// How long a node may take to answer.
+/// Timeout for a request to a node.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before the coordinator is looked for again.
+/// Backoff before retrying coordinator discovery.
 const RETRY: Duration = Duration::from_millis(100);
-/// How long a commit is tried again.
+/// Time limit for retrying a commit.
 const COMMIT_MAX: Duration = Duration::from_secs(30);
-/// How long the program may take to give up partitions before it loses them.
+/// Rebalance timeout: how long the program may take to release revoked partitions before it loses them.
 const REBALANCE_MAX: Duration = Duration::from_secs(300);
 /// The epoch with which a member leaves its group.
 const LEAVES: i32 = -1;
 
-/// What the handle asks of its member.
+/// A command from the group handle to the member thread.
 pub(super) enum Order {
-    /// The program has given up the partitions that it was told of.
+    /// The program has released the revoked partitions.
     GaveUp,
     Commit {
         partition: u32,
@@ -46,12 +46,12 @@ pub(super) enum Order {
     Leave(oneshot::Sender<Result<()>>),
 }
 
-/// What the handle is told.
+/// A notification from the member thread to the group handle.
 pub(super) enum News {
-    /// Partitions of this member, each with the offset that was committed last.
+    /// Newly assigned partitions, each with its last committed offset.
     Take(Vec<(u32, Option<u64>)>),
     GiveUp(Vec<u32>),
-    /// Others have these partitions already.
+    /// These partitions have already been reassigned to other members.
     Lost(Vec<u32>),
     Failed(Error),
 }
@@ -64,7 +64,7 @@ pub(super) struct Member {
     pub news: events::UnboundedSender<News>,
     membership: Membership,
     coordinator: Option<Client<TcpStream>>,
-    /// When the coordinator must hear of this member again.
+    /// When the next heartbeat is due.
     due: Instant,
     commits: BTreeMap<u32, u64>,
     waiting: Vec<oneshot::Sender<Result<()>>>,
@@ -72,11 +72,11 @@ pub(super) struct Member {
 
 /// Why a request to the coordinator failed.
 enum Refused {
-    /// The coordinator is another node now, or none is reached.
+    /// The coordinator has moved or is unavailable.
     Elsewhere,
-    /// The group has gone on, and the member has to hear of it first.
+    /// The member epoch is stale, and the member must learn the new epoch first.
     Behind,
-    /// The group goes on without this member.
+    /// The member was fenced or is unknown to the coordinator.
     Gone,
     Final(Error),
 }
@@ -159,7 +159,7 @@ impl Member {
         }
     }
 
-    /// Returns whom to tell that the member has left, if it shall leave.
+    /// Handles a command. For `Leave`, returns the sender to notify once the member has left.
     fn on_order(&mut self, order: Order) -> Option<oneshot::Sender<Result<()>>> {
         match order {
             Order::GaveUp => self.membership.gave_up(),
@@ -194,7 +194,7 @@ impl Member {
         }
     }
 
-    /// The group goes on without this member, which joins anew.
+    /// Reports all partitions as lost after the member was removed from the group. The member then rejoins.
     fn lose_all(&mut self) {
         let lost = self.membership.lose_all();
         if !lost.is_empty() {
@@ -213,7 +213,7 @@ impl Member {
         let _ = self.news.send(news);
     }
 
-    /// Tells the program of partitions that it gets or gives up.
+    /// Notifies the program of assigned or revoked partitions.
     fn reconcile(&mut self) {
         match self.membership.next() {
             Some(Step::GiveUp(partitions)) => self.tell(News::GiveUp(partitions)),
@@ -309,7 +309,7 @@ impl Member {
         Ok(partitions.iter().map(offset).collect())
     }
 
-    /// Commits all offsets that the program has asked for since the last time, in one request.
+    /// Commits all pending offsets in one request.
     fn commit(&mut self) {
         if self.waiting.is_empty() {
             return;

@@ -1,27 +1,27 @@
-//! The rules by which a member takes and gives up partitions (KIP-848). Pure.
+//! The member's side of partition assignment and revocation (KIP-848). Pure.
 //!
-//! The coordinator names the partitions that the member should have. The member first gives up those that it should not have
-//! any more, which takes as long as the program needs, and says so. Only then others get them.
+//! The coordinator sends the member's target assignment. The member first revokes the partitions outside the target,
+//! waits for the program to release them, and acknowledges the revocation. Only then do other members get them.
 
 use std::collections::BTreeSet;
 
-/// What the program has to be told next.
+/// The next assignment change to report to the program.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Step {
-    /// The program gives up these partitions. [`Membership::gave_up`] follows.
+    /// The program must release these partitions; [`Membership::gave_up`] confirms the release.
     GiveUp(Vec<u32>),
     Take(Vec<u32>),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Membership {
-    /// The coordinator's number for what it last told this member. 0 while the member is not in the group.
+    /// The member epoch last received from the coordinator; 0 while the member is not in the group.
     pub epoch: i32,
     owned: BTreeSet<u32>,
     target: BTreeSet<u32>,
-    /// The partitions that the program is giving up.
+    /// The partitions pending revocation.
     leaving: Vec<u32>,
-    /// Whether the coordinator has yet to hear what this member owns.
+    /// Whether the owned partitions still have to be reported to the coordinator.
     pub is_news: bool,
 }
 
@@ -30,7 +30,7 @@ impl Membership {
         self.owned.iter().copied()
     }
 
-    /// Takes in an answer of the coordinator. `target` is `None` if it is as before.
+    /// Applies a heartbeat response. `target` is `None` if the assignment is unchanged.
     pub fn on_answer(&mut self, epoch: i32, target: Option<BTreeSet<u32>>) {
         self.epoch = epoch;
         self.target = target.unwrap_or_else(|| std::mem::take(&mut self.target));
@@ -54,7 +54,7 @@ impl Membership {
         Some(Step::Take(new))
     }
 
-    /// The program has given up the partitions that it was told of.
+    /// Records that the program has released the revoked partitions.
     pub fn gave_up(&mut self) {
         for partition in self.leaving.drain(..) {
             self.owned.remove(&partition);
@@ -62,7 +62,8 @@ impl Membership {
         }
     }
 
-    /// The coordinator has given this member's partitions to others. Returns them; the member then joins anew.
+    /// Resets the member after the coordinator reassigned its partitions, so that it rejoins. Returns
+    /// the lost partitions.
     pub fn lose_all(&mut self) -> Vec<u32> {
         let lost = std::mem::take(self).owned;
         lost.into_iter().collect()

@@ -1,4 +1,4 @@
-//! Members of consumer groups inside of the program. Kafka clients can be members of the same groups.
+//! In-process consumer group members. They can share a group with Kafka clients.
 
 mod member;
 mod membership;
@@ -61,29 +61,30 @@ impl GroupBuilder {
     }
 }
 
-/// What happens in a [`Group`].
+/// An event delivered to a member of a [`Group`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum GroupEvent {
-    /// This member reads these partitions from now on, each after the last commit.
+    /// These partitions were assigned to this member. Reading resumes at their committed offsets.
     Assigned(Vec<u32>),
-    /// This member reads these partitions no more. Others get them when [`Group::next`] is called again: commit before.
+    /// These partitions were revoked. Commit before the next call to [`Group::next`], which releases
+    /// them to other members.
     Revoked(Vec<u32>),
-    /// Others have these partitions already, because this member was taken for dead. What was not committed is processed
-    /// again.
+    /// These partitions were already reassigned, because this member was considered dead. Records after the last commit
+    /// are processed again.
     Lost(Vec<u32>),
     /// The next records of one of this member's partitions.
     Records(Records),
 }
 
-/// A member of a consumer group. The members share the partitions of a topic, and go on after the last commit when one of
-/// them ends. A dropped member leaves its group.
+/// A member of a consumer group. The members share a topic's partitions; when a member stops, the others resume from
+/// its committed offsets. Dropping a member makes it leave the group.
 pub struct Group {
     consumer: Consumer,
     orders: mpsc::Sender<Order>,
     news: events::UnboundedReceiver<News>,
     start: Start,
-    /// Whether the program is giving up partitions.
+    /// Whether a revocation is in progress.
     gives_up: bool,
 }
 
@@ -94,7 +95,7 @@ impl fmt::Debug for Group {
 }
 
 impl Group {
-    /// Returns what happens next: records, or a change of the partitions that this member has.
+    /// Returns the next event: records, or a change of this member's assignment.
     #[expect(clippy::should_implement_trait, reason = "an iterator could not be awaited")]
     pub fn next(&mut self) -> NextEvent<'_> {
         if std::mem::take(&mut self.gives_up) {
@@ -104,14 +105,14 @@ impl Group {
         NextEvent(self)
     }
 
-    /// Commits that all records of this partition up to these were processed. Commits that wait for each other are made
-    /// together.
+    /// Commits the offset after `processed`, marking its partition as processed up to there. Pending
+    /// commits are batched.
     pub fn commit(&self, processed: &Records) -> Pending<()> {
         let (partition, offset) = (processed.partition(), processed.next_offset());
         self.order(|done| Order::Commit { partition, offset, done })
     }
 
-    /// Leaves the group. Once this is done, others have the partitions.
+    /// Leaves the group. On completion, this member's partitions have passed to the other members.
     pub fn leave(self) -> Pending<()> {
         self.order(Order::Leave)
     }
@@ -194,7 +195,7 @@ mod tests {
     use crate::api::{Engine, Record, Topic};
     use crate::config::Config;
 
-    /// Lets a member go on until it has this many partitions. Returns the values that it read, all of them committed.
+    /// Polls a member until it owns `partitions` partitions. Returns the values that it read and committed.
     fn read_until(
         group: &mut Group,
         has: &mut BTreeSet<u32>,

@@ -1,4 +1,4 @@
-//! What becomes of records that a producer has taken.
+//! Delivery results of the records that a producer has accepted.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -14,7 +14,7 @@ use crate::handle::{Result, block_on, block_on_for};
 pub struct Placed {
     /// The index of the partition in its topic.
     pub partition: u32,
-    /// The record's number in the partition.
+    /// The record's offset in the partition.
     pub offset: u64,
 }
 
@@ -41,8 +41,8 @@ impl Ticket {
     }
 }
 
-/// The acknowledgement of one record: await it, or call [`Delivery::wait`]. The record is delivered whether anybody waits
-/// or not, and [`Producer::flush`](crate::api::Producer::flush) tells of errors, too.
+/// The acknowledgement of one record: await it, or call [`Delivery::wait`]. The record is delivered even if nobody
+/// waits, and [`Producer::flush`](crate::api::Producer::flush) also reports errors.
 #[derive(Clone, Debug)]
 pub struct Delivery {
     ticket: Arc<Ticket>,
@@ -64,7 +64,8 @@ impl Delivery {
     /// Blocks this thread until the record is acknowledged.
     ///
     /// # Errors
-    /// When the record could not be written. [`Error::outcome`](crate::api::Error::outcome) says whether it may be there.
+    /// When the write failed. [`Error::outcome`](crate::api::Error::outcome) shows whether the record
+    /// may still be in the log.
     pub fn wait(self) -> Result<Placed> {
         block_on(self)
     }

@@ -1,7 +1,7 @@
-//! The records of one partition on their way: a batch that fills up, others that wait, and the one that was sent.
+//! The send queue of one partition: the batch being filled, the queued batches, and the batch in flight.
 //!
-//! Pure. One batch of a partition is under way at a time, so that records stay in order, and what comes meanwhile makes up the
-//! next batch. An idempotent batch keeps its sequence numbers when it is sent again, so the log has it once.
+//! Pure. Only one batch per partition is in flight, which keeps records in order; records that arrive meanwhile form
+//! the next batch. An idempotent batch keeps its sequence numbers on retry, so the log stores it only once.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::api::record::Record;
 use crate::api::site::Identity;
 use crate::handle::{Error, Outcome};
 
-/// How long a batch is tried again before its records are given up.
+/// Delivery timeout: how long a batch is retried before its records fail.
 const TRIES_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
@@ -35,20 +35,20 @@ struct Flight {
     room: usize,
     records: u32,
     ticket: Arc<Ticket>,
-    /// When to give up.
+    /// The deadline for retries.
     until: Instant,
     /// Whether the records may be in the log despite an error.
     is_doubtful: bool,
 }
 
-/// What follows from an answer.
+/// The producer's next step after a response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// The batch is done, which leaves so many bytes of the buffer free.
+    /// The batch is complete and frees this many bytes of the buffer.
     Done(usize),
-    /// The batch is to be sent again after a pause.
+    /// The batch must be retried after a backoff.
     Again,
-    /// The batch was given up, and nobody knows whether its sequence numbers are used. So the producer needs a new id.
+    /// The batch failed and may or may not have consumed its sequence numbers, so the producer needs a new id.
     Lost(usize),
 }
 
@@ -58,11 +58,11 @@ pub(super) struct Lane {
     batch_bytes_max: usize,
     filling: VecDeque<Filling>,
     flight: Option<Flight>,
-    /// Whether the batch under way was handed over and not answered yet.
+    /// Whether the current batch was sent and awaits its response.
     is_sent: bool,
     identity: Option<Identity>,
     sequence: u32,
-    /// The first error since somebody asked.
+    /// The first error since the last call to `take_error`.
     failed: Option<Error>,
 }
 
@@ -80,7 +80,7 @@ impl Lane {
         }
     }
 
-    /// Adds a record to the last batch, or begins another one. Returns whether it did the latter.
+    /// Adds a record to the last batch or to a new batch. The returned flag is true for a new batch.
     pub fn push(&mut self, record: &Record<'_>, now_ms: i64) -> (Delivery, bool) {
         let len = record.bytes();
         let fits = |last: &Filling| last.writer.bytes() + len <= self.batch_bytes_max;
@@ -99,7 +99,7 @@ impl Lane {
         (delivery, is_new)
     }
 
-    /// Whether a new batch can be sent: none is under way or waits to be sent again.
+    /// Whether a new batch can be sent: no batch is in flight or awaiting a retry.
     pub fn can_send(&self) -> bool {
         self.flight.is_none()
     }
@@ -108,7 +108,7 @@ impl Lane {
         self.filling.is_empty() && self.flight.is_none()
     }
 
-    /// Returns the records to send now, if no others are under way.
+    /// Returns the batch to send now, unless a batch is already in flight.
     pub fn next(&mut self, now: Instant, identity: Option<Identity>) -> Option<Bytes> {
         if self.is_sent {
             return None;
@@ -158,7 +158,7 @@ impl Lane {
         }
     }
 
-    /// Ends all records with an error.
+    /// Fails all pending records with `error`.
     pub fn give_up(&mut self, error: &Error) {
         if !self.is_idle() {
             self.failed.get_or_insert_with(|| error.clone());
@@ -176,7 +176,7 @@ impl Lane {
         self.failed.take()
     }
 
-    /// Returns the delivery of the last record, if there is one that is not acknowledged yet.
+    /// Returns the delivery of the newest unacknowledged record, if any.
     pub fn last(&self) -> Option<Delivery> {
         let of = |ticket, records: u32| Delivery::new(ticket, records.saturating_sub(1));
         let filling = self.filling.back().map(|filling| of(&filling.ticket, filling.writer.records()));
@@ -184,7 +184,7 @@ impl Lane {
     }
 }
 
-/// Whether the same records may be accepted later.
+/// Whether the error is retriable.
 fn is_passing(error: PartitionError) -> bool {
     use PartitionError as E;
     matches!(
@@ -213,7 +213,7 @@ mod tests {
         lane.push(&Record::new("x"), 5).0
     }
 
-    /// Returns the sequence number of the next batch's first record, and the number of its records.
+    /// Returns the base sequence and record count of the next batch.
     fn sent(lane: &mut Lane) -> Option<(u32, u32)> {
         let header = parse_header(&lane.next(Instant::ZERO, ID)?).unwrap();
         Some((header.producer.unwrap().base_sequence.0, header.records))

@@ -1,7 +1,7 @@
 //! Publishes records from any thread.
 //!
-//! The threads that publish share the batches behind a lock. A shard that answers only tries to take this lock: whoever holds it
-//! looks for answers before and after it lets go, so a shard never waits.
+//! Publishing threads share the batches behind a lock. A shard that delivers a response only try-locks, so it never
+//! blocks. The lock holder therefore checks for responses before and after unlocking.
 
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
@@ -29,9 +29,9 @@ use super::site::{Identity, Site};
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use lane::{Lane, Next};
 
-/// Pause before records are sent again.
+/// Backoff before a retry.
 const RETRY: Duration = Duration::from_millis(20);
-/// How long a batch may wait for other replicas before it is sent again.
+/// How long a batch may wait for replication before it is retried.
 const APPEND_MAX: Duration = Duration::from_secs(10);
 /// Largest batch that a producer makes, in bytes, if the topic allows it.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -58,19 +58,19 @@ impl ProducerBuilder {
         }
     }
 
-    /// Acknowledges a record once its leader has it, and not only once all replicas in sync have it.
+    /// Acknowledges a record once the leader has it (`acks=1`), without waiting for all in-sync replicas.
     pub fn leader_only(mut self) -> Self {
         self.acks = Acks::Leader;
         self
     }
 
-    /// Sets how many bytes may wait or be under way. The default is 32 MiB.
+    /// Sets how many bytes may be queued or in flight. The default is 32 MiB.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {
         self.buffer_bytes = bytes;
         self
     }
 
-    /// Sets whether records that are sent again are in the log once. This is the default, and costs nothing.
+    /// Sets whether retries are deduplicated in the log. Idempotence is on by default and costs nothing.
     pub fn idempotent(mut self, is_idempotent: bool) -> Self {
         self.is_idempotent = is_idempotent;
         self
@@ -139,8 +139,8 @@ impl fmt::Debug for Producer {
 pub struct Full<'a>(pub Record<'a>);
 
 impl Producer {
-    /// Publishes a record. The outcome is where it was written, once it is acknowledged. While the buffer is full, the record
-    /// waits for room.
+    /// Publishes a record, and resolves to its partition and offset once it is acknowledged. Waits for room while the
+    /// buffer is full.
     pub fn publish(&self, record: Record<'_>) -> Pending<Placed> {
         match self.try_enqueue(record) {
             Ok(delivery) => Pending::new(delivery),
@@ -151,7 +151,7 @@ impl Producer {
         }
     }
 
-    /// Takes a record as soon as there is room in the buffer. The [`Delivery`] is its acknowledgement.
+    /// Enqueues a record as soon as the buffer has room. The [`Delivery`] is the record's acknowledgement.
     pub fn enqueue(&self, record: Record<'_>) -> Pending<Delivery> {
         match self.try_enqueue(record) {
             Ok(delivery) => Pending::ready(Ok(delivery)),
@@ -159,7 +159,7 @@ impl Producer {
         }
     }
 
-    /// Takes a record if there is room in the buffer for it. This allocates nothing for a record without headers.
+    /// Enqueues a record if the buffer has room. Allocates nothing for a record without headers.
     ///
     /// # Errors
     /// [`Full`] gives the record back.
@@ -182,7 +182,7 @@ impl Producer {
         })
     }
 
-    /// Waits until all records that were enqueued before are acknowledged. Fails if one of them was not, since the last call.
+    /// Waits until all records enqueued so far are acknowledged. Fails if any record failed since the last flush.
     pub fn flush(&self) -> Pending<()> {
         let shared = Arc::clone(&self.0.0);
         let last: Vec<Delivery> = shared.with(|core| core.lanes.iter().filter_map(Lane::last).collect());
@@ -199,7 +199,7 @@ impl Producer {
     }
 }
 
-/// What all clones of a producer share. When the last one is gone, the records that are left still are on their way.
+/// The state shared by all clones of a producer. Pending records are still sent after the last clone is dropped.
 struct Handle(Arc<Shared>);
 
 impl Drop for Handle {
@@ -215,7 +215,7 @@ struct Shared {
     roads: Roads,
     inbox: Arc<Inbox>,
     core: Mutex<Core>,
-    /// Those who wait for room in the buffer.
+    /// Wakers of the callers that wait for room in the buffer.
     room: SegQueue<Waker>,
     acks: Acks,
     buffer_bytes: usize,
@@ -226,16 +226,16 @@ struct Core {
     lanes: Vec<Lane>,
     /// Size of all records that are not acknowledged yet, in bytes.
     used: usize,
-    /// Whether room was freed that nobody was told of.
+    /// Whether buffer space was freed and the waiters have not been woken yet.
     has_freed: bool,
     /// The partition for records without a key. It changes with each new batch.
     turn: usize,
     identity: Option<Identity>,
-    /// Whether a new identity was asked for, so that nothing new can be sent.
+    /// Whether a request for a new producer id is pending. No new batch can be sent meanwhile.
     is_renewing: bool,
     /// The error that all records get once the engine has stopped or the topic is deleted.
     ended: Option<Error>,
-    /// Why the first record since the last flush was not taken.
+    /// The error of the first record rejected since the last flush.
     refused: Option<Error>,
     /// Partitions that may have something to send.
     todo: Vec<usize>,
@@ -246,8 +246,8 @@ impl Shared {
         self.core.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Calls `work` with what is behind the lock. Nobody may take the lock in another way without [`Self::let_go`],
-    /// or an answer that came meanwhile could wait for ever.
+    /// Calls `work` with the lock held. Any other code that takes the lock must release it with [`Self::let_go`], or a
+    /// response that arrived meanwhile might never be handled.
     fn with<T>(&self, work: impl FnOnce(&mut Core) -> T) -> T {
         let mut core = self.lock();
         let result = work(&mut core);
@@ -295,7 +295,7 @@ impl Shared {
         delivery
     }
 
-    /// Takes up partitions that were added to the topic.
+    /// Picks up partitions that were added to the topic.
     fn grow(&self, core: &mut Core) {
         for index in core.lanes.len()..self.site.partitions(&self.topic) {
             let index = u32::try_from(index).expect("partitions are few");
@@ -321,14 +321,14 @@ impl Shared {
         })
     }
 
-    /// Releases the lock, and handles answers that came while this thread held it.
+    /// Releases the lock, and handles the responses that arrived while it was held.
     fn let_go(&self, core: MutexGuard<'_, Core>) {
         if self.release(core) {
             self.on_answers();
         }
     }
 
-    /// Releases the lock. Returns whether answers came meanwhile, which whoever brought them could not handle.
+    /// Releases the lock. Returns whether responses arrived while it was held and are still unhandled.
     fn release(&self, mut core: MutexGuard<'_, Core>) -> bool {
         let (has_freed, is_over) = (std::mem::take(&mut core.has_freed), core.ended.is_some());
         drop(core);
@@ -341,7 +341,7 @@ impl Shared {
         !self.inbox.is_empty() || (self.inbox.has_ended() && !is_over)
     }
 
-    /// Sends what waits on these partitions once `time` has passed.
+    /// Sends the pending records of partition `index` after `time`.
     fn later(&self, time: Duration, index: usize) {
         let this = self.this.clone();
         self.site.alarm().after(time, move || {
@@ -354,7 +354,7 @@ impl Shared {
         });
     }
 
-    /// Asks for a new identity: the first one, or another when nobody knows which sequence numbers are used.
+    /// Requests a new producer id: at the start, or when it is unknown which sequence numbers were consumed.
     fn renew(&self, after: Duration) {
         let this = self.this.clone();
         self.site.alarm().after(after, move || {
@@ -372,7 +372,7 @@ impl Shared {
         });
     }
 
-    /// Keeps this until all records are acknowledged.
+    /// Keeps the shared state alive until all records are acknowledged.
     fn linger(self: Arc<Self>) {
         let is_done = self.with(|core| core.ended.is_some() || core.lanes.iter().all(Lane::is_idle));
         if !is_done {
@@ -412,7 +412,7 @@ impl Owner for Shared {
 }
 
 impl Core {
-    /// Handles answers, and sends what can be sent.
+    /// Handles responses, and sends the batches that are ready.
     fn work(&mut self, shared: &Shared) {
         while let Some((Token(token), answer)) = shared.inbox.next() {
             let Answer::Appended(answer) = answer else { unreachable!("a producer only appends") };

@@ -1,6 +1,6 @@
-//! Chooses the partition of a record as Kafka's Java client does, so that the same key finds the same partition whoever writes.
+//! Partitions records as Kafka's Java client does, so that a key maps to the same partition for every producer.
 
-/// Returns the partition of `partitions` for records with this key.
+/// Returns the partition for `key`, in `0..partitions`.
 pub(super) fn of_key(key: &[u8], partitions: u32) -> u32 {
     (murmur2(key) & i32::MAX as u32) % partitions
 }

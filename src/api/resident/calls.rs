@@ -14,10 +14,10 @@ use super::saves::Saves;
 use crate::api::site::Site;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 
-/// Maximum number of calls on their way to one shard, and of those that wait there. Further calls fail.
+/// Limit on both the calls queued for one shard and the calls held on that shard. Further calls fail.
 pub(super) const CALLS_MAX: usize = 65_536;
 
-/// The thread or task that waits for the answer to a call. Dropping it fails the call.
+/// The reply handle for a call that a thread or task waits on. Dropping the handle fails the call.
 #[derive(Debug)]
 pub struct Caller<T>(pub(super) oneshot::Sender<Result<T>>);
 
@@ -46,11 +46,11 @@ impl<R: Resident> Queued<R> {
     }
 }
 
-/// What an engine keeps of its residents.
+/// The engine's handles to its residents.
 pub(in crate::api) struct Residents<R: Resident> {
     /// The queue of calls to each shard.
     pub(super) queues: Arc<[mpsc::Sender<Queued<R>>]>,
-    /// The engine drops this after its shards, and so waits for their last saves.
+    /// Dropped after the shards, so that the engine waits for their last snapshots to be written.
     pub(super) _saves: Arc<Saves>,
 }
 
@@ -78,7 +78,7 @@ impl<R: Resident> Calls<R> {
         Some(Self { queues, site: Arc::clone(site) })
     }
 
-    /// Calls the state beside a partition. The calls of one thread to one partition arrive in order.
+    /// Calls the resident on the core that owns a partition. Calls from one thread to one partition arrive in order.
     ///
     /// A call fails if this node does not lead the partition, or if 65,536 calls wait for its core.
     pub fn call(&self, topic: &str, partition: u32, call: R::Call) -> Pending<R::Answer> {

@@ -1,4 +1,4 @@
-//! What a resident can do on its shard. Its actions take effect when it returns.
+//! The actions available to a resident on its shard. They take effect when the resident's callback returns.
 
 use std::fmt;
 use std::sync::Arc;
@@ -93,7 +93,7 @@ impl Core<'_> {
         self.shard.0
     }
 
-    /// Returns the monotonic time since the host's boot at which this turn of the shard began.
+    /// Returns when the shard's current loop iteration began, as monotonic time since the host booted.
     pub fn now(&self) -> Duration {
         self.now - Instant::ZERO
     }
@@ -118,7 +118,7 @@ impl Core<'_> {
         id
     }
 
-    /// Has [`Resident::timer`](super::Resident::timer) called once after `time`. This replaces a timer with the same id.
+    /// Schedules one call of [`Resident::timer`](super::Resident::timer) after `time`. Replaces any timer with this id.
     pub fn set_timer(&mut self, id: u32, time: Duration) {
         // A timer that is due at once waits for the next turn, so that it cannot hold the core by setting itself again.
         self.actions.push(Action::SetTimer { id, at: self.now + time.max(Duration::from_nanos(1)) });

@@ -1,7 +1,7 @@
-//! Runs a resident on its shard, as a front whose only session is the program itself.
+//! Runs a resident on its shard, as a protocol `Front` whose only session is the embedding program.
 //!
-//! A followed partition goes through the steps of [`Stage`] in each leader epoch. It has one operation or one timer
-//! under way at a time, under a number that no other epoch uses.
+//! A followed partition goes through the steps of [`Stage`] in each leader epoch. It has one pending operation or timer
+//! at a time, identified by a token that is unique to the epoch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -29,18 +29,18 @@ use crate::handle::{Error, Result};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 
-/// How long records may wait for other replicas.
+/// How long an append may wait for replication.
 const APPEND_MAX: Duration = Duration::from_secs(30);
 /// Size of one read in bytes.
 const READ_BYTES: u32 = 1 << 20;
-/// Pause before a step of a partition is tried again.
+/// Backoff before a partition's step is retried.
 const RETRY: Duration = Duration::from_millis(5);
-/// Maximum number of answers that a resident handles in one turn of its shard. Appends in memory are answered at once,
-/// so a resident that appends on each answer would otherwise hold the core.
+/// Maximum number of responses that a resident handles per iteration of the shard's loop. In-memory appends complete at
+/// once, so a resident that appends on every response would otherwise monopolize the core.
 pub(super) const TURN_ANSWERS_MAX: usize = 256;
 /// Marks the tokens of followed partitions. Tokens without it are the resident's appends and timers.
 const FOLLOWED: u64 = 1 << 63;
-/// The timer for answers that wait for the next turn.
+/// The timer for responses deferred to the next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
 
 /// Creates the queues for `shards` shards. Returns their sending ends, and a function that makes each shard's host.
@@ -65,13 +65,13 @@ pub(in crate::api) fn prepare<R: Resident>(
 }
 
 enum Stage {
-    /// The last save is being read.
+    /// Reading the latest snapshot.
     Loading(Receiver<Saved>),
-    /// The log is asked whether it still has the records that the save was built from.
+    /// Checking that the log still has the records that the snapshot was built from.
     Checking(Saved),
-    /// The partition has begun, and the high watermark of this epoch is not known yet.
+    /// `Resident::begins` was called, but this epoch's high watermark is not known yet.
     Locating,
-    /// Records are read. Calls wait until `until` is reached.
+    /// Reading records. Calls are held until the state reaches the offset `until`.
     Reading { until: Offset },
     /// The records cannot be decoded, so the state is incomplete and calls fail.
     Failed(Error),
@@ -81,10 +81,10 @@ struct Followed {
     partition: Partition,
     epoch: LeaderEpoch,
     stage: Stage,
-    /// The offset of the first record that the state lacks. `saved <= next`.
+    /// The offset of the next record to apply to the state. `saved <= next`.
     next: Offset,
     saved: Offset,
-    /// The last save, while it is being written.
+    /// The latest snapshot, while it is being written.
     saving: Weak<Saved>,
 }
 
@@ -98,7 +98,7 @@ impl Followed {
     }
 }
 
-/// A resident with what its calls need.
+/// A resident and the context for its callbacks.
 pub(super) struct Tenant<R> {
     pub state: R,
     node: NodeId,
@@ -233,7 +233,7 @@ pub(in crate::api) struct Host<R: Resident> {
     followed: BTreeMap<Token, Followed>,
     tokens: BTreeMap<PartitionId, Token>,
     last_token: Token,
-    /// The current turn of the shard, and how many answers were handled in it.
+    /// The start time of the current loop iteration, and the number of responses handled in it.
     turn: (Instant, usize),
     answers: VecDeque<(Token, Answer)>,
 }
@@ -254,7 +254,7 @@ impl<R: Resident> Host<R> {
         }
     }
 
-    /// Ends and begins partitions according to a new view of the metadata.
+    /// Stops and starts following partitions to match a new metadata image.
     fn on_new_view(&mut self, cx: &mut Cx<'_, Self>) {
         let (view, shard, node) = (cx.view, cx.shard, self.tenant.node);
         let is_first = self.seen.replace(Arc::clone(view)).is_none();
@@ -307,7 +307,7 @@ impl<R: Resident> Host<R> {
         }
     }
 
-    /// Whether the resident can handle a call now. An error is the answer to the call.
+    /// Whether the resident can handle a call now. An error means that the call must fail with that error.
     fn can_handle(&self, view: &Image, queued: &Queued<R>) -> Result<bool> {
         let partition = &queued.partition;
         if let Some(token) = self.tokens.get(&partition.id) {
@@ -335,14 +335,14 @@ impl<R: Resident> Host<R> {
         }
     }
 
-    /// Tries the held calls of a partition again.
+    /// Retries the held calls of a partition.
     fn release(&mut self, cx: &mut Cx<'_, Self>, partition: PartitionId) {
         let held = self.held.remove(&partition).unwrap_or_default();
         self.held_count -= held.len();
         held.into_iter().for_each(|queued| self.on_call(cx, queued));
     }
 
-    /// Handles as many of the waiting answers as this turn allows.
+    /// Handles queued responses, up to the limit for one loop iteration.
     fn take_answers(&mut self, cx: &mut Cx<'_, Self>) {
         if self.turn.0 != cx.now {
             self.turn = (cx.now, 0);
@@ -382,7 +382,7 @@ impl<R: Resident> Front for Host<R> {
         self.on_frame(cx, &mut (), Bytes::new());
     }
 
-    /// An empty frame means that the program has called, or that the metadata has changed.
+    /// An empty frame signals a new call from the program, or a metadata change.
     fn on_frame(&mut self, cx: &mut Cx<'_, Self>, (): &mut (), _: Bytes) {
         if !self.seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, cx.view)) {
             self.on_new_view(cx);

@@ -1,7 +1,7 @@
-//! State of the program beside its partitions: on the core that owns them, without a lock or a socket.
+//! Residents: application state that lives on the core that owns its partitions, and needs no lock or socket.
 //!
-//! This file has the trait that a program implements, and `core` what it can do on its shard. `calls` carries calls from
-//! other threads, `host` runs the state and feeds it the log, and `saves` keeps saved state on disk.
+//! This file defines the trait that a program implements. `core` has the actions available on the shard, `calls`
+//! carries calls from other threads, `host` runs the state and feeds it the log, and `saves` keeps snapshots on disk.
 
 mod calls;
 mod core;
@@ -18,8 +18,8 @@ pub(super) use self::host::prepare;
 use super::record::Records;
 use crate::handle::Result;
 
-/// State that lives on a core of the node, such as the accounts or the order book of its partitions. There is one for each
-/// shard, made on the shard's thread. No method may block, because all partitions of the core would wait.
+/// State that lives on a core of the node, such as the accounts or order book of that core's partitions. Each shard
+/// creates one instance on its thread. No method may block, because that would stall all partitions of the core.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -60,15 +60,15 @@ use crate::handle::Result;
 /// ```
 #[expect(unused_variables, reason = "named for those who implement it")]
 pub trait Resident: 'static {
-    /// What other threads of the program ask for.
+    /// A request from another thread of the program.
     type Call: Send + 'static;
-    /// The answer to a call.
+    /// The response to a call.
     type Answer: Send + 'static;
     /// Number of records of a partition after which [`Self::save`] is called.
     const SAVE_EVERY: u64 = 1_000_000;
 
-    /// Handles a call of [`Calls::call`]. `caller` may be kept and answered later. After a partition has begun, its
-    /// calls wait until the state has all records that were committed before.
+    /// Handles a request sent with [`Calls::call`]. `caller` may be kept and answered later. After `begins`, a
+    /// partition's calls are held until all previously committed records have been applied.
     fn call(
         &mut self,
         core: &mut Core<'_>,
@@ -88,18 +88,18 @@ pub trait Resident: 'static {
         false
     }
 
-    /// Begins the state of a followed partition that this core now leads. With `saved`, which [`Self::save`] returned
-    /// on this node, the records after that save follow. Otherwise all records of the log follow.
+    /// Initializes the state of a followed partition that this core now leads. `saved` is a snapshot that
+    /// [`Self::save`] returned on this node. Replay starts after the snapshot, or at the log start if there is none.
     fn begins(&mut self, core: &mut Core<'_>, partition: &Partition, saved: Option<Bytes>) {}
 
-    /// Applies the next committed records of a partition that has begun, in order.
+    /// Applies a partition's next committed records, in order. Called only after `begins`.
     fn committed(&mut self, core: &mut Core<'_>, partition: &Partition, records: &Records) {}
 
-    /// Returns the state of a partition after the records of [`Self::committed`], so that they need not be read again.
-    /// This is called regularly, and before the partition ends.
+    /// Returns a snapshot of a partition's state that covers all records passed to [`Self::committed`], so that they
+    /// need not be replayed. Called periodically, and before `ends`.
     ///
-    /// Saves are not replicated. Another node builds the state from the log, so the topic has to keep the
-    /// records that the state needs: compact it, or switch its retention off.
+    /// Snapshots are not replicated. Another node rebuilds the state from the log, so the topic must keep the records
+    /// that the state needs: use compaction, or disable retention.
     fn save(&mut self, partition: &Partition) -> Option<Bytes> {
         None
     }

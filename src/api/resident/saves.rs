@@ -1,7 +1,7 @@
-//! The saved state of residents: one file for each partition in the folder `residents` of the data directory.
+//! Snapshots of resident state: one file per partition, in the folder `residents` of the data directory.
 //!
-//! One thread reads and writes the files for all shards, in the order of their requests. A save only shortens the replay
-//! of the log, so a missing or damaged file is no reason to stop.
+//! One thread reads and writes the files for all shards, in request order. A snapshot only shortens log replay, so a
+//! missing or damaged file is not fatal.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,15 +18,15 @@ use crate::metadata::image::Image;
 use crate::store::folder::{Directory, Folder as _};
 
 const SAVED: Schema = Schema { name: "saved state of a resident", kind: 24, schema: 1 };
-/// Maximum size of a saved state in bytes. A larger one is not saved.
+/// Maximum size of a snapshot in bytes. Larger snapshots are not saved.
 const STATE_BYTES_MAX: usize = 1 << 31;
 
-/// The state of one partition. This is a file format.
+/// A snapshot of one partition's state. This struct is an on-disk format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Saved {
     /// The leader epoch in which the state was saved.
     pub epoch: LeaderEpoch,
-    /// The offset of the first record that the state lacks.
+    /// The offset of the first record that the snapshot does not cover.
     pub next: u64,
     pub state: Bytes,
 }
@@ -39,9 +39,9 @@ pub(super) enum Job {
     End,
 }
 
-/// The handle to the thread. Dropping it waits until all saves are written.
+/// The handle to the I/O thread. Dropping it waits until all snapshots are written.
 pub(super) struct Saves {
-    /// The queue needs no bound: a partition has one save under way, and a few jobs more for each leader epoch.
+    /// The queue needs no bound: a partition has one snapshot in flight, plus a few jobs per leader epoch.
     pub jobs: mpsc::Sender<Job>,
     pub thread: Option<JoinHandle<()>>,
 }
@@ -54,14 +54,14 @@ impl Saves {
         Ok(Self { jobs, thread: Some(thread) })
     }
 
-    /// Reads the last save of a partition. The channel closes without a message if there is none.
+    /// Reads a partition's latest snapshot. The channel closes without a message if there is none.
     pub fn load(&self, partition: PartitionId) -> mpsc::Receiver<Saved> {
         let (found, loading) = mpsc::channel();
         self.send(Job::Load(partition, found));
         loading
     }
 
-    /// Writes a save. The returned reference dies when that is done.
+    /// Writes a snapshot. The returned weak reference expires when the write is done.
     pub fn save(&self, partition: PartitionId, saved: Saved) -> Weak<Saved> {
         let saved = Arc::new(saved);
         self.send(Job::Save(partition, Arc::clone(&saved)));

@@ -23,7 +23,7 @@ use crate::runtime::signals::StopSignals;
 
 /// Delay before a killed or stopped node is started again. Meanwhile one can watch the others work without it.
 const START_AGAIN_AFTER: Duration = Duration::from_secs(10);
-/// The ports of a node are this much higher than those of the node before it.
+/// The port offset between consecutive nodes.
 const PORT_STEP: u16 = 10;
 /// Time limit for a node to flush and stop. After that, it is killed.
 const STOP_TIME_MAX: Duration = Duration::from_secs(30);
@@ -306,7 +306,7 @@ fn told(status: &std::io::Result<ProcessStatus>) -> String {
     }
 }
 
-/// Converts the way in which a node ended into the exit status of this command.
+/// Maps a node's exit status to this command's exit status.
 fn exit_status(status: &std::io::Result<ProcessStatus>) -> ExitStatus {
     let code = status.as_ref().ok().and_then(ProcessStatus::code);
     let known = ExitStatus::ALL.into_iter().find(|known| code == Some(i32::from(*known as u8)));

@@ -18,7 +18,7 @@ use crate::config::Secret;
 use crate::error::{ExitStatus, Failure};
 
 impl MembersArgs {
-    /// Runs the command against the node that it names, and prints to `out`, which is standard output.
+    /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = self.node();
         let mut client = Client::new(&admin.admin, Duration::from_secs(admin.timeout_s.into()))?;
@@ -84,7 +84,7 @@ fn look(node: &mut dyn Admin) -> Result<(serde_json::Value, Members), Failure> {
     Ok((body, members))
 }
 
-/// The fields of the response that are shown. Others are ignored, so that nodes of other versions can be asked.
+/// The response fields to display. Other fields are ignored, for compatibility with other node versions.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Members {

@@ -20,7 +20,7 @@ use crate::error::{ExitStatus, Failure};
 use client::{Answer, Client};
 use status::Status;
 
-/// Delay before a change is requested again, or before its progress is checked again.
+/// Delay before retrying a change or polling its progress.
 const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
 /// The requests that the commands send to a node. Tests replace the node with a scripted one.
@@ -32,7 +32,7 @@ trait Admin {
 }
 
 impl ClusterCommand {
-    /// Runs the command against the node that it names, and prints to `out`, which is standard output.
+    /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = self.admin();
         let mut client = Client::new(&admin.admin, Duration::from_secs(admin.timeout_s.into()))?;
@@ -82,7 +82,7 @@ fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
     Ok((body, status))
 }
 
-/// Requests a change again and again until the node makes it, refuses it for good, or the timeout is over.
+/// Retries a change until the node applies it, rejects it permanently, or the timeout expires.
 fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Failure> {
     loop {
         let answer = node.post(path, body)?;
@@ -96,8 +96,8 @@ fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Fail
     }
 }
 
-/// Requests the removal of a node again and again until the node is gone. A removal
-/// takes several steps, and a new leader does not know of earlier requests.
+/// Repeats the removal request until the node is gone. A removal takes several steps, and a new leader
+/// does not know of earlier requests.
 fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let RemoveArgs { node: id, force, admin } = args;
     let id = *id;

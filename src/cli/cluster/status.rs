@@ -9,7 +9,7 @@ use crate::cli::topic::table::{Align, Table, printable};
 /// The table calls a member silent if it has not answered the leader for this many ms.
 const SILENT_MS: u64 = 3_000;
 
-/// The fields of the response that are shown. Others are ignored, so that nodes of other versions can be asked.
+/// The response fields to display. Other fields are ignored, for compatibility with other node versions.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Status {

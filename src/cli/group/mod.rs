@@ -1,6 +1,7 @@
-//! `highwater group list|describe|reset-offsets|delete`: the consumer groups of a running node, over the Kafka protocol.
+//! `highwater group list|describe|reset-offsets|delete`: the consumer groups of a running node, over the
+//! Kafka protocol.
 //!
-//! Each group is asked for at the node that coordinates it.
+//! Requests about a group go to its coordinator.
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock and waits")]
 
@@ -33,15 +34,15 @@ use crate::kafka::messages::offsets::ListOffsetsRequest;
 
 /// A partition of a topic.
 type Partition = (String, i32);
-/// The error codes while a group has no coordinator that has read its offsets.
+/// The error codes returned while a group's coordinator is loading, is unavailable or has moved.
 const NOT_READY: [i16; 3] = [14, 15, 16];
-/// Pause before the coordinator is looked for again.
+/// Backoff before retrying coordinator discovery.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The error code for a group that does not exist, or not with the protocol that was asked for.
+/// The error code for a group that does not exist or does not use the requested protocol.
 const UNKNOWN_GROUP: i16 = 69;
 
 impl GroupCommand {
-    /// Runs the command against the node that it names, and prints to `out`, which is standard output.
+    /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
             Self::List(node) => list(node, out),
@@ -60,8 +61,8 @@ fn refused(group: &str, code: i16) -> Failure {
     Failure::new(ExitStatus::Refused, format!("{}: {}", printable(group), words_of(code)))
 }
 
-/// Connects to the node that coordinates a group. Right after the first use of groups, or when a node has gone, it
-/// takes a moment until there is one.
+/// Connects to a group's coordinator, with retries: the coordinator is briefly unavailable when groups are first used,
+/// or after a node goes down.
 fn coordinator(node: &NodeArgs, group: &str) -> Result<Client<TcpStream>, Failure> {
     let until = Instant::now() + node.timeout();
     loop {
@@ -75,7 +76,7 @@ fn coordinator(node: &NodeArgs, group: &str) -> Result<Client<TcpStream>, Failur
     }
 }
 
-/// Returns the code of the error if there is no coordinator that answers.
+/// Tries once to connect to the coordinator. The inner error is the Kafka error code if no coordinator is ready.
 fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Client<TcpStream>, i16>, Failure> {
     let request = FindCoordinatorRequest { key: group.to_owned(), ..FindCoordinatorRequest::default() };
     let request = FindCoordinatorRequest { coordinator_keys: vec![group.to_owned()], ..request };
@@ -130,7 +131,7 @@ fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
     print(out, &table.render(""))
 }
 
-/// What a group has read of one partition, and who reads it.
+/// A group's progress in one partition, and the member that consumes it.
 #[derive(Debug, Default)]
 struct Progress {
     committed: Option<i64>,
@@ -145,7 +146,7 @@ impl Progress {
     }
 }
 
-/// Returns the committed offset of each partition of which the group has one.
+/// Returns all committed offsets of the group, by partition.
 fn committed(client: &mut Client<TcpStream>, group: &str) -> Result<BTreeMap<Partition, i64>, Failure> {
     // Up to version 7 a request is about one group, and all of its offsets are asked for by naming no topics.
     let request =
@@ -170,7 +171,7 @@ struct Description {
     state: String,
     /// `classic` or `consumer`.
     kind: &'static str,
-    /// Who computes the assignments, or how.
+    /// The name of the group's assignor.
     assignor: String,
     members: Vec<Owner>,
 }
@@ -202,7 +203,7 @@ impl From<consumer_describe::Member> for Owner {
     }
 }
 
-/// Asks for a group with the classic protocol, and then for one with the consumer protocol.
+/// Describes a group with the classic protocol's API, falling back to the consumer protocol's API.
 fn find(client: &mut Client<TcpStream>, name: &str) -> Result<Description, Failure> {
     let request = DescribeGroupsRequest { groups: vec![name.to_owned()], ..DescribeGroupsRequest::default() };
     let classic = client.call(1, &request)?.groups.into_iter().next().unwrap_or_default();
@@ -420,7 +421,7 @@ fn wanted(
     Ok(all)
 }
 
-/// Returns the offset at which each partition goes on, which is never outside of its log.
+/// Returns each partition's new offset, clamped to the bounds of its log.
 fn positions(
     args: &ResetArgs,
     known: &MetadataResponse,

@@ -89,8 +89,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns what is wrong at the position to which `entry` points. Returns
-/// `None` if the batch with the entry's offset begins at that position.
+/// Checks that the batch with the entry's offset begins at the entry's position. Returns the problem, if any.
 fn leads_to(seed: &Seed, segment: &Source, entry: &IndexEntry) -> std::io::Result<Option<String>> {
     let prefix = segment.read(entry.position, FRAME_PREFIX_BYTES as u64)?;
     let mut scanner = Scanner::new(*seed, Check::Headers, &prefix, entry.position, segment.bytes);

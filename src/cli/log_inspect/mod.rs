@@ -1,8 +1,8 @@
 //! `highwater log inspect PATH`: prints what the files of the log contain, and verifies every bit of it.
 //!
-//! The command runs on the main thread of a process without shards. It only reads, takes no lock and sends no
-//! requests, so it may run while a node uses the files. Memory is bounded by one batch, one chunk of the journal, or
-//! one index or checkpoint file. The first bytes of a file tell its kind. Its name is used only if they are unknown.
+//! The command runs on the main thread of a process without shards. It only reads, takes no lock and sends no requests,
+//! so it may run while a node uses the files. Memory is bounded by one batch, one journal chunk, or one index or
+//! checkpoint file. A file's kind is detected from its magic bytes, or from its name if the magic is unknown.
 
 mod checkpoint;
 mod file;
@@ -46,8 +46,7 @@ impl LogCommand {
 struct Known {
     /// For each segment, how many of its bytes the checkpoint guarantees. `None` if two checkpoints name the segment.
     promised: BTreeMap<SegmentName, Option<u64>>,
-    /// For each folder, what its checkpoint says: where to resume the journal,
-    /// the journal's id, and the incarnation that wrote the checkpoint.
+    /// `(journal resume point, journal id, writer's incarnation)` from each folder's checkpoint.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
     /// For each partition, the last journal entry that its segments contain according to the checkpoint.
     moved: BTreeMap<PartitionId, Lsn>,

@@ -1,5 +1,5 @@
-//! Prints the results as text lines or JSON objects: one for each file,
-//! one for each finding, and if asked for, one for each item in a file.
+//! Prints the results as text lines or JSON objects: one per file, one per finding, and optionally one
+//! per item in a file.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -12,10 +12,9 @@ use crate::error::{ExitStatus, Failure};
 /// How bad a finding is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Severity {
-    /// Something that must be present and valid is not.
+    /// Required data is missing or invalid.
     Damaged,
-    /// An incomplete end after the guaranteed part, as a crash may
-    /// leave it. The node truncates or rebuilds it when it starts.
+    /// An incomplete tail after the guaranteed part, as left by a crash. The node truncates or rebuilds it at startup.
     Torn,
     /// A fact that is worth knowing but is not a problem.
     Noted,
@@ -88,7 +87,7 @@ impl<'a> Report<'a> {
         self.print(&text)
     }
 
-    /// Reports a file that cannot be read. A missing one is no damage, because a running node deletes files.
+    /// Reports an unreadable file. A missing file does not count as damage, because a running node deletes files.
     pub fn unreadable(&mut self, path: &Path, position: u64, error: &io::Error) -> Result<(), Failure> {
         let is_gone = error.kind() == io::ErrorKind::NotFound;
         let severity = if is_gone { Severity::Noted } else { Severity::Damaged };

@@ -42,7 +42,7 @@ const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
 
 impl TopicCommand {
-    /// Runs the command against the node that it names, and prints to `out`, which is standard output.
+    /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let node = self.node();
         let mut client = Client::connect(&node.bootstrap, node.timeout())?;
@@ -262,7 +262,7 @@ pub(in crate::cli) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item
     })
 }
 
-/// Asks the leader of each partition for its offsets. Partitions whose leader does not answer are left out, because the
+/// Requests each partition's offsets from its leader. Partitions whose leader does not respond are omitted, because the
 /// rest of the description is still worth printing.
 pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: AskOffsets<'_>) -> Offsets {
     let mut found = Offsets::new();
@@ -275,7 +275,7 @@ pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: AskOffsets<'_>) 
     found
 }
 
-/// Asks the leader of each partition for its first offset with this timestamp or a later one.
+/// Requests each partition's first offset at or after `timestamp` from its leader.
 pub(in crate::cli) fn offsets_at(
     metadata: &MetadataResponse,
     timestamp: i64,

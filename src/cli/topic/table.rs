@@ -50,7 +50,7 @@ impl Table {
     }
 }
 
-/// Returns `text` with its control characters replaced, because these could steer the terminal.
+/// Returns `text` with its control characters replaced, so that the terminal does not interpret them.
 pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }

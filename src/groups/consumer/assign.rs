@@ -1,4 +1,4 @@
-//! Computes the target of a group with the consumer protocol: which member is to have which partitions.
+//! Computes the target assignment of a consumer-protocol group.
 //!
 //! Pure. Every partition of a topic goes to exactly one of its subscribers.
 
@@ -15,7 +15,7 @@ pub struct Candidate<'a> {
     pub id: &'a str,
     pub instance: Option<&'a str>,
     pub topics: BTreeSet<TopicId>,
-    /// What the member was to have until now.
+    /// The member's previous target assignment.
     pub target: Partitions,
 }
 
@@ -31,7 +31,7 @@ pub fn assign(
     }
 }
 
-/// Gives each member about as many partitions as the others. Members keep what they have where this is possible.
+/// Balances partition counts across the members, preserving existing assignments where possible.
 fn uniform(members: Vec<Candidate<'_>>, topics: &BTreeMap<TopicId, u32>) -> Vec<Partitions> {
     let mut subscribers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
     let mut taken: BTreeSet<(TopicId, u32)> = BTreeSet::new();
@@ -75,7 +75,7 @@ fn uniform(members: Vec<Candidate<'_>>, topics: &BTreeMap<TopicId, u32>) -> Vec<
     shares
 }
 
-/// Returns who should give a partition of the topic to whom, unless the subscribers' shares are about equal.
+/// Returns the members `(from, to)` for moving one partition of `topic`, or `None` if its subscribers are balanced.
 fn widest_gap(
     shares: &[Partitions],
     sizes: &[usize],
@@ -89,8 +89,8 @@ fn widest_gap(
     (sizes[from] > sizes[to] + 1).then_some((from, to))
 }
 
-/// Divides each topic into neighbouring partitions, in the order of the members: static ones first, by their instance
-/// ids, so that they get the same ones again after a restart.
+/// Splits each topic into contiguous partition ranges, in member order. Static members come first, sorted by instance
+/// id, so that they keep their partitions across a restart.
 fn range(members: &[Candidate<'_>], topics: &BTreeMap<TopicId, u32>) -> Vec<Partitions> {
     let mut order: Vec<usize> = (0..members.len()).collect();
     order.sort_by_key(|&at| (Reverse(members[at].instance.is_some()), members[at].instance, members[at].id));

@@ -1,7 +1,7 @@
-//! Members with the classic protocol in a group of the consumer protocol, which the group has while it is converted.
+//! Classic-protocol members in a consumer-protocol group, during the migration between the two protocols.
 //!
-//! Pure. A Join is answered at once, since the coordinator assigns. A Heartbeat tells the member to join again when it
-//! has something to give up or to get.
+//! Pure. JoinGroup is answered at once, because the coordinator computes the assignment. A Heartbeat response makes the
+//! member rejoin when it has partitions to revoke or receive.
 
 use highwater_shards::time::Instant;
 
@@ -15,7 +15,7 @@ use highwater_metadata::groups::request::{
     Caller, GroupError, GroupReply, Join, JoinRefused, Joined, Leaving, Sync, Synced,
 };
 
-/// Returns what a classic member said in its last Join.
+/// Returns the protocol metadata from a classic member's last JoinGroup.
 fn protocols(kept: &ConsumerMember) -> Result<&ClassicProtocols, GroupError> {
     kept.classic.as_ref().ok_or(GroupError::UnknownMember)
 }
@@ -71,7 +71,7 @@ impl Group {
         })
     }
 
-    /// Returns the subscription of a member that may join, which needs a protocol in common with all classic members.
+    /// Returns a joining member's subscription, provided that the member shares a protocol with all classic members.
     fn subscription(&self, join: &Join) -> Option<Subscription> {
         let (_, first) = join.protocols.first()?;
         let others = || self.members.values().filter_map(|member| member.kept.classic.as_ref());
@@ -81,7 +81,7 @@ impl Group {
         if fits { Subscription::decode(first) } else { None }
     }
 
-    /// Finds a classic member by what it says of itself.
+    /// Finds the classic member that matches a request's member id, instance id and generation.
     fn classic_member(
         &mut self,
         id: &str,

@@ -1,9 +1,10 @@
 //! One group of the consumer protocol (KIP-848): the coordinator assigns, and each member follows at its own pace.
 //!
-//! Pure. Members only send heartbeats. A change of the members, their subscriptions or the topics' partitions begins a
-//! new epoch of the group, and the next heartbeat of anyone computes the target for it. With its own heartbeats, each
-//! member gives up what is no longer in its target, and then gets what is new and free. So a partition never has two
-//! owners, and nobody stops whose partitions stay. What a member hears is in the metadata log before.
+//! Pure. Members only send heartbeats. A change of the members, their subscriptions or the topics' partitions bumps the
+//! group epoch, and the next heartbeat from any member computes the new target assignment. Each member reconciles
+//! through its heartbeats: it revokes the partitions outside its target, then receives new partitions once they are
+//! free. So a partition never has two owners, and members with unchanged assignments keep consuming. State is stored in
+//! the metadata log before it is sent to a member.
 //!
 //! `assign.rs` computes targets, `topics.rs` looks up subscriptions, and `classic.rs` lets members with the classic
 //! protocol take part.
@@ -32,9 +33,9 @@ use highwater_metadata::groups::request::{
 };
 use highwater_metadata::image::Image;
 
-/// How long a member may be silent.
+/// The session timeout.
 const SESSION: Duration = Duration::from_secs(45);
-/// What is allowed for each partition of the group's topics in the metadata log.
+/// Bytes budgeted in the metadata log for each partition of the group's topics.
 const PARTITION_BYTES: usize = 20;
 
 #[derive(Debug, Default)]
@@ -42,7 +43,7 @@ pub struct Group {
     epoch: i32,
     /// The epoch for which the members' targets were computed: at most `epoch`.
     target_epoch: i32,
-    /// When the group became empty, in ms since the epoch of the clock.
+    /// When the group became empty, in ms since the Unix epoch.
     since_ms: i64,
     members: BTreeMap<String, Member>,
     /// The present member id of each static member, by instance id.
@@ -54,15 +55,15 @@ pub struct Group {
 
 #[derive(Debug, Default)]
 struct Member {
-    /// What the metadata log holds of the member, or is about to.
+    /// The member's persistent state, which is or will be stored in the metadata log.
     kept: Arc<ConsumerMember>,
     expires: Instant,
-    /// The time until which the member must do what the group waits for: give up partitions, or join or sync if it uses
-    /// the classic protocol.
+    /// The member's deadline to revoke partitions or, with the classic protocol, to send JoinGroup or SyncGroup.
     act_until: Option<Instant>,
 }
 
-/// Counts who has a partition or has to give it up. Only a classic group that was converted may have two for one.
+/// Counts the members that own or are revoking each partition. Only a converted classic group can have
+/// two holders of one partition.
 #[derive(Debug, Default)]
 struct Holders(BTreeMap<(TopicId, u32), u32>);
 
@@ -93,13 +94,13 @@ fn held(member: &ConsumerMember) -> impl Iterator<Item = (TopicId, u32)> + '_ {
     assigned.chain(member.revoking.iter().flat_map(|(&topic, all)| all.iter().map(move |&p| (topic, p))))
 }
 
-/// What the metadata log does not hold yet.
+/// Changes not yet stored in the metadata log.
 #[derive(Debug, Default)]
 struct Unsaved {
     is_whole: bool,
     has_changed: bool,
     members: BTreeSet<String>,
-    /// The same for what is being stored.
+    /// The changes in the in-flight proposal.
     storing: Option<Box<Unsaved>>,
 }
 
@@ -127,7 +128,7 @@ fn is_within(some: &Partitions, assigned: &Assigned) -> bool {
 }
 
 impl Group {
-    /// Takes over a group from its stored state. All sessions begin anew, at `from`.
+    /// Restores a group from its stored state. All session timeouts restart at `from`.
     pub fn restored(from: Instant, stored: &ConsumerGroup) -> Self {
         let mut group = Self {
             epoch: stored.epoch,
@@ -153,7 +154,7 @@ impl Group {
         group
     }
 
-    /// Begins with the members of a group that had the classic protocol.
+    /// Creates a group converted from the classic protocol, keeping its members.
     pub fn converted(now: Instant, from: &ConsumerGroup) -> Self {
         let mut group = Self::restored(now, from);
         group.unsaved.members = group.members.keys().cloned().collect();
@@ -179,7 +180,7 @@ impl Group {
         self.members.is_empty()
     }
 
-    /// Whether the last member with the consumer protocol has gone, and others stay.
+    /// Whether the group is non-empty and only classic-protocol members remain.
     pub fn is_classic(&self) -> bool {
         !self.is_empty() && self.members.values().all(|member| member.kept.classic.is_some())
     }
@@ -225,12 +226,12 @@ impl Group {
         named.chain(found.map(|topic| topic.name.to_string())).collect()
     }
 
-    /// Whether the member has the target's epoch and all of its partitions.
+    /// Whether the member has reached the target epoch and owns exactly its target assignment.
     fn is_settled(&self, kept: &ConsumerMember) -> bool {
         kept.epoch == self.target_epoch && kept.revoking.is_empty() && plain(&kept.assigned) == kept.target
     }
 
-    /// Returns the assignor that most members ask for.
+    /// Returns the assignor that most members request.
     fn assignor(&self) -> Assignor {
         let votes = |assignor| self.members.values().filter(|m| m.kept.assignor == Some(assignor)).count();
         if votes(Assignor::Range) > votes(Assignor::Uniform) { Assignor::Range } else { Assignor::Uniform }
@@ -282,7 +283,7 @@ impl Group {
         })
     }
 
-    /// Checks that the sender is a member in the epoch that it names, or lets it join.
+    /// Validates the heartbeat's member id and member epoch, or lets the sender join.
     fn admit(&mut self, beat: &ConsumerHeartbeat) -> Result<(), GroupError> {
         let joins = beat.epoch == 0;
         if let Some(instance) = &beat.instance {
@@ -336,7 +337,7 @@ impl Group {
         Ok(())
     }
 
-    /// Gives a static member that has restarted its new id. It keeps its partitions.
+    /// Moves a restarted static member to its new member id. The member keeps its partitions.
     fn replace(&mut self, old: &str, new: &str) {
         let mut member = self.members.remove(old).expect("a static id names a member");
         let kept = Arc::make_mut(&mut member.kept);
@@ -348,8 +349,8 @@ impl Group {
         self.unsaved.add(new);
     }
 
-    /// Notes what a member says of itself, begins a new epoch if that matters to others, and brings it closer to its
-    /// target. `owned` are the partitions that the member has, if it says so.
+    /// Updates a member, bumps the group epoch if subscriptions or topics changed, and reconciles the member towards
+    /// its target. `owned` is the member's owned partitions, if it reported them.
     fn update(&mut self, cx: &Cx<'_>, id: &str, new: ConsumerMember, owned: Option<&Partitions>) {
         let member = self.members.get_mut(id).expect("the caller found or added it");
         let is_new_subscription = (&new.topics, &new.pattern) != (&member.kept.topics, &member.kept.pattern);
@@ -397,7 +398,7 @@ impl Group {
         self.unsaved.has_changed = true;
     }
 
-    /// Lets a member give up what is not in its target, or gives it what is free.
+    /// Revokes the member's partitions that are outside its target, or assigns it the target partitions that are free.
     fn reconcile(&mut self, now: Instant, id: &str, owned: Option<&Partitions>) {
         let member = self.members.get_mut(id).expect("the caller found it");
         let kept = &member.kept;
@@ -517,7 +518,7 @@ impl Group {
         if is_valid { Ok(()) } else { Err(GroupError::StaleEpoch) }
     }
 
-    /// Checks that a member that asks for committed offsets is one, in the epoch that it names.
+    /// Validates the member id and member epoch of an OffsetFetch request.
     pub fn check_fetch(&self, member: &str, epoch: i32) -> Result<(), GroupError> {
         let kept = &self.members.get(member).ok_or(GroupError::UnknownMember)?.kept;
         match (epoch == kept.epoch, &kept.classic) {
@@ -533,7 +534,7 @@ impl Group {
         self.members.values().map(of).min()
     }
 
-    /// Removes and returns the members that were silent for too long, or that did not do what the group waits for.
+    /// Removes and returns the members whose session expired or that missed their `act_until` deadline.
     pub fn on_timeout(&mut self, cx: &Cx<'_>) -> Vec<String> {
         let is_late = |member: &Member| {
             member.expires <= cx.now || member.act_until.is_some_and(|until| until <= cx.now)
@@ -548,7 +549,7 @@ impl Group {
         self.unsaved.has_changed
     }
 
-    /// Returns what the metadata log does not hold yet.
+    /// Returns the changes not yet stored in the metadata log.
     pub fn to_store(&self) -> ConsumerUpdate {
         let state = |id: &String| (id.clone(), self.members.get(id).map(|member| member.kept.clone()));
         ConsumerUpdate {
@@ -560,13 +561,13 @@ impl Group {
         }
     }
 
-    /// Notes that what [`Self::to_store`] returned is being stored.
+    /// Marks the update from [`Self::to_store`] as in flight.
     pub fn on_storing(&mut self) {
         let storing = std::mem::take(&mut self.unsaved);
         self.unsaved.storing = Some(Box::new(storing));
     }
 
-    /// Goes on after that was stored, or failed and has to be stored again.
+    /// Completes the in-flight update. If it was not stored, its changes become pending again.
     pub fn on_stored(&mut self, is_stored: bool) {
         let Some(storing) = self.unsaved.storing.take() else { return };
         if !is_stored {

@@ -35,9 +35,9 @@ fn compile(pattern: &str) -> Option<Regex> {
 
 #[derive(Debug, Default)]
 pub struct Topics {
-    /// All topics that exist and to which a member is subscribed, with the numbers of their partitions.
+    /// The partition count of each existing topic that a member subscribes to.
     pub all: BTreeMap<TopicId, u32>,
-    /// The metadata that `all` is from.
+    /// The metadata revision from which `all` was computed.
     revision: Revision,
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
     /// When the patterns may be compared with new topics again.
@@ -45,7 +45,7 @@ pub struct Topics {
 }
 
 impl Topics {
-    /// Whether the metadata may have other topics than [`Self::all`].
+    /// Whether the metadata has changed since [`Self::all`] was computed.
     pub fn is_stale(&self, image: &Image) -> bool {
         self.revision != image.revision
     }
@@ -83,7 +83,7 @@ impl Topics {
         has_changed
     }
 
-    /// Returns the topics of one member that exist.
+    /// Returns the existing topics that `member` subscribes to.
     pub fn of(&self, image: &Image, member: &ConsumerMember) -> BTreeSet<TopicId> {
         let named = member.topics.iter().filter_map(|name| image.topic(name)).map(|topic| topic.id);
         named.chain(self.patterns.get(&member.pattern).into_iter().flatten().copied()).collect()

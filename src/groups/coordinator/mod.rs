@@ -1,8 +1,9 @@
 //! The groups that this node coordinates.
 //!
-//! Pure. A caller passes the latest metadata, requests, answers of shards and outcomes of the metadata log, and takes
-//! the replies, operations and changes of groups that result. A group begins to exist with its first member or its
-//! first committed offset. When another node becomes the leader of a slot, everything here about its groups is dropped.
+//! Pure. The inputs are the latest metadata, requests, shard responses and results from the metadata
+//! log. The outputs are replies, shard operations and group changes. A group is created by its first
+//! member or first committed offset. When another node becomes the leader of a slot (a partition of the
+//! offsets topic), the slot's groups are dropped here.
 
 mod removal;
 
@@ -29,7 +30,7 @@ use highwater_metadata::groups::slots::slot_of;
 use highwater_metadata::groups::{GroupChange, StoredGroup};
 use highwater_metadata::image::Image;
 
-/// Interval at which expired offsets and groups are looked for.
+/// Interval between scans for expired offsets and groups.
 const EXPIRE_EVERY: Duration = Duration::from_secs(10 * 60);
 /// Maximum size of the records of one commit in bytes: enough for 100,000 partitions.
 const COMMIT_BYTES_MAX: usize = 32 << 20;
@@ -78,12 +79,12 @@ pub struct GroupOffset {
     pub offset: i64,
 }
 
-/// Who waits for a commit, and what follows it.
+/// The request or follow-up action that waits for a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Waiter {
-    /// A client has committed offsets at this time.
+    /// A client's OffsetCommit request, with its arrival time.
     Commit(AskId, Instant),
-    /// Offsets are removed at a client's request, whose results are in `Coordinator::partial`.
+    /// A client's request to delete offsets. Its results are in `Coordinator::partial`.
     Delete(AskId),
     /// The group is removed once its offsets are deleted.
     Remove,
@@ -122,7 +123,7 @@ pub struct Coordinator {
     timers: TimerTable<Timer>,
     /// Groups whose state is to be stored in the metadata log.
     to_store: BTreeSet<String>,
-    /// The groups in the last command, in its order, and whether it removes them.
+    /// `(group id, is removal)` for each change in the last proposal, in order.
     storing: Vec<(String, bool)>,
     /// Requests to delete offsets or several groups, with the results so far.
     partial: BTreeMap<AskId, Vec<Option<Result<(), GroupError>>>>,
@@ -235,7 +236,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers all requests that wait for a group with an error.
+    /// Fails all pending requests of a group with `error`.
     fn refuse_waiting(&mut self, draw: &mut dyn Draw, name: &str, error: GroupError) {
         let known = self.groups.get_mut(name).expect("the caller found it");
         known.refuse_waiting(error, &mut self.replies);
@@ -501,7 +502,8 @@ impl Coordinator {
         self.commit(&group, changes, Waiter::Commit(ask, self.now));
     }
 
-    /// Answers the requests for offsets whose commits have ended, or all of them if this node no longer leads the slot.
+    /// Answers the OffsetFetch requests whose preceding commits have completed. If this node no longer leads the slot,
+    /// answers all of the slot's pending OffsetFetch requests.
     fn answer_fetches(&mut self, index: PartitionIndex) {
         let state = self.slots.get(&index).map(|slot| (slot.ended, slot.is_ready()));
         let is_due = |f: &Fetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
@@ -537,7 +539,7 @@ impl Coordinator {
         Ok(all.collect())
     }
 
-    /// Tells whoever waits for a commit how it ended.
+    /// Reports the result of a commit to its waiter.
     fn end(&mut self, group: &str, waiter: Waiter, result: Result<(), GroupError>) {
         match waiter {
             Waiter::Commit(ask, since) => {
@@ -570,7 +572,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles a shard's answer to the operation with this number.
+    /// Handles a shard's response to operation `number`.
     pub fn on_answer(&mut self, number: u64, answer: Answer) {
         let index = PartitionIndex(u32::try_from(number % SLOT_NUMBERS).expect("it is below that"));
         let Some(slot) = self.slots.get_mut(&index) else { return };
@@ -604,7 +606,7 @@ impl Coordinator {
         self.answer_fetches(index);
     }
 
-    /// Takes over the groups of a slot whose offsets are read. Members keep their assignments, and their sessions begin anew.
+    /// Restores a slot's groups once its offsets are loaded. Members keep their assignments; session timeouts restart.
     fn take_over(&mut self, index: PartitionIndex) {
         let stored: Vec<(String, StoredGroup)> = self
             .image
@@ -623,7 +625,7 @@ impl Coordinator {
         names.cloned().collect::<Vec<_>>().iter().for_each(|name| self.remove_orphans(name));
     }
 
-    /// Takes a group back to its stored state, because its new state is too large for the metadata log.
+    /// Rolls a group back to its stored state, because its new state is too large for the metadata log.
     fn roll_back(&mut self, draw: &mut dyn Draw, name: &str) {
         tracing::warn!(
             "group {name}: its members and assignments exceed {CHANGE_BYTES_MAX} bytes; split the group"
@@ -660,13 +662,13 @@ impl Coordinator {
         std::mem::take(&mut self.replies)
     }
 
-    /// Whether the metadata log must store states of groups.
+    /// Whether any group has state to store in the metadata log.
     pub fn wants_to_store(&self) -> bool {
         !self.to_store.is_empty()
     }
 
-    /// Returns the changes for the next entry of the metadata log, of at most
-    /// `bytes_max` bytes unless a single one is larger and `may_exceed` is set.
+    /// Returns up to `bytes_max` bytes of changes for the next metadata log entry. With `may_exceed`, the first change
+    /// is returned even if it alone exceeds the limit.
     pub fn changes(&mut self, draw: &mut dyn Draw, bytes_max: usize, may_exceed: bool) -> Vec<GroupChange> {
         assert!(self.storing.is_empty(), "one proposal is under way at a time");
         let (mut changes, mut bytes) = (Vec::new(), 0);
@@ -714,7 +716,7 @@ impl Coordinator {
         }
     }
 
-    /// Puts the changes of a proposal that failed back, to be proposed again.
+    /// Requeues the changes of a failed proposal.
     pub fn on_store_failed(&mut self) {
         for (name, _) in std::mem::take(&mut self.storing) {
             if let Some(known) = self.groups.get_mut(&name).filter(|known| known.is_storing) {
@@ -754,5 +756,5 @@ impl Coordinator {
     }
 }
 
-/// The numbers of operations are multiples of this plus the index of the slot.
+/// An operation number is a multiple of this constant plus the slot's index.
 const SLOT_NUMBERS: u64 = 1 << 20;

@@ -18,13 +18,13 @@ impl Coordinator {
         names.iter().for_each(|name| self.remove_orphans(name));
     }
 
-    /// Removes a group's offsets of topics that do not exist, which a new topic of that name would inherit.
+    /// Removes a group's offsets for nonexistent topics, so that a recreated topic does not inherit them.
     pub(super) fn remove_orphans(&mut self, group: &str) {
         let gone = self.partitions_of(group, |topic| self.image.topic(topic).is_none());
         self.remove_offsets(group, gone, Waiter::Nobody);
     }
 
-    /// Returns the partitions of the wanted topics in which a group has an offset, or is about to have one.
+    /// Returns the partitions for which a group has a committed or pending offset, in topics that pass `is_wanted`.
     fn partitions_of(&self, group: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, i32)> {
         let topics = self.groups[group].offsets.topics().filter(|(topic, _)| is_wanted(topic));
         let stored = topics.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p)));
@@ -122,7 +122,7 @@ impl Coordinator {
         }
     }
 
-    /// Tells whoever removes a group how it ended. After an error the group stays.
+    /// Reports the result of a group's removal to the waiting requests. On error the group is kept.
     pub(super) fn end_removal(&mut self, group: &str, result: Result<(), GroupError>) {
         let Some(known) = self.groups.get_mut(group) else { return };
         (known.is_going, known.is_emptied) = (false, false);
@@ -139,7 +139,7 @@ impl Coordinator {
         }
     }
 
-    /// Removes offsets that nobody has needed for long, and empty groups without offsets.
+    /// Removes offsets past their retention time, and empty groups without offsets.
     pub(super) fn expire(&mut self) {
         let oldest_ms = self.wall_ms - RETENTION_MS;
         let names: Vec<String> = self.groups.keys().cloned().collect();

@@ -39,7 +39,7 @@ messages! {
     struct DescribeConfigsResource {
         resource_type: i8;
         resource_name: String;
-        /// The names of the settings to describe; null asks for all settings.
+        /// The names of the settings to describe; null means all settings.
         configuration_keys: Option<Vec<String>> = Some(Vec::new());
     }
 

@@ -1,4 +1,4 @@
-//! FindCoordinator (key 10): which broker runs a consumer group or a transaction.
+//! FindCoordinator (key 10): which broker coordinates a consumer group or a transaction.
 
 use super::*;
 

@@ -1,5 +1,5 @@
-//! Fetch (key 1) as tables, for clients and tests. The node itself does not use
-//! these tables but its own code, which sends record bytes without copying them.
+//! Fetch (key 1) as message tables, for clients and tests. The node uses a dedicated codec instead, which sends record
+//! bytes without copying them.
 
 use std::sync::Arc;
 

@@ -8,7 +8,7 @@ use super::*;
 
 messages! {
     struct MetadataRequest {
-        /// The topics to describe. Null asks for all topics, and so does an empty list in version 0.
+        /// The topics to describe. Null means all topics, and so does an empty list in version 0.
         topics: Option<Vec<MetadataRequestTopic>> = Some(Vec::new());
         allow_auto_topic_creation: bool [4..] = true;
         include_cluster_authorized_operations: bool [8..=10];

@@ -25,7 +25,7 @@ pub mod replicas;
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// The default of a field: the one in the table, or else that of the type.
+/// A field's default value: from the table if given there, otherwise the type's default.
 macro_rules! default_of {
     () => {
         Default::default()
@@ -166,7 +166,7 @@ macro_rules! messages {
     )*};
 }
 
-/// Says which API each request belongs to, and which message answers it.
+/// Declares the API and response type of each request.
 macro_rules! calls {
     ($($api:ident: $request:ident => $response:ident;)*) => {$(
         impl $crate::api::Call for $request {

@@ -1,5 +1,5 @@
-//! Produce (key 0) as tables, for clients and tests. The node itself does not use these
-//! tables but its own code, which does not copy records and needs no structure per topic.
+//! Produce (key 0) as message tables, for clients and tests. The node uses a dedicated codec instead, which does not
+//! copy records and needs no structure per topic.
 
 use std::sync::Arc;
 

@@ -18,7 +18,7 @@ pub const ELEMENTS_MAX: usize = 1 << 18;
 /// How often a request about groups may name the same group or partition.
 const REPEATS_MAX: usize = 16;
 
-/// Maximum number of tagged fields in one structure. No schema has more than four of its own.
+/// Maximum number of tagged fields in one structure. No schema defines more than four.
 const TAGS_MAX: u32 = 64;
 
 /// The version of an API in which a message is read or written.
@@ -61,7 +61,7 @@ pub enum DecodeKind {
     /// A string is longer than the protocol allows.
     #[error("a string has more than 32,767 bytes")]
     LongString,
-    /// A request repeats a name so often that its answer could be huge.
+    /// A request repeats a name so often that its response could be huge.
     #[error("the same group or partition is named more than {REPEATS_MAX} times")]
     Repeats,
     /// A varint has more than 32 bits.
@@ -76,7 +76,7 @@ pub enum DecodeKind {
 }
 
 impl DecodeError {
-    /// Adds the name of the field that was being decoded, unless a field inside of it was named already.
+    /// Adds the name of the field being decoded, unless the error already names a nested field.
     #[must_use]
     pub fn within(mut self, what: &'static str) -> Self {
         if self.what.is_empty() {
@@ -104,7 +104,7 @@ impl<'a> Reader<'a> {
         Self::with_elements_max(frame, ELEMENTS_MAX)
     }
 
-    /// Returns a reader for the answers of a trusted server, which can have more array elements than a request.
+    /// Returns a reader for the responses of a trusted server, which can have more array elements than a request.
     pub fn with_elements_max(frame: &'a Bytes, elements_max: usize) -> Self {
         Self { frame, at: 0, end: frame.len(), elements_left: elements_max }
     }
@@ -388,8 +388,8 @@ impl Writer {
         }
     }
 
-    /// Writes a string or null. Before KIP-482, a length has only 16 bits, so a longer
-    /// string is truncated at a character. Only an error message can be so long.
+    /// Writes a string or null. Before KIP-482 a length has only 16 bits, so a longer string is truncated at a
+    /// character boundary. Only an error message can be that long.
     pub fn str(&mut self, value: Option<&str>, v: Version) {
         if v.flexible {
             self.long_len(value.map(str::len), v);

@@ -14,8 +14,8 @@ type Result<T> = std::result::Result<T, DecodeError>;
 
 /// A type that can be used in messages.
 pub trait Wire: Sized {
-    /// Returns the minimum size of an encoded value, in bytes. The reader uses it to
-    /// refuse declared counts that cannot be true before it allocates memory for them.
+    /// Returns the minimum size of an encoded value, in bytes. The reader uses it to reject impossible
+    /// element counts before allocating.
     fn size_min(v: Version) -> usize;
     /// Decodes a value.
     ///
