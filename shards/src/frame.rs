@@ -16,7 +16,7 @@ use bytes::Bytes;
 /// Size of the length field that precedes each frame, in bytes.
 pub const PREFIX: usize = 4;
 
-/// Initial capacity of the buffer for a frame, in bytes. A shorter frame gets a buffer of its own length.
+/// Initial capacity of a frame's buffer in bytes, capped at the frame's length.
 const STEP: usize = 64 * 1024;
 
 /// Largest ratio between the capacity of a frame's buffer and the bytes received into it. A larger ratio would
@@ -30,8 +30,8 @@ const SMALL: usize = 1024;
 /// fields. As long as one of the frames is in use, the whole allocation stays in memory.
 const RUN: usize = 4096;
 
-/// Recognises the first bytes of another protocol in `announced`, a frame's length field, and returns
-/// that protocol's name. A client that has mistaken this port for another one sends such bytes.
+/// Returns the name of another protocol if the length field `announced` matches that protocol's first bytes. This
+/// detects clients that connected to the wrong port.
 pub fn foreign_protocol(announced: u32) -> Option<&'static str> {
     match &announced.to_be_bytes() {
         // A handshake record (22) of any version from SSL 3.0 to TLS 1.3.
@@ -76,7 +76,7 @@ impl Body {
         self.len - self.bytes.len()
     }
 
-    /// Reserves memory for more of the body: for at least one byte, and at most for all that is missing.
+    /// Reserves room for at least one more byte of the body, but never beyond the frame's length.
     fn grow(&mut self) {
         let room = (self.bytes.len() * GROWTH).max(STEP).min(self.len);
         if room > self.bytes.capacity() {
@@ -160,7 +160,7 @@ impl FrameAssembler {
         Self { frame_bytes_max, state: BETWEEN }
     }
 
-    /// Returns an assembler that hands out all bytes as they come, for protocols with other frames or none.
+    /// Returns an assembler that passes bytes through as they arrive, for protocols with different framing or none.
     pub fn raw() -> Self {
         Self { frame_bytes_max: u32::MAX, state: State::Raw }
     }

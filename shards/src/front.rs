@@ -24,7 +24,7 @@ pub trait Front: Sized + 'static {
     type Request: Debug + Send + 'static;
     /// The control core's reply to a [`Self::Request`].
     type Reply: Debug + Send + 'static;
-    /// Describes this protocol in the log line about a client that speaks another one.
+    /// The protocol's name, logged when a client uses the wrong protocol.
     const PROTOCOL: &'static str = "frames of the node's own protocol";
 
     /// Creates the session of a new connection from the client at `peer`.
@@ -54,12 +54,12 @@ pub trait Front: Sized + 'static {
     /// with [`Op::Unwatch`], and can no longer send anything to the client.
     fn on_closed(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session);
 
-    /// Returns how many requests of this connection are not answered yet. While this
-    /// number has reached the shard's limit, the shard does not read from the connection.
+    /// Returns the number of in-flight requests on this connection. The shard stops reading from the connection
+    /// while this number is at the shard's limit.
     fn in_flight(&self, session: &Self::Session) -> usize;
 
-    /// Returns the shard of this node that owns the replica of `partition`. Peers that ask another shard
-    /// for it are redirected there. The default returns `None`, which is enough for a node with one shard.
+    /// Returns the local shard that owns the replica of `partition`. Followers that subscribe at the wrong shard are
+    /// redirected to the owner. The default returns `None`, which is enough for a node with one shard.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         None
@@ -86,7 +86,7 @@ pub trait Front: Sized + 'static {
         false
     }
 
-    /// Takes note of a new view of the metadata, before any session is called with it.
+    /// Called with each new metadata view, before any session sees that view.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_view(&mut self, now: Instant, view: &Self::View) {}
 
@@ -109,7 +109,7 @@ pub trait Front: Sized + 'static {
     }
 }
 
-/// The context of one call to a session: what it can see, and the actions that it asks for.
+/// The context of one call to a session: the state that the session can read, and the actions that it requests.
 #[derive(Debug)]
 pub struct Cx<'a, F: Front> {
     /// The monotonic time of this call.
@@ -120,11 +120,11 @@ pub struct Cx<'a, F: Front> {
     pub conn: ConnId,
     /// The latest metadata image that the shard has applied.
     pub view: &'a F::View,
-    /// The actions that the session asks for. The shard carries them out in this order after the call.
+    /// The session's requested actions, which the shard executes in order after the call.
     pub acts: &'a mut Vec<Act<F>>,
 }
 
-/// An action that a session asks its shard for.
+/// An action that a session requests from its shard.
 #[derive(Debug)]
 pub enum Act<F: Front> {
     /// Submits an operation on a partition. The answer arrives in [`Front::on_answer`].
@@ -142,7 +142,7 @@ pub enum Act<F: Front> {
     Ask {
         /// Identifies the request in its reply.
         token: Token,
-        /// What the control core is asked to do.
+        /// The request for the control core.
         request: F::Request,
     },
     /// Sends bytes to the client. The parts are written one after the other without being copied.
@@ -226,13 +226,13 @@ pub enum CloseReason {
     FrameTooLarge,
     /// The frame could not be read as a request.
     Malformed,
-    /// A produce request that wants no answer has failed, and only closing the connection can tell the client.
+    /// A produce request with `acks=0` failed. Closing the connection is the only way to signal the error.
     UnansweredError,
     /// The node has reached its limit on connections.
     TooMany,
     /// The shard is shutting down.
     Stopping,
-    /// The connection was replaced by a newer one to the same peer, or is not needed any more to follow partitions.
+    /// A newer connection to the same peer replaced this connection, or replication no longer needs it.
     Superseded,
     /// The connection belongs to an earlier incarnation of the peer's node.
     StalePeer,

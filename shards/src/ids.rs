@@ -53,8 +53,8 @@ number! {
     Revision(u64)
 }
 number! {
-    /// The metadata revision at which a node registered. Each later registration in the cluster has a
-    /// larger one, so that messages for an earlier incarnation of a node can be recognised and refused.
+    /// The metadata revision at which a node registered. It increases with every registration in the cluster, so
+    /// messages for an earlier incarnation of a node can be recognised and refused.
     RegistrationEpoch(u64)
 }
 number! {

@@ -13,8 +13,7 @@ use crate::ids::{
 };
 use crate::time::Instant;
 
-/// A number that a session chooses for each operation, request or
-/// timer. The answer or timeout comes back with the same number.
+/// A correlation id that a session chooses for each operation, request or timer. The answer or timeout carries it back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Token(pub u64);
 
@@ -29,14 +28,14 @@ pub struct ReplyTo {
     pub token: Token,
 }
 
-/// When the client gets the answer to its produce request.
+/// When a produce request is acknowledged (Kafka's `acks`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Acks {
-    /// The client gets no answer. The session gets one all the same, so that it can close the connection on an error.
+    /// The client gets no response. The session still gets the result, so that it can close the connection on an error.
     None,
-    /// The client gets the answer once the leader has appended the records.
+    /// The client gets the response once the leader has appended the records.
     Leader,
-    /// The client gets the answer once the high watermark has passed the records.
+    /// The client gets the response once the high watermark has passed the records.
     All,
 }
 
@@ -45,9 +44,9 @@ pub enum Acks {
 pub enum Op {
     /// Appends one or more record batches.
     ///
-    /// All batches are checked before the first one is appended. If the journal then has no room for one of them, the
-    /// answer is an error, but the batches before it stay in the log. To the producer this looks like a lost answer.
-    /// An idempotent producer sends one batch at a time, so its records are not duplicated when it tries again.
+    /// All batches are validated before the first is appended. If the journal then runs out of room, the operation
+    /// fails, but the batches already appended stay in the log. To the producer this looks like a lost response. An
+    /// idempotent producer sends one batch at a time, so its retry creates no duplicates.
     Append {
         /// How far the records must be replicated before the client is answered.
         acks: Acks,
@@ -59,8 +58,8 @@ pub enum Op {
     },
     /// Reads complete batches below the high watermark, beginning with the batch that holds `offset`.
     Read {
-        /// Whether a follower may answer the read, too, up to the high watermark
-        /// that it knows (KIP-392). Otherwise only the leader answers.
+        /// Whether a follower may serve the read, up to the follower's high watermark
+        /// (KIP-392). Otherwise only the leader may.
         from_follower: bool,
         /// Followers that are nearer to the client than the leader (KIP-392). If the leader knows that one
         /// of them holds `offset`, it names that follower in [`ReadOut::nearer`] and returns no records.
@@ -73,9 +72,9 @@ pub enum Op {
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
-        /// If fewer bytes than this can be read, the shard also watches the partition; 0 means that it
-        /// never does. The watch ends with one [`Answer::Readable`], which has the token of this read. It
-        /// is sent when more can be read, or when the partition can no longer be read from this replica.
+        /// If fewer bytes than this are available, the shard also sets a watch on the partition; 0 disables the watch.
+        /// The watch fires once, as an [`Answer::Readable`] with this read's token, when more records are available or
+        /// this replica stops serving the partition.
         watch_below_bytes: u32,
     },
     /// Ends the watch that the [`Self::Read`] with the same token began. There is no answer.
@@ -94,8 +93,8 @@ pub enum Op {
         /// The leader epoch whose end offset is wanted.
         epoch: LeaderEpoch,
     },
-    /// Deletes the records before an offset. Only the leader accepts this. Once
-    /// it is answered, no reader sees these records again, whatever fails later.
+    /// Deletes the records before an offset; leader only. Once the deletion is acknowledged, no reader sees
+    /// these records again, even after a failure.
     DeleteRecords {
         /// The new log start offset, or `None` for the high watermark. An offset above the high watermark is refused
         /// with [`PartitionError::OffsetOutOfRange`]. An offset below the log start is accepted and changes nothing.
@@ -138,7 +137,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Returns `error` as the kind of answer that belongs to `op`.
+    /// Wraps `error` in the answer variant that matches `op`.
     pub fn refusal(op: &Op, error: PartitionError) -> Self {
         match op {
             Op::Append { .. } => Self::Appended(Err(error)),
@@ -178,7 +177,7 @@ pub struct ReadOut {
     pub nearer: Option<NodeId>,
 }
 
-/// Why a read was refused, and the ends of the log, which help the client to find a valid offset.
+/// Why a read was refused, with the log's readable range to help the client find a valid offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadError {
     /// Why the read was refused.
@@ -193,7 +192,7 @@ impl From<PartitionError> for ReadError {
     }
 }
 
-/// The ends of a partition's log for its readers. `log_start <= high_watermark`.
+/// The readable range of a partition's log. `log_start <= high_watermark`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadEnds {
     /// The offset after the last record that the replica knows to be committed.
@@ -293,7 +292,7 @@ pub enum PartitionError {
     StorageFailed,
 }
 
-/// What the in-sync replicas must have done with a record before an append with [`Acks::All`] is answered.
+/// How durable a record must be on the in-sync replicas before an append with [`Acks::All`] is acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Durability {
     /// Every in-sync replica has flushed the record to its disk.
@@ -327,8 +326,7 @@ pub struct Assignment {
 pub struct PartitionConfig {
     /// Whether an append with [`Acks::All`] waits for the in-sync replicas to flush.
     pub durability: Durability,
-    /// Smallest ISR with which an append with [`Acks::All`] is accepted. If
-    /// the number exceeds that of the replicas, all replicas must be in sync.
+    /// Minimum ISR size for an append with [`Acks::All`], capped at the number of replicas.
     pub isr_min: u32,
     /// Size of the largest record batch that a producer may send (`max.message.bytes`).
     pub batch_bytes_max: u32,
@@ -350,9 +348,9 @@ impl Default for PartitionConfig {
 /// The settings of one log: its segments, retention and compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogConfig {
-    /// Size at which a segment is closed and the next one begun.
+    /// Size at which the active segment is rolled.
     pub segment_bytes: u32,
-    /// Age at which a segment is closed and the next one begun.
+    /// Age at which the active segment is rolled.
     pub segment_ms: i64,
     /// Whether old segments are deleted, according to `retention_ms` and `retention_bytes`.
     pub delete: bool,
@@ -398,7 +396,7 @@ pub struct PeerNode {
     pub eligible: bool,
 }
 
-/// A leader's proposal of another ISR for its partition. Once an ISR is committed, it comes back in an [`Assignment`].
+/// A leader's proposal to change its partition's ISR. The committed ISR comes back in an [`Assignment`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IsrChange {
     /// The partition whose ISR is to change.
@@ -407,7 +405,7 @@ pub struct IsrChange {
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch on which the proposal is based. The proposal is refused if the partition has a newer one.
     pub partition_epoch: PartitionEpoch,
-    /// The proposed ISR: its members, each with the registration that the leader knows of the node.
+    /// The members of the proposed ISR, each with its registration epoch as known to the leader.
     pub isr: Vec<(NodeId, RegistrationEpoch)>,
 }
 
@@ -477,7 +475,7 @@ pub enum FromControl<V, R> {
         /// A correlation id that the control core chooses and the answer repeats.
         id: u64,
     },
-    /// Asks the shard to stop: to accept no new connections or records, to flush, and then to send
+    /// Requests a shutdown: the shard stops accepting connections and records, flushes, and then sends
     /// [`ToControl::Stopped`]. Connections that are still open after `deadline` are closed.
     Stop {
         /// How long connections may stay open, counted from the arrival of this message.
@@ -488,8 +486,7 @@ pub enum FromControl<V, R> {
 /// Messages from a shard to the control core. `Q` is a session's request.
 #[derive(Debug)]
 pub enum ToControl<Q> {
-    /// The journal is recovered, so that partitions can be assigned to
-    /// the shard. `partitions` are the ones whose logs it has found.
+    /// The shard has recovered its journal and is ready for partition assignments.
     Recovered {
         /// The partitions whose logs the shard found on disk.
         partitions: Vec<PartitionId>,
@@ -505,7 +502,7 @@ pub enum ToControl<Q> {
         conn: ConnId,
         /// Identifies the request in its reply.
         token: Token,
-        /// What the control core is asked to do.
+        /// The request for the control core.
         request: Q,
     },
     /// The answer to the [`FromControl::Op`] with this number.
@@ -520,10 +517,10 @@ pub enum ToControl<Q> {
         /// The proposals, each for one partition.
         changes: Vec<IsrChange>,
     },
-    /// Asks for a connection to `shard` of `node`. The control core's driver opens and
-    /// authenticates the connection, and hands it to this shard's driver. The shard then receives
-    /// either [`crate::shard::PeerInput::Opened`] or [`crate::shard::PeerInput::DialFailed`],
-    /// once. After a failure, the shard sends this request again, with a growing delay.
+    /// Requests a connection to `shard` of `node`. The control core's driver opens and authenticates
+    /// the connection, and hands it to the requesting shard's driver. That shard then receives
+    /// exactly one [`crate::shard::PeerInput::Opened`] or [`crate::shard::PeerInput::DialFailed`].
+    /// After a failure, it retries with backoff.
     Dial {
         /// The node to connect to.
         node: NodeId,

@@ -15,8 +15,7 @@ pub struct ShardStats {
     pub connections: u64,
     /// Client connections opened since the start.
     pub connections_opened: u64,
-    /// For each reason, the number of connections that were closed for it.
-    /// The names are those of [`crate::front::CloseReason`] in snake case.
+    /// `(reason, connections closed)` for each [`crate::front::CloseReason`], named in snake case.
     pub connections_closed: Vec<(&'static str, u64)>,
     /// Frames received from clients.
     pub frames: u64,
@@ -32,7 +31,7 @@ pub struct ShardStats {
     pub batches_appended: u64,
     /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
-    /// How many appends were answered with the request that the producer should pause.
+    /// Appends whose response throttled the producer.
     pub appends_throttled: u64,
     /// Read operations on the shard's partitions, excluding reads for replication.
     pub reads: u64,
@@ -40,7 +39,7 @@ pub struct ShardStats {
     pub bytes_read: u64,
     /// How often a read operation or a timestamp lookup had to wait for the disk.
     pub reads_from_disk: u64,
-    /// How many reads were answered with the id of a replica that is nearer to the client, instead of records.
+    /// Reads that were redirected to a replica nearer to the client.
     pub reads_pointed: u64,
     /// Operations and answers sent to other shards, or to threads of the embedding program.
     pub mail_sent: u64,
@@ -70,8 +69,8 @@ pub struct ShardStats {
 /// Largest number of partitions in [`ShardStats::partitions`].
 pub const PARTITIONS_MAX: usize = 1000;
 
-/// What a shard counts about replication, as leader and as follower. The fields
-/// up to `streams_in` are current values. The others count since the start.
+/// A shard's replication metrics, as leader and as follower. The fields up to `streams_in` are
+/// gauges; the others are counters since the start.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicationStats {
     /// Partitions that this shard leads.
@@ -86,12 +85,12 @@ pub struct ReplicationStats {
     pub under_min_isr: u64,
     /// Largest number of records that an in-sync follower lacks, over all partitions led by this shard.
     pub lag_records_max: u64,
-    /// Among the in-sync followers, the longest time since one was last caught up.
-    /// This may be another follower than the one that lacks `lag_records_max` records.
+    /// Longest time since an in-sync follower was last caught up. This and
+    /// `lag_records_max` may come from different followers.
     pub lag_max: Duration,
-    /// Open replication streams to shards that follow this one.
+    /// Open replication streams on which this shard is the leader.
     pub streams_out: u64,
-    /// Open replication streams to shards that this one follows.
+    /// Open replication streams on which this shard is the follower.
     pub streams_in: u64,
 
     /// Attempts to connect to a leader's shard.
@@ -108,7 +107,7 @@ pub struct ReplicationStats {
     pub bytes_out_urgent: u64,
     /// Record bytes received from leaders and appended.
     pub bytes_in: u64,
-    /// Requests to replicate a partition that this shard received from followers.
+    /// Subscription requests received from followers, each for one partition.
     pub subscriptions: u64,
     /// Subscriptions of followers that this shard refused.
     pub subscriptions_refused: u64,
@@ -119,7 +118,7 @@ pub struct ReplicationStats {
     pub isr_expands: u64,
     /// ISR proposals of this shard that were refused.
     pub isr_refused: u64,
-    /// How often this shard truncated the log of a follower because it had diverged from the leader's log.
+    /// How often this shard, as follower, truncated a log that had diverged from the leader's.
     pub truncations: u64,
     /// The part of `truncations` that went below the follower's high watermark. This happens
     /// after an unclean election, or after a loss beyond what the durability setting promises.
@@ -221,7 +220,7 @@ pub struct FrontStats {
     pub requests: Vec<RequestStats>,
     /// Frames that could not be read as a request.
     pub malformed: u64,
-    /// How often the shard stopped reading from a connection for a while, because its producer was asked to pause.
+    /// How often the shard paused reading from a connection to throttle its producer.
     pub pauses: u64,
 }
 
@@ -233,14 +232,14 @@ pub const LATENCY_BUCKETS: usize = 32;
 pub struct RequestStats {
     /// The protocol's name for the request.
     pub name: &'static str,
-    /// Requests that were answered, or processed if no answer was wanted.
+    /// Completed requests, including those that need no response.
     pub requests: u64,
-    /// Histogram of the time from the arrival of the frame to the answer, with the buckets of [`Latencies::buckets`].
+    /// Histogram of the time from a request's arrival to its response, with the buckets of [`Latencies::buckets`].
     pub latency: [u64; LATENCY_BUCKETS],
     /// Sum of the durations that `latency` counts.
     pub latency_sum: Duration,
-    /// Number of errors in answers, by the protocol's name for the error. If
-    /// several partitions or topics of a request fail, each of them counts.
+    /// Number of errors in responses, by the protocol's error name. Each failed partition or
+    /// topic of a request counts separately.
     pub errors: Vec<(&'static str, u64)>,
 }
 

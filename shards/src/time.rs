@@ -76,7 +76,7 @@ impl LogLimit {
     }
 }
 
-/// Deadlines by key, with at most one per key. The table costs no time until a deadline is due, because it has no tick.
+/// Deadlines by key, with at most one per key. The table is tickless, so it uses no CPU until a deadline is due.
 ///
 /// Keys that are due at the same instant fire in the order of the keys, so that a simulation can be repeated.
 #[derive(Debug)]
@@ -100,7 +100,7 @@ impl<K: Copy + Ord + Hash> TimerTable<K> {
         self.by_time.insert((at, key));
     }
 
-    /// Sets the deadline of `key` unless it has an earlier one.
+    /// Sets the deadline of `key` to `at`, unless its current deadline is earlier.
     pub fn set_at_latest(&mut self, key: K, at: Instant) {
         if self.by_key.get(&key).is_none_or(|old| *old > at) {
             self.set(key, at);

@@ -1,4 +1,4 @@
-//! Builds record batches by one expression: those of committed offsets, and those of the simulator, benchmarks and tests.
+//! A fluent builder of record batches, used for committed offsets and by the simulator, benchmarks and tests.
 
 use bytes::{Bytes, BytesMut};
 
@@ -20,7 +20,7 @@ impl BatchBuilder {
         Self::default()
     }
 
-    /// Sets the idempotent producer from which the batch comes.
+    /// Sets the batch's producer id, epoch and base sequence.
     #[must_use]
     pub fn producer(mut self, producer: BatchProducer) -> Self {
         self.producer = Some(producer);

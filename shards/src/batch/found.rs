@@ -1,7 +1,7 @@
 //! Searches a stored batch for a timestamp, or for its largest timestamp. Floor 0, pure.
 //!
-//! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. If that fails, or if no record has the
-//! timestamp that the header announces, each function returns the substitute that its documentation describes.
+//! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. If that fails, or if no record has the timestamp
+//! given in the header, each function returns its documented fallback.
 
 use super::{BatchHeader, UNPACKED_BYTES_MAX, plain_records, record};
 use crate::ids::Offset;
@@ -15,8 +15,8 @@ pub struct Found {
     pub timestamp_ms: i64,
 }
 
-/// Limits how far a batch is decompressed to compute its largest timestamp: to this many times its compressed size, or
-/// to [`TIMED_BYTES_MIN`] if that is more. The limit keeps a batch that expands enormously from occupying the shard.
+/// Maximum expansion ratio when a batch is decompressed to compute its largest timestamp; [`TIMED_BYTES_MIN`] bytes are
+/// always allowed. The limit keeps a decompression bomb from stalling the shard.
 const TIMED_BYTES_PER_BYTE: usize = 64;
 const TIMED_BYTES_MIN: usize = 1024 * 1024;
 
@@ -67,9 +67,9 @@ pub fn first_at_or_after(
     Some(found.unwrap_or(first))
 }
 
-/// Returns the record with the largest timestamp among those of the stored `batch` at or after
-/// `from`, or the first of them if there are several. `None` means that the batch has no
-/// records. If the records cannot be decompressed, the result is the last offset of the batch.
+/// Returns the record with the largest timestamp in the stored `batch`, ignoring offsets before `from`. Ties go
+/// to the earliest record. `None` means that the batch has no records. If the records cannot be decompressed,
+/// the result is the last offset of the batch.
 pub fn largest_timestamp(header: &BatchHeader, batch: &[u8], from: Offset) -> Option<Found> {
     if header.records == 0 {
         return None;

@@ -193,8 +193,7 @@ impl BatchHeader {
         u64::from(self.last_offset_delta) + 1
     }
 
-    /// Returns the base offset of a stored batch. `None` means that
-    /// the field is negative, so that this is no stored batch.
+    /// Returns the base offset, or `None` if the field is negative, which is invalid in a stored batch.
     pub fn base(&self) -> Option<Offset> {
         Offset::from_wire(self.base_offset)
     }
@@ -237,7 +236,7 @@ pub enum BatchError {
         /// Largest batch size that the topic allows, in bytes.
         limit: u32,
     },
-    /// A header field or a record breaks the rule that the text names.
+    /// A header field or a record is invalid; the string gives the reason.
     #[error("invalid batch: {0}")]
     Invalid(&'static str),
     /// A record produced to a compacted topic has no key.

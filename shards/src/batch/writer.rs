@@ -11,7 +11,7 @@ use super::{Attributes, BatchProducer, HEADER_BYTES, MAGIC, PREFIX_BYTES};
 pub struct BatchWriter {
     /// Room for the header, then the records.
     bytes: Vec<u8>,
-    /// The timestamp of the first record and the largest one, in ms since the epoch.
+    /// `(base timestamp, max timestamp)`, in ms since the epoch.
     timestamps_ms: Option<(i64, i64)>,
     records: u32,
 }
@@ -45,14 +45,14 @@ impl BatchWriter {
         &self.bytes[HEADER_BYTES..]
     }
 
-    /// Replaces the records, whose number and content are not checked.
+    /// Replaces the encoded records with `body` and the record count with `records`. Neither is validated.
     pub fn set_body(&mut self, records: u32, body: &[u8]) {
         self.records = records;
         self.bytes.truncate(HEADER_BYTES);
         self.bytes.put_slice(body);
     }
 
-    /// Adds a record. A key of a header cannot be absent.
+    /// Adds a record. Header keys cannot be null.
     pub fn push(
         &mut self,
         timestamp_ms: i64,

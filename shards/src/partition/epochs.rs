@@ -1,7 +1,7 @@
 //! The leader-epoch cache of one partition: where each leader's records begin. Floor 1, pure.
 //!
-//! The cache tells where each leader epoch ended. From that, a follower finds the offset at which its log diverges from
-//! this one, and a consumer finds out whether records that it has read were truncated (KIP-101, KIP-279, KIP-320).
+//! The cache gives the end offset of each leader epoch. A follower uses that offset to find where its log diverges from
+//! the leader's, and a consumer to detect that records it has read were truncated (KIP-101, KIP-279, KIP-320).
 
 use crate::ids::{LeaderEpoch, Offset};
 use crate::mail::EpochEnd;

@@ -90,9 +90,9 @@ impl Partition {
         (end, last.flatten())
     }
 
-    /// Returns where to truncate the log after the leader has answered that the logs
-    /// diverge (R20). `epoch` is the largest leader epoch in the leader's log up to
-    /// the epoch of this log's last record. It ends at `end` in the leader's log.
+    /// Returns where to truncate after the leader has reported a divergence (R20). `epoch` is the
+    /// leader's largest epoch that does not exceed the epoch of the follower's last record. `end`
+    /// is the leader's end offset for `epoch`.
     pub fn truncation_for_divergence(&self, epoch: LeaderEpoch, end: Offset) -> Truncation {
         let own = self.epochs.end_of(epoch, self.ends.log);
         let end = match own {
@@ -105,9 +105,9 @@ impl Partition {
         Truncation::To { end: end.clamp(self.log_start, self.ends.log) }
     }
 
-    /// Returns how to change the log after the leader has answered that this log's end is out of
-    /// range (R24). The leader's log reaches from `start` to `end`. It begins after the end of
-    /// this log, ends before the end of this log, or has no leader epoch in common with this log.
+    /// Returns how to truncate after the leader has reported the follower's log end offset as out of
+    /// range (R24). Either that offset lies outside the leader's log, which spans `start` to `end`,
+    /// or the two logs share no leader epoch.
     ///
     /// An empty log that begins after `end` is truncated to `end`. Any other log is
     /// emptied, and begins again at `start` or at its present start, whichever is later.
@@ -158,8 +158,8 @@ impl Partition {
         self.ends.log = base.plus(header.offsets());
     }
 
-    /// Applies the high watermark that the leader announced, limited to the end of this log (R17). A lower one, which
-    /// a new leader may announce, changes nothing, because records that an earlier leader committed stay committed.
+    /// Applies the leader's high watermark, capped at the local log end offset (R17). A new leader may send a lower
+    /// high watermark. That value is ignored, because records that an earlier leader committed stay committed.
     pub fn learn(&mut self, epoch: LeaderEpoch, ends: ReadEnds) -> AppliedEnds {
         if self.follower().is_none_or(|follower| follower.epoch != epoch) {
             return AppliedEnds::default();

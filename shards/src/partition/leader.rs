@@ -20,7 +20,7 @@ pub(super) struct Leader {
     pub in_sync: InSync,
 }
 
-/// The leader's answer to a subscription.
+/// The leader's response to a subscription request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Followed {
     /// The subscription is accepted. The leader sends records, beginning at the requested offset.
@@ -48,8 +48,8 @@ impl Partition {
         self.role = Role::Leader(Leader { epoch, epoch_start: self.ends.log, in_sync });
     }
 
-    /// Decides whether a follower may subscribe at the end of its log. If it may, that offset becomes
-    /// the known progress of the follower. Any other answer leaves the known progress unchanged (R21).
+    /// Validates a follower's request to subscribe at its log end offset. On acceptance, that offset becomes the
+    /// follower's tracked progress. Otherwise the tracked progress is unchanged (R21).
     pub fn follow(&mut self, node: NodeId, registration: RegistrationEpoch, asked: &Subscribe) -> Followed {
         let Role::Leader(leader) = &mut self.role else { return Followed::Refused(Refusal::NotLeader) };
         if asked.leader_epoch < leader.epoch {
@@ -167,9 +167,8 @@ impl Partition {
         }
     }
 
-    /// Returns which of the `candidates` a client should read from instead of this leader (KIP-392): an
-    /// in-sync follower whose log holds the offset `from`. Among several such followers, the one with
-    /// the longest log is chosen, because one that lags would send its readers back to the leader.
+    /// Picks a client's preferred read replica from `candidates` (KIP-392): an in-sync follower whose log holds the
+    /// offset `from`. The longest log wins, because a lagging follower would send its readers back to the leader.
     pub fn nearer(&self, candidates: &[NodeId], from: Offset) -> Option<NodeId> {
         let in_sync = self.in_sync()?;
         let found = candidates.iter().filter_map(|&node| Some((in_sync.end_of_holder(node, from)?, node)));
@@ -206,9 +205,8 @@ impl Partition {
         Ok(self.high_watermark)
     }
 
-    /// Checks that the records before `below` include all that earlier leaders committed.
-    /// Only then does a search of these records that found nothing prove that the partition
-    /// has no such record. `below` is the high watermark at which the search began.
+    /// Checks that every record committed by earlier leaders lies before `below`, the high watermark at the start of a
+    /// search. Only then does an empty search result prove that the partition has no matching record.
     ///
     /// # Errors
     /// [`PartitionError::OffsetNotAvailable`] if `below` lies before the start of this

@@ -1,9 +1,8 @@
-//! The state of one replica of one partition: its role, its offsets, and
-//! the requests that wait for them. Floor 1, pure.
+//! The state of one replica of one partition: its role, its offsets and its pending requests. Floor 1, pure.
 //!
-//! One shard owns it and never shares it. It decides whether an append or a read is
-//! allowed. The log stores the records, and the shard answers the requests. `leader.rs` is
-//! the leader's part of a replica, `follower.rs` the follower's.
+//! One shard owns this state exclusively. The replica decides whether an append or a read is allowed;
+//! the log stores the records, and the shard sends the responses. `leader.rs` implements the leader
+//! role, and `follower.rs` the follower role.
 
 pub mod epochs;
 pub mod follower;
@@ -27,8 +26,8 @@ use waiters::Waiters;
 
 #[derive(Debug)]
 enum Role {
-    /// The replica serves nobody: it has not been assigned since
-    /// recovery, is assigned to other nodes, or has no leader.
+    /// The replica is offline: the partition has not been assigned since recovery, is
+    /// assigned to other nodes, or has no leader.
     None,
     Leader(Leader),
     Follower(Follower),
@@ -62,14 +61,13 @@ pub enum Assigned {
     Stale,
     /// This replica still leads, in the same leader epoch.
     Leading,
-    /// This replica leads in a new leader epoch. Requests that still wait from an earlier epoch must be answered (R15).
+    /// This replica leads in a new leader epoch. Pending requests from an earlier epoch must be answered (R15).
     LeadingAnew,
     /// This replica still follows, in the same leader epoch.
     Following,
-    /// This replica follows in a new leader epoch. Requests that
-    /// still wait from the time when it led must be answered (R15).
+    /// This replica follows in a new leader epoch. Pending requests from its time as leader must be answered (R15).
     FollowingAnew,
-    /// This replica neither leads nor follows. All requests that wait must be answered (R15).
+    /// This replica neither leads nor follows. All pending requests must be answered (R15).
     NotLeading,
 }
 
@@ -81,8 +79,8 @@ pub enum Admission {
         /// The current leader epoch, to be written into each batch.
         epoch: LeaderEpoch,
     },
-    /// The producer sent a batch again that the log already holds, from
-    /// `base_offset` to `end`. It must not be appended a second time.
+    /// The producer retried a batch that the log already holds, from `base_offset` to
+    /// `end`. It must not be appended again.
     Duplicate {
         /// The base offset that the batch got when it was first appended.
         base_offset: Offset,
@@ -92,7 +90,7 @@ pub enum Admission {
 }
 
 impl Partition {
-    /// Creates an empty replica that serves nobody until it is assigned.
+    /// Creates an empty replica, which is offline until it is assigned.
     pub fn new(id: PartitionId, node: NodeId) -> Self {
         Self {
             id,
@@ -224,7 +222,7 @@ impl Partition {
         self.ends = Ends { log: end, flushed: end };
     }
 
-    /// Returns the offset before which no crash and no truncation removes records, unless an election is unclean.
+    /// Returns the offset below which records survive any crash or truncation, barring an unclean election.
     fn settled(&self) -> Offset {
         self.high_watermark.min(self.ends.flushed)
     }
@@ -258,7 +256,7 @@ impl Partition {
         self.epochs.start_at(self.log_start);
     }
 
-    /// Ends recovery, and limits the restored state to the end of the log that was found.
+    /// Ends recovery, and clamps the restored state to the recovered log end offset.
     pub fn recovered(&mut self) {
         self.cut(self.ends.log);
         self.high_watermark = self.high_watermark.max(self.log_start);

@@ -1,5 +1,4 @@
-//! The state that one partition keeps of its idempotent producers. It distinguishes a
-//! repeated batch from a new one, and from one that is out of order.
+//! The idempotent producer state of one partition, used to detect duplicate and out-of-order batches.
 //!
 //! Floor 1, pure; owned by the partition's shard. This module reads batch headers, never records. A checkpoint
 //! saves the state, and recovery replays the batches after the checkpoint. As long as a batch may still be
@@ -17,20 +16,19 @@ use crate::log::checkpoint::{ProducedBatch, ProducerState, Superseded};
 use crate::mail::PartitionError;
 use crate::time::Instant;
 
-/// How many of a producer's last batches are recognised when the producer
-/// sends them again. A client has at most this many batches in flight.
+/// Number of recent batches per producer whose retries are recognised as duplicates. A
+/// client has at most this many batches in flight.
 pub const BATCHES_KEPT: usize = 5;
 /// A producer that sent nothing for this long is forgotten.
 pub const EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The largest number of producers that one partition remembers, at about 200
 /// bytes each. Beyond it, the producer that was idle longest is forgotten.
 pub const PRODUCERS_MAX: usize = 10_000;
-/// How many of the last batches a truncation can undo exactly. Each of them takes about 120 bytes. After
-/// a truncation of more batches, only the next expected sequence number of a producer may be known.
+/// Number of recent batches that a truncation can undo exactly, at about 120 bytes each. After a deeper truncation, a
+/// producer's state may be reduced to its next expected sequence number.
 pub const UNDO_MAX: usize = 1_024;
 
-/// The precision of idle times. Because of it, the position of a
-/// busy producer in `by_idleness` does not change with every batch.
+/// The granularity of idle times, which avoids moving a busy producer in `by_idleness` on every batch.
 const IDLE_GRAIN: Duration = Duration::from_secs(1);
 
 /// The result of checking a batch.
@@ -53,7 +51,7 @@ pub struct Producers {
     by_id: BTreeMap<ProducerId, Producer>,
     /// All producers, ordered by the time at which they were last registered as active (`Producer::noted`).
     by_idleness: BTreeSet<(Instant, ProducerId)>,
-    /// The producer states that the last batches replaced, ordered by the offsets of these batches.
+    /// The undo log: the producer state before each recent batch, in offset order.
     undo: VecDeque<Undo>,
     producers_max: usize,
 }
@@ -217,9 +215,9 @@ impl Producers {
     /// Undoes the batches at or after `end`, the new end of the log.
     /// Producers that have no batch before `end` are forgotten.
     ///
-    /// If more batches are truncated than there are replaced states, the earlier state of a producer may be unknown.
-    /// Such a producer must continue with its first truncated batch that is still known, which is the first one that
-    /// its client can send again. If a later batch were accepted first, the ones before it would be lost.
+    /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. That producer must
+    /// resume with its oldest truncated batch that is still tracked, which is the oldest batch that the client can
+    /// retry. Accepting a later batch first would lose the earlier batches.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {
@@ -287,8 +285,7 @@ impl Producers {
 }
 
 impl Producer {
-    /// Restores a producer from a checkpoint. The result is `None` for
-    /// a state without batches, which says nothing about the producer.
+    /// Restores a producer from a checkpoint. Returns `None` if `state` has no batches, and so nothing to restore.
     fn from_state(now: Instant, state: &ProducerState) -> Option<Self> {
         let mut producer = Self { epoch: state.epoch, noted: now, batches: Default::default(), kept: 0 };
         for batch in &state.batches {
@@ -327,8 +324,8 @@ impl Producer {
 }
 
 impl Kept {
-    /// Returns an entry that stands for no batch, and only says that the producer's next batch
-    /// must begin with sequence number `next`. No batch can be taken for a repetition of it.
+    /// Returns a placeholder that only records `next` as the producer's next expected sequence number. No batch
+    /// matches the placeholder as a duplicate.
     fn none_before(next: Sequence, base_offset: Offset) -> Self {
         Self { first: next, last: before(next), base_offset }
     }
@@ -338,12 +335,12 @@ impl Kept {
     }
 }
 
-/// Returns the sequence number before this one; `i32::MAX` comes before 0.
+/// Returns `sequence - 1`, wrapping from 0 to `i32::MAX`.
 fn before(sequence: Sequence) -> Sequence {
     Sequence(sequence.0.wrapping_sub(1) & i32::MAX as u32)
 }
 
-/// Returns the sequence number after this one; 0 comes after `i32::MAX`.
+/// Returns `sequence + 1`, wrapping from `i32::MAX` to 0.
 fn after(sequence: Sequence) -> Sequence {
     Sequence(sequence.0.wrapping_add(1) & i32::MAX as u32)
 }

@@ -1,5 +1,5 @@
-//! Requests that wait at one partition: produce requests for the high
-//! watermark, and fetch requests for new records. Floor 1, pure.
+//! The pending requests of one partition: produce requests wait for the high watermark, and fetch
+//! requests wait for new records. Floor 1, pure.
 
 use std::collections::VecDeque;
 
@@ -32,11 +32,10 @@ struct Watch {
 /// The produce and fetch requests that wait for one partition's high watermark, like Kafka's purgatory.
 #[derive(Debug, Default)]
 pub struct Waiters {
-    /// The produce requests that wait, ordered by `end`. New appends come in that order.
-    /// Only the request for a repeated batch may have to be inserted further forward.
+    /// Pending produce requests, ordered by `end`. New appends arrive in that order; only a retry of an earlier batch
+    /// may need to be inserted before the tail.
     produces: VecDeque<Waiter>,
-    /// The time at which this partition's timer fires. The timer is
-    /// not cancelled when the requests for which it was set are gone.
+    /// When this partition's timer fires. The timer is not cancelled when its requests complete.
     armed: Option<Instant>,
     watches: Vec<Watch>,
 }
@@ -77,7 +76,7 @@ impl Waiters {
         self.armed
     }
 
-    /// Removes and returns all produce requests that wait.
+    /// Removes and returns all pending produce requests.
     pub fn take_produces(&mut self) -> impl Iterator<Item = Waiter> + use<> {
         std::mem::take(&mut self.produces).into_iter()
     }
@@ -103,7 +102,7 @@ impl Waiters {
         });
     }
 
-    /// Removes and returns all fetch requests that wait.
+    /// Removes and returns all pending fetch requests.
     pub fn take_watches(&mut self) -> impl Iterator<Item = ReplyTo> + use<> {
         std::mem::take(&mut self.watches).into_iter().map(|w| w.reply_to)
     }

@@ -78,13 +78,14 @@ pub enum Executors {
     None,
     /// Each shard has a thread with a glommio executor. This needs the feature `glommio`.
     Glommio,
-    /// The function passes each shard to a glommio executor of the program, on another thread than the starting one.
+    /// The callback passes each shard to a glommio executor of the embedding program. The executor must not run
+    /// on the thread that starts the shards.
     #[cfg(feature = "glommio")]
     Hosted(Arc<dyn Fn(super::glommio::HostedShard) + Send + Sync>),
 }
 
 impl Executors {
-    /// Starts one shard. Returns its thread, unless the thread is the program's.
+    /// Starts one shard. Returns its thread, or `None` if the embedding program owns the thread.
     fn launch<M: Machine + 'static>(&self, start: Start<M>) -> Result<Option<JoinHandle<()>>, StartError> {
         let run = match self {
             Self::None => uring::run,
@@ -118,7 +119,7 @@ pub enum Listen {
 pub struct Shards<F: Front> {
     /// The control core's link to each shard, indexed by shard.
     pub links: Vec<ControlLink<F>>,
-    /// The entrance to each shard for other threads of this process, indexed by shard.
+    /// The handles through which other threads of this process reach each shard, indexed by shard.
     pub gates: Vec<Gate>,
     /// The addresses on which each shard listens, indexed by shard. They are in the order
     /// of [`ShardSetup::listen`], and port 0 is replaced by the port that was bound.
@@ -130,7 +131,8 @@ pub struct Shards<F: Front> {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Receives the exits of shards. The channel closes when the last shard has ended, also on a thread of the program.
+/// Receives shard exits. The channel closes when all shards have ended,
+/// including those hosted by the embedding program.
 struct Exits {
     channel: mpsc::Receiver<(ShardId, ShardExit)>,
     /// The shards that are cancelled when this is dropped.
@@ -198,8 +200,8 @@ impl<F: Front> Shards<F> {
         self.exits.channel.try_recv().ok()
     }
 
-    /// Ties the shards to this value. If it is dropped while they run, they end as in a crash and free their
-    /// ports and files. A process that outlives a failed node needs this.
+    /// Cancels running shards when this value is dropped: they end as in a crash and free their ports and files. A
+    /// process that outlives a failed node needs this.
     #[must_use]
     pub fn cancelled_on_drop(mut self) -> Self {
         self.exits.tied.clone_from(&self.gates);
@@ -216,8 +218,8 @@ impl<F: Front> Shards<F> {
     }
 }
 
-/// Starts all shards of the process. A shard without a core of its own inherits the CPU set of the calling thread, so
-/// call this before pinning that thread.
+/// Starts all shards of the process. An unpinned shard inherits the CPU set of the calling
+/// thread, so call this before pinning that thread.
 ///
 /// # Errors
 ///

@@ -21,7 +21,7 @@ pub enum ToDriver<F: Front> {
     Control(ToShard<F>),
     /// An authenticated peer connection that the driver takes over.
     Adopt(Adopted),
-    /// A connection that the shard asked for could not be made.
+    /// The shard's dial request failed.
     DialFailed {
         /// The node that was dialed.
         node: NodeId,
@@ -51,8 +51,8 @@ pub struct Adopted {
     pub node: NodeId,
     /// The shard at the other end.
     pub remote_shard: ShardId,
-    /// The registration that the other node proved in the handshake.
+    /// The peer's registration epoch, authenticated in the handshake.
     pub epoch: RegistrationEpoch,
-    /// Whether the local shard asked for the connection, and so is the follower on it.
+    /// Whether the local shard dialed the connection, and so is the follower on it.
     pub dialed: bool,
 }

@@ -1,4 +1,4 @@
-//! The beginning and the end of a shard, as `boot` and the drivers share them: pinning, errors of the start, and exits.
+//! Shard startup and shutdown code shared by `boot` and the drivers: CPU pinning, startup errors and exit reports.
 
 use std::io;
 use std::net::SocketAddr;

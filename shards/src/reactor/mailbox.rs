@@ -45,8 +45,8 @@ impl Doorbell {
         }
     }
 
-    /// Returns whether the receiver sleeps, so that the caller must wake it, by
-    /// [`Self::wake`] or by an operation of io_uring. A sender calls this after its pushes.
+    /// Returns whether the receiver is asleep. If so, the caller must wake it with [`Self::wake`] or an io_uring
+    /// operation. A sender calls this after its pushes.
     #[must_use = "a sleeping receiver has to be woken"]
     pub fn knock(&self) -> bool {
         self.bell.knock()

@@ -18,7 +18,7 @@ use crate::mail::{Answer, Op, ReplyTo, ShardMail, Token};
 /// The reserved shard id from which all visitors' operations appear to come.
 pub(super) const OUTSIDE: ShardId = ShardId(u16::MAX);
 
-/// Maximum number of messages from outside that a shard takes in one turn.
+/// Maximum number of messages from other threads that a shard handles per event loop turn.
 const TURN_MAX: usize = 1024;
 
 /// Receives the answers to a visitor's operations. Every method is
@@ -27,7 +27,7 @@ pub trait Answers: Send + Sync {
     /// Handles the answer to the operation that was submitted with `token`.
     fn on_answer(&self, token: Token, answer: Answer);
 
-    /// The shard has ended and answers nothing more. This may be called more than once.
+    /// Called when the shard has ended and will send no more answers. May be called more than once.
     fn on_end(&self);
 }
 
@@ -57,7 +57,7 @@ struct Door {
     inside: Mutex<Vec<Weak<dyn Answers>>>,
 }
 
-/// The entrance to one shard for other threads of the process. Clones lead to the same shard.
+/// A handle through which other threads of the process reach one shard. Clones refer to the same shard.
 #[derive(Clone)]
 pub struct Gate(Arc<Door>);
 
@@ -184,7 +184,7 @@ impl Visitors {
         }
     }
 
-    /// Passes a message for [`OUTSIDE`] on to the visitor that it is for, unless it has left.
+    /// Delivers an answer addressed to [`OUTSIDE`] to its visitor, unless the visitor was dropped.
     pub fn answer(&self, mail: ShardMail) {
         let ShardMail::Answer { conn, token, answer } = mail else {
             unreachable!("visitors are asked nothing")

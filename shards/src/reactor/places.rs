@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-/// Limits the descriptors that are reserved for everything but clients and segments: to a quarter
-/// of the limit on open files, and to this number plus twice [`BACKLOG_MAX`] for each shard.
+/// Base number of descriptors reserved for uses other than clients and segments. Each shard adds twice [`BACKLOG_MAX`],
+/// and the total is capped at a quarter of the open file limit.
 const RESERVED_MAX: usize = 4096;
 /// The number of segments and indexes that a shard may always keep open, however low the limit on open files is.
 const FILES_MIN: usize = 16;
@@ -46,8 +46,7 @@ pub(super) struct Places {
     max: usize,
     limit: usize,
     taken: AtomicUsize,
-    /// Whether it was logged that the limit is reached. This is reset
-    /// when the number of connections has fallen to half of it.
+    /// Whether the connection limit warning was logged. Reset when the connection count falls to half the limit.
     is_told: AtomicBool,
 }
 

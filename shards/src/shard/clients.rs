@@ -1,5 +1,5 @@
-//! Client connections of a shard: their sessions, what the sessions
-//! request, and backpressure on clients that do not read their answers.
+//! Client connections of a shard: their sessions, the sessions' actions, and backpressure on
+//! clients that do not read their responses.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -13,8 +13,8 @@ use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
 use crate::time::Instant;
 
-/// How long a client may wait for a node that is not ready. After that its connection is closed, so that it tries
-/// another node. Kafka clients wait 10 s for their first answer, and then assume that the node runs a very old version.
+/// How long a client may wait for the node to be ready before it is disconnected, so that it tries another node. Kafka
+/// clients wait 10 s for their first response, and then assume that the node runs a very old version.
 const EARLY_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Clients<F: Front> {
@@ -24,11 +24,9 @@ pub(super) struct Clients<F: Front> {
     closed: BTreeMap<CloseReason, u64>,
     /// Whether the shard has received a view of the metadata from which clients can be served.
     is_ready: bool,
-    /// Clients that connected before the shard was ready for them,
-    /// in order, each with the time until which it may wait.
+    /// `(deadline, connection)` for each client that connected before the shard was ready, in arrival order.
     early: VecDeque<(Instant, ConnId)>,
-    /// A buffer for the actions of one call to a session. It is kept
-    /// between calls, so that it is not allocated anew for each.
+    /// A buffer for a session's actions, reused across calls to avoid allocation.
     acts: Vec<Act<F>>,
 }
 
@@ -37,8 +35,8 @@ struct Client<F: Front> {
     /// The client's session, or `None` until the node is ready. Until then, arriving frames are kept in `waiting`.
     session: Option<F::Session>,
     unsent_bytes: usize,
-    /// Frames that arrived while no further request of the client could be handled. The driver is
-    /// told to stop receiving at that point, so these are only frames that it had already split off.
+    /// Frames queued while the client's requests are paused. The driver stops receiving during a pause, so these are
+    /// only the frames that it had already read.
     waiting: VecDeque<Bytes>,
     receiving: bool,
     closing: bool,
@@ -138,7 +136,7 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    /// Closes the connections of clients that have waited long enough for the node to be ready.
+    /// Disconnects clients that timed out waiting for the node to be ready.
     pub(super) fn expire_early(&mut self) {
         while let Some(&(until, conn)) = self.clients.early.front()
             && until <= self.replicas.now
@@ -170,8 +168,8 @@ impl<F: Front> Shard<F> {
         self.go_on(conn);
     }
 
-    /// Handles waiting frames of the client as long as it may have more
-    /// requests in flight. Then tells the driver to stop or continue receiving.
+    /// Handles the client's queued frames while its limits allow more requests in flight. Then
+    /// pauses or resumes receiving accordingly.
     fn go_on(&mut self, conn: ConnId) {
         loop {
             let may = self.may_take(conn);
@@ -222,8 +220,8 @@ impl<F: Front> Shard<F> {
         self.go_on(conn);
     }
 
-    /// Passes all answers to their sessions. This ends, because a session
-    /// submits only a bounded number of further operations for each answer.
+    /// Delivers all queued answers to their sessions. The loop terminates, because a session submits only a bounded
+    /// number of further operations for each answer.
     pub(super) fn deliver(&mut self) {
         while let Some((conn, token, answer)) = self.replicas.answers.pop_front() {
             if conn == CONTROL {
@@ -281,7 +279,7 @@ impl<F: Front> Shard<F> {
         self.clients.acts = acts;
     }
 
-    /// Closes every connection. If `flush` is set, everything sent before is written first.
+    /// Closes every connection. If `flush` is set, queued bytes are written first.
     pub(super) fn close_all(&mut self, flush: bool) {
         for conn in self.clients.ids() {
             if let Some(client) = self.clients.by_id.get_mut(&conn) {

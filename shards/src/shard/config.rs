@@ -8,8 +8,8 @@ pub struct ShardMemory {
     /// The limit on the bytes of large requests that are being received or
     /// handled. When it is reached, no further large request is received.
     pub requests_bytes_max: usize,
-    /// The limit on the bytes of answers that clients have not received yet. Beyond
-    /// it, a client gets no further answer before it has received the previous ones.
+    /// The limit on unsent response bytes. Above it, a client gets its next response only
+    /// after its earlier responses are sent.
     pub answers_bytes_max: usize,
 }
 
@@ -23,40 +23,37 @@ impl Default for ShardMemory {
 /// Limits and delays of a shard's replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationConfig {
-    /// A follower leaves the ISR if it last had the leader's whole log longer ago than this. The default is shorter
-    /// than Kafka's 30 s, so that a produce request that waits for a silent follower ends well before its own timeout
-    /// of 30 s. It can be shorter because a stream shows earlier than polling fetches do that a follower has stopped.
+    /// A follower leaves the ISR if it has not been caught up for longer than this. The default is below Kafka's 30 s,
+    /// so that a produce request blocked by an unresponsive follower completes well before the 30 s request timeout.
+    /// The lower value is possible because a stream reveals a stopped follower sooner than polling fetches do.
     pub lag_max: Duration,
     /// The number of record bytes that a leader may have in flight to this shard on one stream.
     /// A batch that exceeds the remaining credit is still sent, as long as some credit is left.
     pub stream_credit_bytes: u32,
-    /// The largest number of bytes on one stream that may wait until the
-    /// kernel accepts them. Beyond it, nothing more is sent on the stream.
+    /// The limit on one stream's queued bytes that the kernel has not accepted yet. Above it, the stream stops sending.
     pub unsent_bytes_max: usize,
     /// The number of record bytes of one partition that are sent before it is the next partition's turn.
     pub turn_bytes: usize,
-    /// The limit on record bytes that are in flight on one stream to followers outside the ISR. Records are in flight
-    /// until the follower has acknowledged them as received, or as flushed if the partition counts flushed records.
+    /// The limit on record bytes in flight on one stream to followers outside the ISR. Records are in flight until the
+    /// follower acknowledges receiving them or, under `Durability::Fsync`, flushing them.
     ///
-    /// The limit exists because a follower's journal writes these records before any later
-    /// record that a producer waits for. At the limit, each of these followers still gets an
-    /// occasional turn. A turn is a quarter of the limit, or `turn_bytes` if that is less. For
-    /// a follower that does not get closer to the log end, the limit grows up to sixteen times.
+    /// The limit exists because catch-up records in a follower's journal delay later records that producers wait for.
+    /// At the limit, each follower outside the ISR still gets an occasional turn. A turn sends a quarter of the limit,
+    /// capped at `turn_bytes`. If a follower's lag does not shrink, its limit grows up to sixteenfold.
     pub catch_up_in_flight_max: usize,
     /// While this many segment reads are in progress on a stream, the stream's followers outside the ISR must wait.
     pub reads_in_flight_max: usize,
-    /// The number of record bytes per second that this shard sends to followers outside the
-    /// ISR, over all streams together. If this is `None`, they get the capacity that the
-    /// in-sync followers leave over, and more while they do not get closer to the log end.
+    /// The shard-wide rate limit on record bytes sent to followers outside the ISR. With `None`, these followers get
+    /// the capacity that in-sync followers leave unused, and more while their lag does not shrink.
     pub catch_up_bytes_per_second: Option<u64>,
-    /// How long a new high watermark may wait to be sent together with records.
+    /// How long a high watermark update may be delayed to piggyback on records.
     pub watermark_delay: Duration,
-    /// The first delay before a failed connection or a refused subscription is tried again. The delay
-    /// doubles with each attempt, up to `retry_max`, and is then shortened at random by up to half.
+    /// The initial retry backoff after a failed connection or a refused subscription. The backoff doubles with each
+    /// attempt, up to `retry_max`; jitter then shortens it by up to half.
     pub retry_min: Duration,
-    /// The longest delay before a failed connection or a refused subscription is tried again.
+    /// The maximum retry backoff after a failed connection or a refused subscription.
     pub retry_max: Duration,
-    /// Seeds the random part of the retry delays.
+    /// Seeds the retry jitter.
     pub seed: u64,
 }
 

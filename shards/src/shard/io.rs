@@ -47,15 +47,14 @@ pub enum ClientInput {
         /// The frame's payload.
         frame: Bytes,
     },
-    /// The kernel has accepted this many more bytes of what `Output::Send` sent.
+    /// The kernel has accepted more of the bytes queued by `Output::Send`.
     Sent {
         /// The connection on which the bytes were sent.
         conn: ConnId,
         /// The number of bytes accepted since the connection's previous `Sent`.
         bytes: usize,
     },
-    /// The connection has ended, for whatever reason. This comes exactly once for
-    /// each `Opened`, and nothing of the connection comes after it.
+    /// The connection has closed. This is its last event, and is delivered exactly once for each `Opened`.
     Closed {
         /// The connection that ended.
         conn: ConnId,
@@ -66,10 +65,9 @@ pub enum ClientInput {
 
 /// Events of connections between shards of different nodes, and of attempts to make one.
 ///
-/// The driver splits these streams into frames like those of clients ([`crate::frame`]),
-/// with [`crate::stream::FRAME_BYTES_MAX`] as the limit. Peers and clients share one
-/// space of connection ids, and the outputs are the same. A connection is passed to a
-/// shard only after it has been authenticated, so that strangers never reach a data core.
+/// Peer streams use the client framing ([`crate::frame`]), with [`crate::stream::FRAME_BYTES_MAX`] as the size limit.
+/// Peers and clients share one space of connection ids and one set of outputs. A shard gets a peer connection only
+/// after authentication, so unauthenticated peers never reach a data core.
 #[derive(Debug)]
 pub enum PeerInput {
     /// An authenticated connection to a shard of another node is ready for use.
@@ -80,10 +78,9 @@ pub enum PeerInput {
         node: NodeId,
         /// The shard at the other end.
         remote_shard: ShardId,
-        /// The registration that the other node proved when the connection was made.
+        /// The peer's registration epoch, authenticated in the handshake.
         epoch: RegistrationEpoch,
-        /// Whether this shard asked for the connection ([`ToControl::Dial`]). If so, it follows
-        /// partitions of the remote shard. If not, the remote shard is the follower.
+        /// Whether this shard dialed the connection ([`ToControl::Dial`]). The dialing shard is the follower.
         dialed: bool,
     },
     /// One frame without its length prefix.
@@ -93,22 +90,21 @@ pub enum PeerInput {
         /// The frame's payload.
         frame: Bytes,
     },
-    /// The kernel has accepted this many more bytes of what `Output::Send` sent.
+    /// The kernel has accepted more of the bytes queued by `Output::Send`.
     Sent {
         /// The connection on which the bytes were sent.
         conn: ConnId,
         /// The number of bytes accepted since the connection's previous `Sent`.
         bytes: usize,
     },
-    /// The connection has ended, for whatever reason. This comes exactly once for
-    /// each `Opened`, and nothing of the connection comes after it.
+    /// The connection has closed. This is its last event, and is delivered exactly once for each `Opened`.
     Closed {
         /// The connection that ended.
         conn: ConnId,
         /// Why the connection ended.
         reason: CloseReason,
     },
-    /// The connection that [`ToControl::Dial`] asked for could not be made.
+    /// A [`ToControl::Dial`] request failed.
     DialFailed {
         /// The node that was dialed.
         node: NodeId,
@@ -137,15 +133,15 @@ pub enum Output<F: Front> {
         /// The bytes to write, in order.
         parts: Vec<Bytes>,
     },
-    /// Continues or stops receiving from this connection. Frames that were split off before may still be delivered.
+    /// Pauses or resumes receiving on this connection. Frames that were already read may still be delivered.
     Receive {
         /// The connection to pause or resume.
         conn: ConnId,
         /// `true` resumes receiving, and `false` pauses it.
         on: bool,
     },
-    /// Closes the connection. If `flush` is set, everything sent before is
-    /// written first. [`ClientInput::Closed`] or [`PeerInput::Closed`] follows.
+    /// Closes the connection. If `flush` is set, queued bytes are written first.
+    /// [`ClientInput::Closed`] or [`PeerInput::Closed`] follows.
     Close {
         /// The connection to close.
         conn: ConnId,

@@ -64,13 +64,13 @@ pub trait Machine {
     /// Returns the time at which the next [`Input::Timeout`] is due. It may change whenever outputs are drained.
     fn poll_timeout(&self) -> Option<Instant>;
 
-    /// Whether clients of this listener speak without frames, see [`Front::is_raw`].
+    /// Whether this listener carries an unframed byte stream, see [`Front::is_raw`].
     fn is_raw(&self, listener: u8) -> bool {
         let _ = listener;
         false
     }
 
-    /// Whether the driver opens a session for the program itself, see [`Front::has_inside`].
+    /// Whether the driver opens a session for the embedding program, see [`Front::has_inside`].
     fn has_inside(&self) -> bool {
         false
     }
@@ -91,13 +91,12 @@ pub struct ShardConfig {
     pub shard: ShardId,
     /// Settings of the shard's journal and partition logs.
     pub storage: StorageConfig,
-    /// The largest number of bytes for one client that may wait until the
-    /// kernel accepts them. Beyond it, further requests of the client wait.
+    /// The limit on one client's queued bytes that the kernel has not accepted yet. Above
+    /// it, the client's further requests wait.
     pub unsent_bytes_max: usize,
-    /// The largest number of requests of one connection that are handled at the same time. Further requests wait.
+    /// Maximum number of in-flight requests per connection. Further requests wait.
     pub in_flight_max: usize,
-    /// The largest number of operations that other shards have not
-    /// answered yet. Further operations are refused as overload.
+    /// Maximum number of operations in flight to other shards. Further operations are refused with `Overloaded`.
     pub remote_ops_max: usize,
     /// Limits and delays of the shard's replication streams.
     pub replication: ReplicationConfig,
@@ -110,15 +109,15 @@ impl ShardConfig {
     }
 }
 
-/// Stands for the control core among the connections that get answers. No client's connection has this id.
+/// The reserved connection id that routes answers to the control core. No client connection has this id.
 const CONTROL: ConnId = ConnId(u64::MAX);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
     Session(ConnId, Token),
-    /// The longest time that a client may wait for the node to be ready is over.
+    /// A client has timed out waiting for the node to be ready.
     Early,
-    /// The deadline of a stop has passed. Connections that are still open are closed.
+    /// The shutdown deadline has passed. Connections that are still open are closed.
     Stop,
 }
 
@@ -133,7 +132,7 @@ pub struct Shard<F: Front> {
     replicas: Replicas,
     replication: Replication,
     timers: TimerTable<Timer>,
-    /// The number of operations that other shards have not answered yet.
+    /// The number of operations in flight to other shards.
     remote_ops: usize,
     outputs: VecDeque<Output<F>>,
     stop: Stop,
@@ -304,8 +303,8 @@ impl<F: Front> Shard<F> {
         is_any
     }
 
-    /// Begins to stop the shard. It accepts no new requests and flushes all appended
-    /// records. After that, requests that wait are answered and the connections are closed.
+    /// Begins the shutdown. The shard stops accepting requests and flushes all appended records. It then answers the
+    /// pending requests and closes its connections.
     fn begin_stop(&mut self, deadline: Duration) {
         if self.stop != Stop::No {
             return;

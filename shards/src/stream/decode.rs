@@ -11,7 +11,7 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, Topi
 
 /// The messages that one side of a stream sends: [`FromFollower`] or [`FromLeader`].
 pub trait Message: Sized {
-    /// Reads the fields of a message. `kind` is the byte before them, which tells the messages apart.
+    /// Decodes a message's fields. `kind` is the message type byte that precedes them.
     fn read(kind: u8, fields: &mut Fields<'_>) -> Result<Self, StreamError>;
 }
 

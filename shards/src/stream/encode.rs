@@ -10,7 +10,7 @@ use crate::ids::{LeaderEpoch, ShardId};
 /// Collects messages into one frame. Record bytes are not copied.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    /// The completed parts of the frame. The first one is empty while it is still in `first`.
+    /// The completed parts of the frame. `parts[0]` is an empty placeholder for `first` until the frame is complete.
     parts: Vec<Bytes>,
     /// The first part of the frame, if others follow it. Its length field is filled in when the frame is complete.
     first: Option<BytesMut>,

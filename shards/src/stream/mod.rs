@@ -73,7 +73,7 @@ pub struct Subscribe {
     pub handle: Handle,
     /// The partition to replicate.
     pub partition: PartitionId,
-    /// The current leader epoch as the follower knows it. The leader refuses any epoch but its own.
+    /// The current leader epoch as the follower knows it. The leader refuses the subscription on a mismatch.
     pub leader_epoch: LeaderEpoch,
     /// The follower's log end offset, which is the first offset that it needs.
     pub offset: Offset,
@@ -134,8 +134,8 @@ pub enum Refusal {
         /// The shard at which the follower should subscribe instead.
         shard: ShardId,
     },
-    /// The follower's log does not end within the leader's log, which reaches
-    /// from `start` to `end`, or the two logs have no leader epoch in common.
+    /// The follower's log end offset lies outside the leader's log (`start` to `end`),
+    /// or the two logs share no leader epoch.
     OutOfRange {
         /// The leader's log start offset.
         start: Offset,
@@ -194,7 +194,7 @@ pub enum FromLeader {
     },
 }
 
-/// Why a peer does not speak this protocol. Its connection must be closed.
+/// A protocol violation by a peer. The connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StreamError {

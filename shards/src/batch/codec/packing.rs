@@ -15,7 +15,7 @@ pub(super) const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 const XERIAL_MAGIC_BYTES: usize = 8;
 const XERIAL_BLOCK_BYTES: usize = 32 * 1024;
 
-/// Decompresses `packed`, which some codec has written.
+/// Decompresses `packed` with `codec`, which must not be `Compression::None`.
 pub(super) fn unpack(
     codec: Compression,
     packed: &[u8],

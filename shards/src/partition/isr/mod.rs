@@ -1,10 +1,10 @@
-//! The in-sync replicas (ISR) of one partition, as its leader tracks them: how far each
-//! replica has come, and which ones enter and leave. Floor 1, pure.
+//! The in-sync replicas (ISR) of one partition, as its leader tracks them: each replica's progress, and when
+//! the ISR expands or shrinks. Floor 1, pure.
 //!
 //! The leader tracks its own replica like the others, so that the same
 //! rule moves the high watermark for one replica as for three (R11).
 //!
-//! It can be used on its own. Progress goes in, and the high watermark and proposals come out:
+//! The module works standalone. It takes replica progress, and yields the high watermark and ISR proposals:
 //!
 //! ```
 //! use std::time::Duration;
@@ -124,8 +124,7 @@ struct Replica {
     ends: Ends,
     log_start: Offset,
     registration: Option<RegistrationEpoch>,
-    /// The last time at which the replica had the leader's whole log,
-    /// or `None` if there was no such time in this leader epoch.
+    /// When the replica was last caught up to the leader's log end; `None` if never in this leader epoch.
     caught_up: Option<Instant>,
     /// The time of the replica's last acknowledgement, and the end of the leader's log at that time.
     heard: Option<(Instant, Offset)>,
@@ -136,8 +135,8 @@ impl Replica {
         self.in_sync || self.proposed
     }
 
-    /// Whether a follower is caught up (R5): it has the leader's whole log,
-    /// or last had it at most `lag_max` ago. `self` is not the leader.
+    /// Whether this follower is at the leader's log end, or was there within the last `lag_max`
+    /// (R5). Not meant for the leader's replica.
     fn is_caught_up(&self, now: Instant, log_end: Offset, lag_max: Duration) -> bool {
         self.ends.log == log_end || self.caught_up.is_some_and(|at| now - at <= lag_max)
     }
@@ -314,8 +313,7 @@ impl InSync {
         self.replicas.len()
     }
 
-    /// Returns the smallest size of the ISR that suffices:
-    /// `configured`, but at least 1 and at most the number of replicas.
+    /// Returns the effective minimum ISR size: `configured`, clamped between 1 and the number of replicas.
     fn quorum(&self, configured: u32) -> usize {
         usize::try_from(configured).unwrap_or(usize::MAX).min(self.replicas.len()).max(1)
     }
@@ -325,8 +323,7 @@ impl InSync {
         self.len() >= self.quorum(configured)
     }
 
-    /// Whether the maximal ISR, whose members all have the committed
-    /// records, is large enough to acknowledge these records (R13).
+    /// Whether the maximal ISR is large enough to acknowledge committed records (R13). All its members have them.
     pub fn has_maximal_quorum(&self, configured: u32) -> bool {
         self.replicas.iter().filter(|r| r.counts()).count() >= self.quorum(configured)
     }
@@ -391,7 +388,7 @@ impl InSync {
         Some(isr)
     }
 
-    /// The released name of [`Self::propose_isr`].
+    /// Alias of [`Self::propose_isr`], under its previously released name.
     #[doc(hidden)]
     pub fn wish(
         &mut self,
@@ -425,8 +422,8 @@ impl InSync {
         })
     }
 
-    /// Returns the largest lags among the in-sync followers: the number of records that one lacks,
-    /// and the time since one was last caught up. The two may belong to different followers.
+    /// Returns the maximum lag of the in-sync followers as `(records behind, time since last caught up)`. The two
+    /// values may come from different followers.
     pub fn lag(&self, now: Instant, log_end: Offset) -> (u64, Duration) {
         let behind =
             self.replicas.iter().filter(|r| r.in_sync && r.node != self.this && r.ends.log < log_end);

@@ -19,7 +19,7 @@ impl Eventfd {
         Ok(Self(unsafe { BufferedFile::from_raw_fd(duplicate.into_raw_fd()) }))
     }
 
-    /// Waits until the doorbell has rung since the last read. A cancelled read may swallow a ring.
+    /// Waits until the doorbell has rung since the last read. A cancelled read may lose a wake-up.
     pub async fn read(&self) {
         // An interrupted read is a spurious wake-up, which does no harm.
         let _ = self.0.read_at(0, size_of::<u64>()).await;

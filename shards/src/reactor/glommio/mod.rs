@@ -1,4 +1,4 @@
-//! Shards as tasks of glommio executors: of executors that the node starts, or of those that the program has.
+//! Runs shards as tasks on glommio executors, which either the node or the embedding program starts.
 //!
 //! The executor owns the thread, schedules the shard among other tasks, and sleeps. The shard's sockets and files stay
 //! on its own io_uring, because glommio's TCP takes 1.3 to 3.4 times the CPU and has no vectored sends.
@@ -6,7 +6,7 @@
 //! This module avoids three faults of glommio 0.9, and a program that hosts a shard should avoid them too:
 //! - With a short preempt timer or `Latency::Matters`, the executor can sleep although tasks are runnable.
 //! - A task that is always runnable delays the I/O of all others by up to 100 ms. Tasks must wait for I/O, not yield.
-//! - A task's waker is not safe to drop on another thread. A [`Relay`] keeps it on its own.
+//! - A task's waker is not safe to drop on another thread. A [`Relay`] keeps the waker on the task's thread.
 
 mod eventfd;
 mod relay;
@@ -29,7 +29,7 @@ const IO_MEMORY_BYTES: usize = 64 << 10;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// A shard that waits to be run by an executor of the program. It can be sent to the executor's thread.
+/// A shard for the embedding program to run on one of its executors. It can be sent to the executor's thread.
 #[must_use = "the node starts only when all of its shards run"]
 pub struct HostedShard {
     shard: ShardId,

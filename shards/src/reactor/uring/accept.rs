@@ -16,7 +16,7 @@ use tracing::warn;
 use super::ring::{Completion, Kind, Ring, Tag, error_of};
 use crate::time::{Instant, LogLimit};
 
-/// How long a listener pauses after accepting has failed for a lasting reason.
+/// How long a listener pauses after a non-transient accept error.
 const PAUSE: Duration = Duration::from_millis(100);
 
 struct Listener {

@@ -42,7 +42,7 @@ impl Event {
     }
 }
 
-/// The kind of the other end of a connection.
+/// Whether a connection's remote end is a client or a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Whose {
     Client,
@@ -193,8 +193,8 @@ impl Conn {
         }
     }
 
-    /// Reserves memory for the rest of a large frame. Returns whether the frame can be received
-    /// now. Connections to other nodes need no reservation, because their credit limits them.
+    /// Reserves memory for the rest of a large frame. Returns whether the frame can be received now. Peer connections
+    /// need no reservation, because flow-control credit bounds their memory.
     pub fn has_room(&mut self, intake: &mut Intake) -> bool {
         let missing = self.frames.missing();
         let slot = self.tag(Kind::Recv).slot;

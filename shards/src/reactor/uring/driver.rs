@@ -6,8 +6,8 @@
 //! the machine's outputs, and enters the kernel once. This submits the resulting operations and waits
 //! for the next completion. Only a few small sends are made earlier, by system calls of their own.
 //!
-//! The loop contains no rule of any protocol. It reacts to three messages only: after `Stop` it
-//! accepts no more connections, to `Stats` it adds its own counters, and after `Stopped` it ends.
+//! The loop contains no protocol logic and inspects only three messages. It stops accepting connections on `Stop`, adds
+//! the driver's counters to `Stats`, and exits on `Stopped`.
 
 #![expect(unsafe_code, reason = "driver: the kernel writes the eventfd's count into this loop's memory")]
 
@@ -75,7 +75,7 @@ pub(super) struct Driver<M: Machine> {
     /// The memory into which the kernel writes the eventfd's count.
     eventfd_count: Box<u64>,
     eventfd_armed: bool,
-    /// The time at which the machine must be told the wall clock again.
+    /// When the machine's wall clock is next updated.
     wall_clock_due: Instant,
     exit: Option<ShardExit>,
     counters: LoopCounters,

@@ -1,7 +1,7 @@
-//! A shard on a thread that belongs to an executor. The shard keeps its own io_uring, but never sleeps in it.
+//! Runs a shard on an executor's thread. The shard keeps a separate io_uring, but never blocks on it.
 //!
-//! Everything that gives the shard work makes its doorbell readable: other cores ring it, the kernel signals each
-//! completion there, and deadlines are operations of the ring. So the executor has to watch only this one eventfd.
+//! The executor only has to watch one eventfd, the shard's doorbell. Other cores write to the eventfd, the kernel
+//! signals each completion on it, and deadlines are io_uring timeouts, which also produce completions.
 
 #![expect(unsafe_code, reason = "driver: a timeout of the ring points to its duration")]
 
@@ -21,7 +21,7 @@ use crate::reactor::mailbox::Doorbell;
 use crate::shard::{FatalReason, Machine};
 use crate::time::Instant;
 
-/// A busy shard gives the thread back to the executor at the end of the first turn after this time.
+/// A busy shard's time slice. When it expires, the shard finishes its turn and returns control to the executor.
 const SLICE: Duration = Duration::from_micros(200);
 
 /// Fails if this host does not let the process use io_uring.
@@ -103,10 +103,10 @@ impl<M: Machine> Drop for Guest<M> {
     }
 }
 
-/// The timeouts that the ring has in flight. None is ever cancelled: one that is no longer needed costs an empty turn.
+/// The io_uring timeouts in flight. They are never cancelled; a stale timeout only costs an empty turn.
 #[derive(Default)]
 struct Alarms {
-    /// When the timeouts expire, the earliest last.
+    /// The expiry times, in descending order.
     due: Vec<Instant>,
     /// The duration of the newest timeout. The kernel copies it when the timeout is submitted.
     time: Box<Timespec>,

@@ -14,7 +14,7 @@ pub(super) struct Intake {
     bytes_max: usize,
     /// The number of bytes that are reserved for requests that are still being received.
     reserved: usize,
-    /// Complete requests that this shard or another one may still use.
+    /// Fully received requests that a shard may still reference.
     delivered: Vec<Bytes>,
     /// Slots of the connections that wait to reserve memory.
     waiting: VecDeque<u32>,
@@ -46,7 +46,7 @@ impl Intake {
         self.reserved -= std::mem::take(has);
     }
 
-    /// Counts the memory of a complete request until nobody else references the request.
+    /// Counts a fully received request against the limit until all other references to it are dropped.
     pub fn deliver(&mut self, frame: &Bytes) {
         self.delivered.push(frame.clone());
     }

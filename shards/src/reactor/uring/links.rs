@@ -1,5 +1,5 @@
-//! All connections of one shard, to clients and to shards of other nodes: received bytes become frames for the machine,
-//! the parts that the machine sends become bytes, and connections are closed.
+//! All connections of one shard, to clients and to shards of other nodes. This module splits received bytes into frames
+//! for the state machine, sends the machine's output, and closes connections.
 //!
 //! The connections belong to one shard core. Each has at most one receive and one send in flight. It
 //! leaves its slot only when both have completed, so an operation never outlives the memory that it uses.
@@ -9,7 +9,7 @@
 //! Connections to other nodes have their own limits on their number and on the size of a frame. They have
 //! no idle timeout: the shards decide how long they keep a silent connection, and TCP detects a dead host.
 //!
-//! This module does not look into frames, and sends only what the machine asks for.
+//! This module does not parse frames, and sends only the machine's output.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -42,7 +42,7 @@ pub struct LinkConfig {
     /// The largest number of client connections, at most 2^24. The
     /// shard closes further ones as soon as it has accepted them.
     pub connections_max: u32,
-    /// A client connection on which no byte moved in either direction for this long is closed.
+    /// The idle timeout of a client connection. Traffic in either direction resets it.
     pub connection_idle: Duration,
     /// The largest number of connections to shards of other nodes. The shard closes further
     /// ones as soon as it receives them. A cluster needs two for each remote shard.
@@ -73,9 +73,8 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 /// The largest number of plain receive buffers that are kept for reuse.
 const SPARE_MAX: usize = 64;
 
-/// If at most this many connections have something to do, each sends by a system call of
-/// its own. If there are more, one submission to the ring carries the sends of all of
-/// them. This makes it 5 to 10 % cheaper to serve 64 clients that each wait for an answer.
+/// With at most this many active connections, each send is a direct system call. With more, all sends are batched into
+/// one io_uring submission. Batching makes it 5 to 10 % cheaper to serve 64 clients that each wait for a response.
 const AT_ONCE_CONNECTIONS: usize = 4;
 
 struct Slot {
@@ -99,7 +98,7 @@ pub(super) struct LinkCounters {
     pub bulk: u64,
     /// How many sends transferred at least one byte.
     pub sends: u64,
-    /// How many sends became operations of the ring.
+    /// How many sends were submitted through io_uring.
     pub ring_sends: u64,
 }
 
@@ -117,8 +116,7 @@ pub(super) struct Links {
     places: Arc<Places>,
     /// The name of the protocol that clients should speak, for log messages.
     protocol: &'static str,
-    /// Limits the log messages about clients that speak another
-    /// protocol. Each such protocol has its own limit, by its name.
+    /// Rate limits for log messages about clients that use the wrong protocol, keyed by that protocol's name.
     strangers: BTreeMap<&'static str, LogLimit>,
     full: LogLimit,
     slots: Vec<Slot>,
@@ -218,8 +216,8 @@ impl Links {
         self.events.push(Event::Client(ClientInput::Opened { conn, peer }));
     }
 
-    /// Takes over a connection that the control core has made. If that is impossible, the connection is closed,
-    /// which the other end notices. If the machine had asked for the connection, it is informed of the failure.
+    /// Takes over a peer connection from the control core. On failure the socket is closed, which the peer notices, and
+    /// the machine gets `DialFailed` if it had requested the connection.
     pub fn adopt(&mut self, now: Instant, adopted: Adopted) {
         let Adopted { socket, node, remote_shard, epoch, dialed } = adopted;
         let room = self.peers() < self.config.peers_max as usize && self.open() < 1 << SLOT_BITS;
@@ -300,7 +298,7 @@ impl Links {
         self.mark(slot);
     }
 
-    /// Opens the session of the program itself, which has no socket.
+    /// Opens the embedding program's session, which has no socket.
     pub fn open_inside(&mut self) {
         let peer = SocketAddr::from((std::net::Ipv4Addr::UNSPECIFIED, 0));
         self.events.push(Event::Client(ClientInput::Opened { conn: ConnId::INSIDE, peer }));
@@ -337,8 +335,8 @@ impl Links {
         }
     }
 
-    /// Closes connections that were idle for too long. The deadline of a connection is
-    /// updated only when it is reached, so that received bytes do not change a timer.
+    /// Closes connections whose idle timeout has expired. A deadline is extended only when its timer fires, so that
+    /// receiving bytes needs no timer update.
     pub fn on_time(&mut self, ring: &mut Ring, now: Instant) {
         while let Some(slot) = self.idle.pop_due(now) {
             let conn = self.slots[slot as usize].conn.as_ref().expect("a free slot has no deadline");

@@ -1,12 +1,12 @@
-//! The mail between one shard and the other cores: the rings in both directions, the messages that found a ring full,
-//! and the wake-ups.
+//! Messaging between one shard and the other cores: the rings in both directions,
+//! overflow queues for full rings, and wake-ups.
 //!
 //! This state belongs to one shard core. A batch of messages to another core costs at most one wake-up. If the kernel
 //! supports it, the wake-up is an operation of this core's io_uring, otherwise a write to the other core's eventfd.
 //!
-//! Messages that find a ring full wait in order, and are tried again in each turn. Their number is
-//! limited, because each of them belongs to an outstanding operation, and shards and the control core
-//! limit those. [`OVERFLOW_MAX`] is far above that limit, so it is exceeded only because of a bug.
+//! When a ring is full, messages are queued in order and retried in each turn. The queue is bounded, because each
+//! message belongs to an in-flight operation, and shards and the control core limit their in-flight operations.
+//! [`OVERFLOW_MAX`] is far above that bound, so only a bug can exceed it.
 
 #![expect(unsafe_code, reason = "driver: operations of the ring")]
 
@@ -28,8 +28,8 @@ use crate::reactor::outside::{FromOutside, Gate, OUTSIDE, Visitors};
 /// The largest number of messages to one core that may wait for room in its ring.
 const OVERFLOW_MAX: usize = 1 << 20;
 
-/// The longest time that a core sleeps while it has messages that wait for room in a ring.
-/// The core must then try again, because a receiver does not signal that its ring has room.
+/// The retry interval for messages queued behind a full ring, which caps the sender's sleep. The sender must poll,
+/// because a receiver does not signal that its ring has room.
 const RETRY: Duration = Duration::from_micros(200);
 
 struct Outbox<T> {
@@ -81,7 +81,7 @@ pub(crate) struct Mailboxes<F: Front> {
     pub from_shards: Vec<Receiver<ShardMail>>,
     pub to_control: Sender<ToControl<F::Request>>,
     pub from_control: Receiver<ToDriver<F>>,
-    /// The entrance for other threads of the process.
+    /// The handle through which other threads of the process reach this shard.
     pub gate: Gate,
     /// The doorbell that wakes this shard.
     pub doorbell: Arc<Doorbell>,
@@ -195,8 +195,8 @@ impl<F: Front> Post<F> {
         }
     }
 
-    /// Wakes another core by its eventfd if the ring could not do it. This happens
-    /// if the other core's ring is closed, or if it is full on an old kernel.
+    /// Falls back to the target core's eventfd if a wake-up through io_uring failed. This happens if the target's
+    /// io_uring is closed, or is full on an old kernel.
     pub fn on_wake_completion(&self, c: &Completion) {
         if c.result < 0
             && let Some(Some(outbox)) = self.to_shards.get(c.tag.slot as usize)

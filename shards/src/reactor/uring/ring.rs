@@ -39,11 +39,11 @@ pub enum KernelUse {
     Oldest,
 }
 
-/// Where the thread of a ring sleeps.
+/// Whether the ring's thread sleeps in io_uring or in an executor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Sleep {
     InRing,
-    /// The thread sleeps in an executor, so the kernel must not defer completions until it enters this ring.
+    /// The thread sleeps in an executor, so the kernel must not defer completions until the next `io_uring_enter`.
     #[cfg(feature = "glommio")]
     InExecutor,
 }
@@ -74,7 +74,7 @@ pub(super) struct Tag {
 pub(super) enum Kind {
     /// The result of a cancellation, which nobody waits for.
     Ignored = 1,
-    /// Another core's ring woke this one.
+    /// Another core woke this core through io_uring.
     Woken = 2,
     /// This core's eventfd was read.
     Eventfd = 3,
@@ -156,8 +156,8 @@ pub(super) struct RingCounters {
 
 pub(super) struct Ring {
     uring: IoUring,
-    /// Operations that found the submission queue full. Their number is
-    /// limited by what connections, files and mail may have outstanding.
+    /// Operations waiting for room in the submission queue. The in-flight limits of
+    /// connections, files and mail bound their number.
     backlog: VecDeque<squeue::Entry>,
     pub kernel: Kernel,
     pub counters: RingCounters,
@@ -300,7 +300,7 @@ fn check_kernel() -> Result<(), StartError> {
     Ok(())
 }
 
-/// Sets a ring up in the best way that the kernel accepts.
+/// Creates an io_uring with the best setup flags that the kernel accepts.
 fn build(kernel_use: KernelUse, sleep: Sleep) -> Result<IoUring, StartError> {
     let mut error = None;
     let ways = [Setup::Deferred, Setup::Cooperative, Setup::Plain];
@@ -358,7 +358,7 @@ fn probe(uring: &IoUring) -> Kernel {
     Kernel { accept_multi: v5_19, recv_multi: v5_19 && v6_0, msg_ring: v6_1 }
 }
 
-/// Whether the error only means that the operation must be repeated.
+/// Whether the error is transient, so that the operation should be retried.
 pub(super) fn is_transient(errno: i32) -> bool {
     matches!(errno, libc::EAGAIN | libc::EINTR)
 }

@@ -10,11 +10,11 @@
 //!   to send, because one later turn handles all their completions
 //! - bytes for which the socket had no room
 //!
-//! The queue belongs to one shard core. Parts are sent by vectored writes from where they lie in memory.
-//! Only runs of small parts are copied together first, because the kernel copies them anyway, and many
-//! parts cost it more than one. For pipelined answers of 1 KiB, a message takes 0.32 us this way instead
-//! of 0.49 us with 512 parts (measured with `examples/echo.rs`). Zero-copy sends are not used: over
-//! loopback the kernel copies the bytes when it delivers them, and each send costs a second completion.
+//! The queue belongs to one shard core. Parts are sent in place by vectored writes. Only runs of small parts
+//! are coalesced first, because the kernel copies them anyway and handles one part faster than many. For
+//! pipelined responses of 1 KiB, a message takes 0.32 us this way instead of 0.49 us with 512 parts (measured
+//! with `examples/echo.rs`). Zero-copy sends are not used: over loopback the kernel copies the bytes on
+//! delivery, and each send costs a second completion.
 
 #![expect(unsafe_code, reason = "driver: message headers carry raw addresses")]
 
@@ -29,10 +29,10 @@ use super::ring::{Ring, Tag};
 /// The largest number of parts in one operation, which is the kernel's limit (IOV_MAX).
 const PARTS_MAX: usize = 1024;
 
-/// Parts of fewer bytes than this are copied together with the small parts next to them.
+/// Adjacent parts of fewer bytes than this are coalesced.
 const SMALL: usize = 4096;
 
-/// The largest number of bytes that are copied together into one part.
+/// Maximum size of a coalesced part, in bytes.
 const RUN: usize = 64 * 1024;
 
 /// The largest number of bytes that are sent immediately by a system call. For larger sends,
@@ -46,7 +46,7 @@ pub(super) struct SendQueue {
     /// has left over. They do not change while the operation is in flight.
     flying: VecDeque<Bytes>,
     in_flight: bool,
-    /// Describes the parts of the operation in flight to the kernel. It is allocated when it is first needed.
+    /// The `msghdr` and iovecs of the send in flight, allocated on first use.
     header: Option<Box<Header>>,
 }
 
@@ -158,7 +158,7 @@ impl SendQueue {
         }
     }
 
-    /// Ends the operation in flight, of which the kernel has accepted `bytes` bytes.
+    /// Completes the send in flight. `bytes` is how much the kernel accepted.
     pub fn on_completion(&mut self, bytes: usize) {
         assert!(self.in_flight, "a send completes once");
         self.in_flight = false;

@@ -35,7 +35,7 @@ const PRICE_MIN: u16 = 4;
 /// The highest price of a spin, in credits.
 const PRICE_MAX: u16 = 1024;
 
-/// If more time than this lies between two consecutive readings of the clock, another thread had the core.
+/// A longer gap than this between two consecutive clock readings means that the thread was preempted.
 const LOST_CORE: Duration = Duration::from_micros(200);
 
 /// How long spinning pauses after another thread took the core.
@@ -46,7 +46,7 @@ pub(super) struct Spinner {
     spin: Spin,
     /// Whether the process has more cores than shards, which `Auto` needs.
     spare_core: bool,
-    /// The credits that short parks have brought, at most `price`.
+    /// The credits earned by short parks, capped at `price`.
     credit: u16,
     /// The number of credits that are needed for a spin.
     price: u16,

@@ -40,8 +40,8 @@ pub(crate) struct Start<M: Machine> {
     pub make: Box<dyn FnOnce() -> M + Send>,
     /// Reports once whether the shard is set up, with the descriptor of its io_uring.
     pub ready: mpsc::Sender<Result<RawFd, StartError>>,
-    /// Delivers the io_uring descriptors of all shards once all are set
-    /// up. It is closed without a message if one of them has failed.
+    /// Delivers every shard's io_uring descriptor once all shards are set up. The channel closes without
+    /// a message if any shard's setup fails.
     pub go: mpsc::Receiver<Vec<RawFd>>,
     pub exit: ExitReporter,
 }
@@ -98,7 +98,7 @@ impl<M: Machine> Start<M> {
     }
 }
 
-/// A shard that serves.
+/// A running shard.
 pub(super) struct Running<M: Machine> {
     /// The driver is dropped only when no operation is in flight, so never after a panic.
     pub driver: ManuallyDrop<Driver<M>>,

@@ -52,7 +52,7 @@ impl Replicas {
         }
     }
 
-    /// Writes the batches to the log, unless the log has them already. Returns where they begin and end.
+    /// Appends the batches to the log, unless they are duplicates. Returns their base offset and end offset.
     fn write(
         &mut self,
         slot: Slot,
@@ -140,7 +140,7 @@ impl Replicas {
         }
     }
 
-    /// Answers the appends that were delayed, because the disk has caught up.
+    /// Sends the delayed append responses once the disk has caught up.
     pub fn release_held(&mut self) {
         self.timers.cancel(Timer::Held);
         while let Some(held) = self.held.pop_front() {
@@ -206,7 +206,7 @@ impl Replicas {
         }
     }
 
-    /// Refuses the produce requests that wait, because this replica no longer leads.
+    /// Fails the pending produce requests, because this replica no longer leads.
     pub fn refuse_waiters(&mut self, slot: Slot) {
         let Some(partition) = self.partitions.get_mut(slot) else { return };
         for waiter in partition.waiters.take_produces() {
@@ -220,7 +220,7 @@ impl Replicas {
         }
     }
 
-    /// Wakes the fetch requests that wait, because this replica may no longer serve them.
+    /// Wakes the pending fetch requests, because this replica may no longer serve them.
     pub fn wake_watchers(&mut self, slot: Slot) {
         let Some(partition) = self.partitions.get_mut(slot) else { return };
         for to in partition.waiters.take_watches() {

@@ -1,8 +1,8 @@
 //! The replicas of a shard with their logs, and the operations on them. Floor 2, pure.
 //!
-//! Clients and followers reach the replicas only through this module. It does not know their
-//! connections: answers go to a queue by the token of the request, and two lists name the replicas whose
-//! followers or leaders must hear of a change (see [`Replicas::changed`] and [`Replicas::progressed`]).
+//! Clients and followers reach the replicas only through this module, which knows nothing of their connections. Answers
+//! are queued with the request's token. [`Replicas::changed`] lists the replicas with updates for their followers, and
+//! [`Replicas::progressed`] lists the replicas with progress to report to their leaders.
 
 mod appends;
 mod deletions;
@@ -33,13 +33,13 @@ use crate::time::{Instant, TimerTable};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Timer {
-    /// The earliest deadline of the produce requests that wait at this partition has passed.
+    /// The earliest deadline of this partition's pending produce requests has passed.
     Waiters(Slot),
-    /// The producer that was idle longest at this partition may have to be forgotten.
+    /// This partition's longest-idle producer may have expired.
     Producers(Slot),
     /// The earliest deadline of the answers in `Replicas::held` has passed.
     Held,
-    /// The earliest deadline of the record deletions that are not answered yet has passed.
+    /// The earliest deadline of the pending record deletions has passed.
     Deletions,
     /// The leadership lease has expired.
     Lease,
@@ -55,9 +55,9 @@ pub struct Replicas {
     pub partitions: Partitions,
     pub storage: Storage,
     pub reads: Reads,
-    /// What the latest metadata says about topics, or `None` before the first metadata.
+    /// The latest topic metadata, or `None` until the first metadata arrives.
     pub topics: Option<Box<dyn Topics>>,
-    /// Whether the shard is told to stop. If so, it accepts no new requests and follows no leader.
+    /// Whether the shard is shutting down. If so, it accepts no new requests and follows no leader.
     pub is_stopping: bool,
     /// Leadership lease expiry; `None` means no limit.
     lease: Option<Instant>,
@@ -196,7 +196,7 @@ impl Replicas {
         self.storage.slot(id).filter(|&slot| self.partitions.get(slot).is_some())
     }
 
-    /// Passes an answer to the session that asked, which may be on this shard or on another one.
+    /// Routes an answer to the requesting session, on this or another shard.
     pub fn answer(&mut self, to: ReplyTo, answer: Answer) {
         if to.shard == self.shard {
             self.answers.push_back((to.conn, to.token, answer));
@@ -255,7 +255,7 @@ impl Replicas {
         }
     }
 
-    /// Applies a log start to which retention has advanced the log.
+    /// Updates the replica after retention has advanced the log start offset to `start`.
     pub fn on_started(&mut self, slot: Slot, start: Offset) {
         if let Some(partition) = self.partitions.get_mut(slot) {
             partition.start_at(start);
@@ -291,7 +291,7 @@ impl Replicas {
         self.lease.is_some_and(|until| until <= self.now)
     }
 
-    /// Refuses the requests that wait, so that their clients look for the new leader.
+    /// Fails the pending requests, so that their clients look for the new leader.
     fn on_lease_over(&mut self) {
         tracing::warn!(
             shard = %self.shard,

@@ -5,7 +5,7 @@ use std::fmt;
 use super::Replicas;
 use crate::ids::{PartitionId, ShardId, TopicId};
 
-/// What the metadata says about topics, as far as the replicas need it.
+/// The topic metadata that replicas need.
 pub trait Topics {
     fn name(&self, topic: TopicId) -> Option<&str>;
 

@@ -24,8 +24,8 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
 }
 
-/// The reads that wait for the disk. The log returns the ticket of a read together with its result. There is
-/// at most one read for each partition of a client's request, and one for each subscription of a follower.
+/// Pending disk reads, keyed by a ticket that the log returns with the result. There is at most one read per partition
+/// of a client request, and one per follower subscription.
 #[derive(Debug, Default)]
 pub struct Reads {
     pending: Map<u64, Pending>,
@@ -70,8 +70,7 @@ fn end_of(records: &[Bytes]) -> Option<Offset> {
 }
 
 impl Replicas {
-    /// Answers a read with records, or with the name of one of the
-    /// `nearer` followers if the client can read from it instead.
+    /// Serves a read, or redirects the client to one of the `nearer` followers if that follower can serve it.
     pub(super) fn read_or_point(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, nearer: &[NodeId]) {
         let partition = &self.partitions[slot];
         let is_readable = || partition.readable(op.current_epoch, op.from, false).is_ok();
@@ -136,7 +135,7 @@ impl Replicas {
         self.answer(to, Answer::Read(Ok(out)));
     }
 
-    /// Handles the result of a read from disk. If the read was made for a follower, returns it with its result.
+    /// Completes a disk read. A read for a follower is instead returned to the caller, together with its result.
     pub fn on_read(
         &mut self,
         ticket: u64,

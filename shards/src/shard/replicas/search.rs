@@ -1,19 +1,18 @@
 //! Searches a log for a record by its timestamp, one batch at a time. Floor 2, pure.
 //!
-//! The log can answer only one question: which is the first batch
-//! that contains a record with a given timestamp or a later one?
-//! - To find the first record with at least a given timestamp, this question is asked once.
-//! - To find the largest timestamp, the question is asked for the largest one that the log remembers. If the
-//!   batch with that timestamp is deleted or not committed yet, a binary search over the timestamps follows.
+//! The log supports only one lookup: the first batch with a record at or after a given timestamp.
+//! - Finding the first record at or after a timestamp takes one lookup.
+//! - Finding the largest timestamp starts with a lookup of the log's recorded maximum. If the batch with that timestamp
+//!   is deleted or not committed yet, a binary search over the timestamps follows.
 
 use bytes::Bytes;
 
 use crate::batch::{self, Found};
 use crate::ids::Offset;
 
-/// The timestamp in records that have none. No record has a smaller one.
+/// The value that means "no timestamp". No record has a smaller timestamp.
 const TIMESTAMP_MS_MIN: i64 = -1;
-/// The largest number of questions in one search: 64 for a binary search over all timestamps, and two before it.
+/// Maximum number of lookups in one search: two initial probes, plus 64 for a binary search over all timestamps.
 const QUESTIONS_MAX: u32 = 66;
 
 /// A search among the records that were committed when it began.
@@ -30,8 +29,8 @@ pub(super) struct Search {
 #[derive(Clone, Copy, Debug)]
 enum Goal {
     AtOrAfter(i64),
-    /// The search for the largest timestamp. If the log has a larger timestamp than the best
-    /// batch found so far, this timestamp lies above `known_ms` and is at most `upto_ms`.
+    /// Finds the largest timestamp. Any timestamp that beats the best batch so far lies
+    /// above `known_ms` and is at most `upto_ms`.
     Largest {
         known_ms: i64,
         upto_ms: i64,
@@ -49,8 +48,8 @@ impl Search {
         Self { below, goal, best: None, questions: 0 }
     }
 
-    /// Returns the timestamp to ask the log for, or `None` at the end of
-    /// the search. The log's answer goes to [`Self::take`].
+    /// Returns the next timestamp to look up in the log, or `None` when the search is done. Pass
+    /// the lookup's result to [`Self::take`].
     pub fn question(&self) -> Option<i64> {
         match self.goal {
             Goal::AtOrAfter(timestamp_ms) => (self.questions == 0).then_some(timestamp_ms),
@@ -65,8 +64,7 @@ impl Search {
         }
     }
 
-    /// Takes the log's answer to [`Self::question`]: the first batch
-    /// with a record at or after the timestamp that was asked for.
+    /// Applies the lookup result for [`Self::question`]: the first batch with a record at or after that timestamp.
     pub fn take(&mut self, batch: Option<Bytes>) {
         let asked_ms = self.question().expect("it is an answer to a question");
         self.questions += 1;
@@ -84,8 +82,8 @@ impl Search {
         }
     }
 
-    /// Returns the record that was searched for. The result is `None` if no batch
-    /// was found, or if the best one has no such record at or after `log_start`.
+    /// Returns the matching record, or `None` if no batch was found or the best batch
+    /// has no match at or after `log_start`.
     pub fn found(&self, log_start: Offset) -> Option<Found> {
         let batch = self.best.as_ref()?;
         let header = batch::parse_header(batch).ok()?;
@@ -103,8 +101,7 @@ mod tests {
     use super::*;
     use crate::batch::BatchBuilder;
 
-    /// Searches a log of batches with these timestamps. Returns the largest
-    /// timestamp found, and the number of questions.
+    /// Searches a log of batches with these timestamps. Returns the largest timestamp found, and the number of lookups.
     fn largest(log: &[i64], believed_ms: i64) -> (Option<i64>, u32) {
         let mut search = Search::largest(believed_ms, Offset(0));
         while let Some(at_ms) = search.question() {

@@ -15,8 +15,8 @@ use crate::stats::{PARTITIONS_MAX, PartitionStats};
 pub struct Partitions {
     node: NodeId,
     slots: Vec<Option<Box<Partition>>>,
-    /// Appended records that are not flushed yet. Once the journal is flushed up to the
-    /// marker, the log in the slot is on disk up to the offset. The markers ascend.
+    /// Unflushed appends as `(marker, slot, end)`, in marker order. Once the journal is flushed up to `marker`, the
+    /// log in `slot` is durable up to `end`.
     flushing: VecDeque<(Marker, Slot, Offset)>,
 }
 
@@ -33,7 +33,7 @@ impl Partitions {
         self.slots.get_mut(slot.0 as usize)?.as_deref_mut()
     }
 
-    /// Returns the replica in `slot`. If there is none, it creates an empty one that serves nobody.
+    /// Returns the replica in `slot`, creating an empty, offline replica if there is none.
     pub fn get_or_new(&mut self, slot: Slot, id: PartitionId) -> &mut Partition {
         let at = slot.0 as usize;
         if self.slots.len() <= at {
@@ -67,8 +67,8 @@ impl Partitions {
         }
     }
 
-    /// Removes and returns the next log that a flush of the journal up to `upto`
-    /// has made durable, with its flushed end. Call it until it returns `None`.
+    /// Pops the next `(slot, flushed end offset)` covered by a journal flush up to
+    /// `upto`. Call it until it returns `None`.
     pub fn pop_flushed(&mut self, upto: Marker) -> Option<(Slot, Offset)> {
         let &(marker, slot, end) = self.flushing.front()?;
         if marker > upto {

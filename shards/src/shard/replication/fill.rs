@@ -1,10 +1,10 @@
 //! Fills the gaps that compaction left in a log, before its batches are sent to followers.
 //!
-//! If the log has no batch for some offsets, these are sent as batches without records,
-//! with the leader epochs that the leader's log has for them. This serves two purposes:
+//! Missing offsets are sent as batches without records, each carrying the leader epoch of its offsets in
+//! the leader's log. This serves two purposes:
 //! - Followers' logs have no gaps. So a gap in a follower's journal or segments is always damage.
-//! - All replicas report the same ends of epochs. A replica that assigned a gap to the
-//!   wrong epoch could accept a follower whose log diverges from its own within the gap.
+//! - All replicas report the same epoch end offsets. A replica that assigned a gap to the wrong epoch could accept a
+//!   follower whose log diverges within that gap.
 
 use bytes::Bytes;
 
@@ -12,8 +12,8 @@ use crate::batch::{self, FILLER_OFFSETS_MAX};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::partition::Partition;
 
-/// Appends batches without records for the offsets from `from` up to `to`. Each batch gets the
-/// leader epoch that the log has for its offsets, or `epoch` if the log has none for them.
+/// Appends batches without records for the offsets `from..to`. Each batch gets the leader epoch that
+/// covers its offsets, or `epoch` if none does.
 fn fill(partition: &Partition, mut from: Offset, to: Offset, epoch: LeaderEpoch, parts: &mut Vec<Bytes>) {
     while from < to {
         let known = partition.epoch_of(from).unwrap_or(epoch);

@@ -96,7 +96,7 @@ impl Replication {
         }
     }
 
-    /// Starts the regular search for followers that lag, unless it is running already.
+    /// Starts the periodic check for lagging followers, unless it is running already.
     pub fn arm_lag(&mut self) {
         self.timers.set_at_latest(Timer::Lag, self.next_lag());
     }
@@ -105,8 +105,7 @@ impl Replication {
         self.now + self.config.lag_max / 2
     }
 
-    /// Looks for followers that lag (R5). This is called twice in
-    /// each `lag_max`, and also repeats proposals that were refused.
+    /// Checks for lagging followers (R5), and retries refused ISR proposals. Runs every `lag_max / 2`.
     pub fn check_lag(&mut self, replicas: &mut Replicas) {
         let mut any = false;
         for slot in replicas.partitions.taken() {

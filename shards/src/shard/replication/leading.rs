@@ -1,16 +1,14 @@
-//! The leader's side of replication streams: the subscriptions of other
-//! shards, and the records and high watermarks that they are sent.
+//! The leader's side of replication streams: tracks subscriptions, and sends records and high watermarks to followers.
 //!
 //! A subscription is a position in a log, from which new records are pushed to the follower. In-sync
 //! followers come first. They get their records from memory, while the journal is still being written.
 //! If several partitions have records to send, they take turns of a limited size. Followers outside the
 //! ISR get the capacity that the in-sync followers leave over, and read from segments if necessary.
 //!
-//! Few bytes are in flight to followers outside the ISR, because a follower's journal writes them
-//! before any later record that a producer waits for. A follower whose log is busy reduces this
-//! number further (see [`super::following`]). Each follower outside the ISR still gets an occasional
-//! turn. If one does not get closer to the log end, it is given priority, even if records that
-//! producers wait for are delayed (see [`super::urgency`]). So no follower is left behind for ever.
+//! Followers outside the ISR have a low in-flight limit, because catch-up records in a follower's journal delay later
+//! records that producers wait for. A follower whose log is busy lowers the limit further (see [`super::following`]).
+//! Each follower outside the ISR still gets an occasional turn. If its lag does not shrink, it gets priority, even at
+//! the cost of produce latency (see [`super::urgency`]). So no follower starves.
 //!
 //! Nothing is sent on a stream whose credit is used up or that has too
 //! many unsent bytes. Its followers fall behind, but lose no records.
@@ -37,14 +35,14 @@ use crate::time::Instant;
 /// After this long, a follower outside the ISR gets another turn even if more than its share is in flight.
 const CATCH_UP_TURN: Duration = Duration::from_millis(50);
 
-/// The leader's side of one stream: the subscriptions of another shard, and the limits on what it is sent.
+/// The leader's side of one stream: the remote shard's subscriptions and the flow-control state.
 #[derive(Debug, Default)]
 pub(super) struct Outflow {
     /// The subscriptions by handle. There is at most one for each partition of this shard.
     subs: Map<Handle, Sub>,
-    /// The number of record bytes that may still be sent. The last batch may exceed it, so it may become negative.
+    /// The remaining flow-control credit, in record bytes. It goes negative if the last batch overdraws it.
     credit: i64,
-    /// The first credit that the follower gave. `credit` never exceeds it.
+    /// The follower's initial credit grant, which caps `credit`.
     window: i64,
     /// Subscriptions of in-sync followers to which records must be
     /// sent. A subscription is at most once in `ready` or `behind`.
@@ -57,8 +55,8 @@ pub(super) struct Outflow {
     catching_up: usize,
     /// The number of segment reads in progress.
     reads: usize,
-    /// Measures how long an in-sync follower takes to acknowledge records. The fields are the subscription, the offset
-    /// at which the records end, and the time at which they were sent. There is at most one measurement at a time.
+    /// The pending sample of an in-sync follower's acknowledgement latency, as
+    /// `(subscription, end offset of the records, send time)`. Only one send is timed at once.
     timed: Option<(Handle, Offset, Instant)>,
 }
 
@@ -68,12 +66,12 @@ struct Sub {
     epoch: LeaderEpoch,
     /// The offset of the next record to send.
     next: Offset,
-    /// The high watermark and the log start that the follower was sent last.
+    /// The high watermark and log start offset last sent to the follower.
     told: ReadEnds,
     /// Whether the subscription is in `Outflow::ready` or `Outflow::behind`, or waits for a segment read.
     is_busy: bool,
-    /// The number of record bytes that were sent while the follower was outside the ISR, and the
-    /// offset at which they end. All of them count as in flight until the last one is acknowledged.
+    /// `(bytes, end offset)` of the records sent while the follower was outside the ISR. All these bytes count as in
+    /// flight until the last record is acknowledged.
     under_way: (usize, Offset),
     urgency: CatchUpUrgency,
 }
@@ -139,7 +137,7 @@ impl Outflow {
     }
 }
 
-/// A subscription, as its partition knows it. Each node has at most one to a partition.
+/// An entry in a partition's list of subscriptions. Each node has at most one subscription per partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Subscriber {
     node: NodeId,
@@ -269,7 +267,7 @@ impl Replication {
         self.remove_subscribers(sub.slot, |s| (s.conn, s.handle) == (conn, handle));
     }
 
-    /// Removes the subscribers of a partition that the predicate `is` accepts.
+    /// Removes a partition's subscribers that match the predicate `is`.
     pub(super) fn remove_subscribers(&mut self, slot: Slot, is: impl Fn(&Subscriber) -> bool) {
         if let Some(subscribers) = self.subscribers.get_mut(&slot) {
             subscribers.retain(|subscriber| !is(subscriber));
@@ -339,7 +337,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Queues the followers of the partitions that have changed, to be sent records or offsets.
+    /// Schedules records or offset updates for the followers of each changed partition.
     pub(super) fn look_at_changes(&mut self, replicas: &mut Replicas) {
         let mut changed = std::mem::take(&mut replicas.changed);
         for slot in changed.drain(..) {
@@ -368,7 +366,7 @@ impl Replication {
         replicas.changed = changed;
     }
 
-    /// Sends the high watermarks and log starts that could not be sent together with records in time.
+    /// Sends the high watermark and log start updates that could not piggyback on records in time.
     pub fn tell_news(&mut self, replicas: &mut Replicas) {
         for conn in std::mem::take(&mut self.news) {
             let Self { streams, active, .. } = self;
@@ -533,7 +531,7 @@ impl Replication {
     }
 }
 
-/// Returns the time at which `bytes` have been sent, if sending begins at `from` and has this rate.
+/// Returns when a transfer of `bytes` finishes if it starts at `from` and runs at `bytes_per_second`.
 fn after(from: Instant, bytes: u64, bytes_per_second: u64) -> Instant {
     let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second.max(1));
     from + std::time::Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))

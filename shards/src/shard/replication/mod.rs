@@ -1,13 +1,12 @@
 //! Replication streams between this shard and shards of other nodes.
 //!
-//! This shard follows over the streams that it dialed (`following.rs`), and leads over those that others dialed
-//! (`leading.rs`). Messages are collected while inputs are handled, and sent when outputs are polled, as one frame for
-//! each stream. They are sent before any disk operation is issued, so that they travel while the journal is written.
+//! This shard is the follower on streams that it dialed (`following/`), and the leader on streams that peers dialed
+//! (`leading.rs`). Messages are collected while inputs are handled, and sent as one frame per stream when outputs are
+//! polled. They are sent before any disk operation is issued, so that replication overlaps the journal write.
 //!
-//! [`ReplicationConfig`] limits the unsent bytes of a stream, and the credit that a follower
-//! gives limits the record bytes in flight to it. Beyond these limits, a slow follower costs
-//! no memory, because only its position in the log is kept. If there are two streams between
-//! the same two shards in the same direction, the newer one replaces the older one.
+//! [`ReplicationConfig`] limits a stream's unsent bytes, and the follower's flow-control credit limits the record bytes
+//! in flight. Beyond these limits, a slow follower costs no memory, because only its position in the log is kept. A new
+//! stream replaces an older stream between the same shards in the same direction.
 
 mod fill;
 mod following;
@@ -42,11 +41,11 @@ const CATCH_UP_SHARE: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
-    /// The connection to this shard of another node, or a subscription over it, must be tried again.
+    /// Retries the connection to the given remote shard, or a subscription on that connection.
     Link(NodeId, ShardId),
-    /// Records that leaders have sent, but that the log could not accept, must be offered to the log again.
+    /// Retries appending replicated records that the log could not accept.
     Stalled,
-    /// High watermarks have waited long enough for records with which they could be sent, and must now be sent alone.
+    /// Sends the high watermark updates that could not piggyback on records in time.
     News,
     /// Followers outside the ISR may be sent more records.
     CatchUp,
@@ -54,7 +53,7 @@ enum Timer {
     Lag,
 }
 
-/// The replication streams of this shard, and what it knows of the nodes at their other ends.
+/// This shard's replication streams, and the known status of the peer nodes.
 #[derive(Debug)]
 pub(super) struct Replication {
     config: ReplicationConfig,
@@ -76,7 +75,7 @@ pub(super) struct Replication {
     catch_up_from: Instant,
     random: u64,
     counters: ReplicationStats,
-    /// The times that in-sync followers take to acknowledge records, by node.
+    /// The acknowledgement latencies of in-sync followers, by node.
     acks: BTreeMap<NodeId, Latencies>,
     timers: TimerTable<Timer>,
     pub outputs: VecDeque<Out>,
@@ -99,9 +98,9 @@ struct Stream {
 
 #[derive(Debug)]
 enum Side {
-    /// The other shard follows this one.
+    /// The local shard leads, and the remote shard follows.
     Out(Outflow),
-    /// This shard follows the other.
+    /// The local shard follows, and the remote shard leads.
     In(Inbox),
 }
 

@@ -1,4 +1,4 @@
-//! Applies assignments: what happens to waiting requests and subscriptions when a replica gets another role.
+//! Applies assignments, and updates pending requests and subscriptions when a replica's role changes.
 
 use super::Replication;
 use crate::ids::PartitionId;
@@ -39,8 +39,8 @@ impl Replication {
         replicas.finish_deletions();
     }
 
-    /// Answers the requests that can now be answered, and proposes another ISR if necessary. Call
-    /// this when committed metadata makes this replica the leader, or confirms it as the leader.
+    /// Completes the pending requests that are now satisfied, and proposes an ISR change if necessary. Call this when
+    /// committed metadata makes this replica the leader, or confirms it as the leader.
     fn begin_to_lead(&mut self, replicas: &mut Replicas, slot: Slot) {
         replicas.settle(slot);
         if replicas.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {

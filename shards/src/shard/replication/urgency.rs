@@ -1,10 +1,9 @@
-//! Decides how urgently a follower outside the ISR must be sent records, by whether it
-//! gets closer to the end of its leader's log. Floor 2, pure.
+//! Sets the catch-up priority (urgency) of a follower outside the ISR, based on whether its lag shrinks. Floor 2, pure.
 //!
-//! Records for which no producer waits give way to those for which one does. With that rule alone, a
-//! follower would stay behind as long as producers use all of the disks and cores, and the partition would
-//! lack a replica. So the urgency of each follower is checked once in [`LOOK_EVERY`]. It grows by one step
-//! if the follower gets closer too slowly, and falls by one step if the follower gets closer fast.
+//! Catch-up traffic yields to records that producers wait for. With that rule alone, a follower would stay behind
+//! as long as producers saturate the disks and cores, and the partition would stay under-replicated. So each
+//! follower's urgency is checked once per [`LOOK_EVERY`]. It rises by one step if the lag shrinks too slowly, and
+//! falls by one step if the lag shrinks fast.
 
 use std::time::Duration;
 

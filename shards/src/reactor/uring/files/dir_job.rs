@@ -1,4 +1,4 @@
-//! One operation on names: flushes or removes a folder, or replaces, renumbers or removes a file.
+//! One directory operation: flushes or removes a folder, or replaces, renumbers or removes a file.
 //!
 //! The job belongs to one shard core. Each step is an operation of the ring, because
 //! flushing waits for the disk, and unlinking a large file takes milliseconds.
@@ -22,7 +22,7 @@ use super::{FILE_MODE, c_string, checked};
 use crate::ids::PartitionId;
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, FolderName, OpNo};
 
-/// The task of a job, and how far it has come. Each kind of task goes through its steps in order.
+/// A job's task and its current step. Each kind of task runs its steps in order.
 pub(super) enum Task {
     SyncFolder { partition: PartitionId, stage: FolderStage, dir: Option<OwnedFd>, removals: u64 },
     Replace { content: Gather, stage: ReplaceStage, fd: Option<OwnedFd>, temporary: CString },
@@ -35,7 +35,7 @@ pub(super) enum Task {
 pub(super) enum FolderStage {
     Open,
     Flush,
-    /// The `partitions` directory, which contains the folder, is flushed too. One operation does this for many folders.
+    /// Flushes the parent directory, `partitions`. One such flush serves many folders.
     Above,
 }
 
@@ -93,15 +93,15 @@ impl DirJob {
         Self { op, task: Task::Remove { file }, name: c_string(file.to_string()) }
     }
 
-    /// Creates a job that removes a partition's folder. `names` are the names in the folder.
+    /// Creates a job that removes a partition's folder. `names` lists the folder's entries.
     pub fn remove_folder(op: OpNo, partition: PartitionId, names: Vec<String>) -> Self {
         let folder = FolderName(partition).to_string();
         let left = names.into_iter().map(|name| c_string(format!("{folder}/{name}"))).collect();
         Self { op, task: Task::RemoveFolder { partition, left }, name: c_string(folder) }
     }
 
-    /// Whether this is background work, which may have to wait. Other
-    /// jobs may not be delayed, because the journal waits for them.
+    /// Whether this is background work, which may be queued. Other jobs must not be
+    /// delayed, because the journal waits for them.
     pub fn is_slow(&self) -> bool {
         matches!(self.task, Task::SyncFolder { .. } | Task::Remove { .. } | Task::RemoveFolder { .. })
     }
@@ -213,7 +213,7 @@ impl DirJob {
         }
     }
 
-    /// Whether the current step is a flush, which is never tried again, whatever the error.
+    /// Whether the current step is a flush. A failed flush is never retried.
     fn is_flushing(&self) -> bool {
         match &self.task {
             Task::SyncFolder { stage, .. } => *stage != FolderStage::Open,

@@ -1,8 +1,8 @@
-//! One operation on a segment or an index. It opens the file if that is necessary, creates it if it is missing and is
-//! to be written, and then writes, reads, flushes or truncates it.
+//! One write, read, flush or truncation of a segment or an index. The job first opens the file if
+//! necessary; a write also creates a missing file.
 //!
-//! The job belongs to one shard core. An operation of the ring opens the file, because looking
-//! up a name that is not in memory blocks. If the file is still open, this step is left out.
+//! The job belongs to one shard core. The file is opened through io_uring, because an uncached path lookup blocks. This
+//! step is skipped if the file is already open.
 
 #![expect(unsafe_code, reason = "driver: an opened descriptor comes as a bare number")]
 
@@ -44,8 +44,8 @@ pub(super) struct FileJob {
     /// The path that is to be opened or created. The kernel reads it while the operation is in flight.
     path: CString,
     folder_made: bool,
-    /// Whether the file's name was removed before the file was open. The file that
-    /// this job opens may then be the removed one or a new one with the same name.
+    /// Whether the path was unlinked before the open completed. If so, the job may get either the
+    /// deleted file or a new file at the same path.
     is_name_gone: bool,
     /// The flush that this job performs, if it is a sync and the file is open.
     flush: Option<Flush>,
@@ -69,12 +69,12 @@ impl FileJob {
         }
     }
 
-    /// Registers that the names for which `is_gone` returns true are being removed or were removed.
+    /// Notifies the job that the files matching `is_gone` are being deleted or were deleted.
     pub fn on_removed(&mut self, is_gone: impl Fn(FileName) -> bool) {
         self.is_name_gone |= self.stage != Stage::Act && is_gone(self.file);
     }
 
-    /// Whether this is background work, which may have to wait. Every job except a read is.
+    /// Whether this is background work, which may be queued. True for every job except a read.
     pub fn is_slow(&self) -> bool {
         !matches!(self.act, Act::Read(_))
     }

@@ -1,5 +1,5 @@
-//! Writes parts, which may lie anywhere in memory, one after the other into a file. Each vectored
-//! write takes as many parts as it can. After a short write, the next one continues where it stopped.
+//! Writes scattered buffers (parts) to a contiguous range of a file. Each vectored write takes as many parts as
+//! possible, and a short write is resumed where it stopped.
 
 use std::os::fd::RawFd;
 
@@ -19,7 +19,7 @@ pub(super) struct Gather {
     next: usize,
     /// The number of bytes of the part `next` that are already written.
     within: usize,
-    /// Describes the parts of the last write to the kernel. It does not change while that write is in flight.
+    /// The iovecs of the latest write, which stay unchanged while that write is in flight.
     vectors: Vec<libc::iovec>,
     done: u64,
     /// The length of all parts together.

@@ -102,7 +102,7 @@ pub(super) struct Write {
     pub op: OpNo,
     pub fd: Fd,
     position: u64,
-    /// The parts to write, which lie one after the other in memory.
+    /// The parts to write, which are contiguous in memory.
     parts: Vec<Bytes>,
     len: usize,
     done: usize,

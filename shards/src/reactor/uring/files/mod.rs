@@ -48,7 +48,7 @@ const TRANSFER_MAX: usize = 1 << 30;
 /// than [`super::ring::WORKERS_MAX`], so that a flush of the journal always finds a thread.
 const SLOW_MAX: usize = 48;
 
-/// The suffix of the names of files that are not complete yet. It follows a dot.
+/// The file extension of incomplete files, without the dot.
 const TEMPORARY: &str = "preparing";
 
 const FILE_MODE: u32 = 0o644;
@@ -72,7 +72,7 @@ enum Op {
     Dir(Box<DirJob>),
     /// Flushes the `partitions` directory for the jobs in `Files::above_now`.
     FlushAbove,
-    /// Makes the kernel begin to write out a part of a file. Nobody waits for the result.
+    /// Starts kernel writeback of a file range. Nothing waits for the result.
     WriteBack(partitions::WriteBack),
     /// Flushes a segment or an index so that it can be closed.
     Leave(partitions::Flush),
@@ -95,7 +95,7 @@ pub(super) struct FileCounters {
     pub put_bytes: u64,
     /// How often segments and indexes were flushed.
     pub file_syncs: u64,
-    /// How often the partitions' folders and the directory above them were flushed.
+    /// Number of flushes of partition folders and of their parent directory.
     pub folder_syncs: u64,
     pub write_backs: u64,
     pub replaced: u64,
@@ -109,10 +109,10 @@ pub(super) struct Files {
     open: Map<FileNo, Fd>,
     ops: Vec<Option<Op>>,
     free: Vec<u32>,
-    /// Slots of background operations whose next step waits, because [`SLOW_MAX`] others are submitted.
+    /// Slots of background operations that are queued because [`SLOW_MAX`] others are in flight.
     slow: VecDeque<u32>,
     slow_in_flight: usize,
-    /// Jobs that wait for the flush of the `partitions` directory that is in progress.
+    /// Jobs waiting for the in-flight flush of the `partitions` directory.
     above_now: Vec<u32>,
     /// Jobs that wait for the next flush of the `partitions` directory.
     above_next: Vec<u32>,
@@ -155,8 +155,8 @@ impl Files {
         self.partitions.evicted
     }
 
-    /// Makes sure that no new work begins. Jobs of several steps end after their current step,
-    /// and operations that wait are dropped, because nobody needs their events any more.
+    /// Stops starting new work. Multi-step jobs end after their current step, and queued operations are dropped,
+    /// because their events are no longer needed.
     pub fn stop(&mut self) {
         self.stopping = true;
         let waiting = self.slow.drain(..).chain(self.above_next.drain(..)).collect::<Vec<_>>();
@@ -444,8 +444,8 @@ impl Files {
         self.flush_above(ring);
     }
 
-    /// Forgets the open file of a name. This is called before and after
-    /// the name is removed, so that no later operation uses the old file.
+    /// Drops the cached handle of `file`. Called before and after the file's deletion, so that
+    /// no later operation uses the old file.
     fn forget(&mut self, ring: &mut Ring, file: FileName) {
         let FileName::Journal(no) = file else {
             self.note_removed(|other| other == file);
@@ -470,8 +470,8 @@ impl Files {
         }
     }
 
-    /// Ends one use of an open file, and closes the file if it has no other user. A thread of the
-    /// kernel closes it, because closing a removed file frees its blocks, which takes a long time.
+    /// Releases a reference to an open file, and closes the file if no reference remains. The close runs on a kernel
+    /// thread, because freeing the blocks of a deleted file takes a long time.
     fn let_go(&mut self, ring: &mut Ring, fd: Fd) {
         if let Ok(fd) = Rc::try_unwrap(fd) {
             self.submit(ring, Op::Close(fd.into_raw_fd()));

@@ -1,14 +1,13 @@
 //! One shard's view of the `partitions` directory: which files are open, and which folders are known to be durable.
 //!
-//! The view belongs to one shard core. An open file is shared by this cache and the operations that use it. If
-//! too many files are open, those that no operation uses are closed, the least recently used first. The cache
-//! has no open file for a name that was removed. A file that was opened while its name was being removed is used
-//! only by the operation that opened it, because it may be the removed file or a new one with the same name.
+//! The view belongs to one shard core. File handles are shared between this cache and the operations that use them.
+//! If too many files are open, unused handles are evicted in LRU order. The cache holds no handle of a deleted
+//! file. A handle opened during a deletion stays private to its operation, because it may refer to either the
+//! deleted file or a new file at the same path.
 //!
-//! A file is closed only after everything written to it was flushed. If a write fails in the background, the kernel
-//! reports this only to those who have the file open. Once the last of them has closed it, the error may be lost,
-//! and a flush by the next one who opens the file would succeed. So a file that was written to is flushed before it
-//! is closed to make room. If that flush fails, the log gets the error from the next flush that it requests.
+//! A dirty file is flushed before it is evicted. The kernel reports a writeback error only through open descriptors.
+//! Once the last descriptor is closed, the error may be lost, and a flush after reopening the file would succeed. If
+//! the flush before eviction fails, the log gets the error from the next flush that it requests.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -25,9 +24,9 @@ use crate::ids::{Map, PartitionId};
 use crate::log::disk::{DiskError, FileName, FolderName, SegmentName};
 use crate::reactor::lifecycle::StartError;
 
-/// After this many bytes were written to one file, the kernel is asked to begin writing them out. On a shared
-/// host with 286 MiB/s of puts, the slowest flushes of the journal took 22 and 32 ms with this, and 218 and
-/// 249 ms without. The p50 and p99 were the same. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
+/// Kernel writeback starts after this many bytes were written to one file. On a shared host with 286 MiB/s of puts, the
+/// slowest journal flushes took 22 and 32 ms with this early writeback, and 218 and 249 ms without; p50 and p99 did not
+/// change. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
 const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
 pub(in crate::reactor::uring) struct Partitions {
@@ -45,7 +44,7 @@ pub(in crate::reactor::uring) struct Partitions {
     open_max: usize,
     /// Counts the removals of files and folders. Each removal is counted at its beginning and at its end.
     pub removals: u64,
-    /// Folders whose own names were made durable since this process started.
+    /// Folders whose entries in the parent directory were made durable since this process started.
     pub lasting: BTreeSet<PartitionId>,
     pub evicted: u64,
 }
@@ -59,9 +58,9 @@ struct Open {
     flushed: u64,
     /// Whether the file is being flushed so that it can be closed.
     is_leaving: bool,
-    /// The error of a flush that the log did not request. The log gets it with the next flush that it requests.
+    /// The error of a flush before eviction. It is reported with the next flush that the log requests.
     failed: Option<DiskError>,
-    /// The start and the end of the range that was written since the kernel was last asked to write the file out.
+    /// The `(start, end)` range written since writeback was last started.
     unwritten: Option<(u64, u64)>,
 }
 
@@ -72,7 +71,7 @@ pub(super) struct Flush {
     changes: u64,
 }
 
-/// A range of a file that the kernel should begin to write out.
+/// A file range for which to start kernel writeback.
 pub(super) struct WriteBack {
     pub fd: Fd,
     pub position: u64,
@@ -131,8 +130,8 @@ impl Partitions {
         Some(said)
     }
 
-    /// Keeps a file that was opened for an operation. Returns the descriptor that the operation
-    /// must use. This is not `fd` if another operation has opened the same file in the meantime.
+    /// Caches the newly opened `fd` and returns the descriptor to use. If another operation has opened `file` in the
+    /// meantime, the already cached descriptor is returned instead.
     pub fn opened(&mut self, file: FileName, fd: Fd) -> Fd {
         if let Some(open) = self.find(file) {
             return open;
@@ -174,7 +173,7 @@ impl Partitions {
         }
     }
 
-    /// If too many files are open, returns a flush of one that must be flushed before it can be closed.
+    /// If too many files are open, picks a dirty file to evict and returns the flush that must precede its close.
     pub(super) fn next_leaving(&mut self) -> Option<Flush> {
         if self.open.len() - self.leaving <= self.open_max {
             return None;
@@ -234,18 +233,18 @@ impl Partitions {
         self.close_unused(self.open_max);
     }
 
-    /// Whether the flushed file is still the one that is open under its name.
+    /// Whether `flush` still refers to the cached handle of its file.
     fn is_of(&self, flush: &Flush) -> bool {
         self.open.get(&flush.file).is_some_and(|open| Rc::ptr_eq(&open.fd, &flush.fd))
     }
 
-    /// Forgets the open file of a name that is being removed or was removed.
+    /// Drops the cached handle of `file` during or after its deletion.
     pub fn forget(&mut self, file: FileName) {
         self.removals += 1;
         self.remove(file);
     }
 
-    /// Forgets the open files of a folder that is being removed or was removed.
+    /// Drops the cached handles of a partition's files during or after the deletion of its folder.
     pub fn forget_folder(&mut self, partition: PartitionId) {
         self.removals += 1;
         self.lasting.remove(&partition);
@@ -259,8 +258,7 @@ impl Partitions {
         self.update(file, |open| open.changes += 1);
     }
 
-    /// Registers that `len` bytes were written at `position`. Once enough
-    /// was written, returns the range that the kernel should write out.
+    /// Records a write of `len` bytes at `position`. Returns a range for writeback once enough has accumulated.
     pub(super) fn written(&mut self, file: FileName, position: u64, len: u64) -> Option<WriteBack> {
         let open = self.open.get_mut(&file)?;
         let (start, end) = open.unwritten.unwrap_or((position, position));
@@ -274,7 +272,7 @@ impl Partitions {
         Some(WriteBack { fd: Rc::clone(&open.fd), position: start, len })
     }
 
-    /// Forgets which bytes must still be written out, because a sync of the file writes all of them.
+    /// Clears the file's pending writeback range, because a sync covers that range.
     pub fn synced(&mut self, file: FileName) {
         if let Some(open) = self.open.get_mut(&file) {
             open.unwritten = None;

@@ -1,7 +1,7 @@
 //! A read of any file: it reads whole sectors into its own buffer, and returns the requested part of them.
 //!
-//! Large reads are windows of segments, which the log keeps in memory while it needs them. So they leave nothing
-//! in the page cache, and their buffers are reused, because a fresh page costs more than the copy into it.
+//! Large reads fetch segment ranges that the log caches for as long as it needs them, so these reads leave nothing in
+//! the page cache. Their buffers are reused, because allocating a fresh page costs more than copying into it.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;
@@ -74,8 +74,7 @@ pub(super) struct Read {
     /// start of the sector that holds the first requested byte.
     position: u64,
     done: usize,
-    /// The number of bytes at the start of the buffer that were
-    /// not requested. The next `len` bytes are the requested ones.
+    /// The position in the buffer at which the `len` requested bytes begin.
     skip: usize,
     len: usize,
     uncached: Uncached,

@@ -21,13 +21,13 @@ pub(in crate::reactor::uring) struct Uncached {
 }
 
 impl Uncached {
-    /// Returns the flags for a transfer that belongs to an operation of this many bytes.
+    /// Returns the read or write flags for an operation whose total size is `bytes`.
     pub(super) fn flags(&self, bytes: usize) -> i32 {
         if bytes >= LARGE_BYTES_MIN && !self.is_refused.get() { RWF_DONTCACHE } else { 0 }
     }
 
-    /// Whether a transfer failed because of these flags, so that it
-    /// has to be repeated without them. A refusal is remembered.
+    /// Whether `error` means that `flags` are unsupported, so the transfer must be retried without them. A refusal also
+    /// disables the flags for later transfers.
     pub(super) fn refuses(&self, flags: i32, error: DiskError) -> bool {
         let is_refusal = flags != 0 && matches!(error, DiskError::Io(libc::EOPNOTSUPP | libc::EINVAL));
         self.is_refused.set(self.is_refused.get() || is_refusal);

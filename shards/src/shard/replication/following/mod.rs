@@ -1,8 +1,7 @@
 //! The follower's side of replication streams: links to the leaders' shards, and the subscriptions over them.
 //!
-//! A link is one stream to one shard of another node, for all partitions that are followed
-//! from there. It is opened when there is a partition to follow, and closed when there is
-//! none left. If it breaks, it is opened again after a delay that grows with each failure.
+//! A link is one stream to a remote shard, shared by all partitions replicated from that shard. It opens with the first
+//! such partition and closes with the last. A broken link reconnects with backoff.
 //!
 //! Only the leader's node knows which of its shards owns a partition. So the follower
 //! subscribes at the shard that owned the partition last, or else at the first shard.
@@ -11,9 +10,9 @@
 //! Messages from a leader name their subscription by its handle, which is never used twice. So late messages,
 //! which belong to an earlier leader epoch or position in the log, are recognised and dropped (R22).
 //!
-//! If the log cannot accept more records for the moment, the stream stalls, and the leader gets no
-//! new credit until the log accepts them again. While the log is busy, the follower holds back a part
-//! of the credit, so that leaders send less to replicas outside the ISR, for which no producer waits.
+//! While the log cannot accept records, the stream stalls and the leader gets no new flow-control credit. While
+//! the log is merely busy, the follower withholds part of the credit. Leaders then send less to replicas
+//! outside the ISR, which no producer waits for.
 
 mod taking;
 
@@ -37,8 +36,8 @@ use crate::time::Instant;
 /// The node and the shard at the other end of a link.
 pub(super) type LinkId = (NodeId, ShardId);
 
-/// If this many subscriptions in a row have brought no records, every further one is delayed.
-/// Before that, a follower that has truncated its log subscribes again without delay.
+/// After this many consecutive subscriptions without records, every retry uses backoff. Until then, a follower
+/// resubscribes immediately after a truncation.
 const MENDS_MAX: u32 = 64;
 
 #[derive(Debug, Default)]
@@ -60,9 +59,9 @@ struct Link {
     tries: u32,
     /// Partitions that need a subscription as soon as the link is open.
     wanting: BTreeSet<Slot>,
-    /// Partitions that need another subscription after a delay, each with the time at which it may be sent.
+    /// `(retry time, partition)` for each subscription that is in backoff.
     later: BTreeSet<(Instant, Slot)>,
-    /// Partitions whose subscription over this link is accepted, or not answered yet.
+    /// Partitions with a pending or accepted subscription on this link.
     asked: BTreeSet<Slot>,
 }
 
@@ -101,13 +100,13 @@ struct Followed {
     owes_ack: bool,
 }
 
-/// The data that a leader has sent over one stream and that is not handled yet.
+/// Unprocessed data received from a leader on one stream.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     pub frames: Frames,
     /// Records that the log could not accept yet. They must be appended before `frames` are handled.
     stalled: Option<Records>,
-    /// The number of received record bytes for which the leader has not been given new credit yet.
+    /// Received record bytes that have not yet been returned to the leader as credit.
     consumed: u32,
     /// Partitions whose acknowledgements wait until the kernel has accepted earlier bytes.
     pub late_acks: Vec<Slot>,
@@ -171,7 +170,7 @@ impl Replication {
         }
     }
 
-    /// Returns the delay after this many failures, which is partly random.
+    /// Returns the jittered backoff after `tries` failures.
     fn backoff(&mut self, tries: u32) -> Duration {
         let config = &self.config;
         let most = config.retry_min.saturating_mul(1 << tries.min(20)).min(config.retry_max);
@@ -179,8 +178,8 @@ impl Replication {
         Duration::from_nanos(nanos - self.random() % (nanos / 2))
     }
 
-    /// Ends the subscription of a partition and requests another one. This happens after
-    /// a delay, unless `at_once` is set and few subscriptions have failed in a row.
+    /// Ends a partition's subscription and resubscribes after a backoff. `at_once` skips the backoff, unless too
+    /// many subscriptions have failed in a row.
     fn resubscribe(&mut self, slot: Slot, at_once: bool) {
         let following = &mut self.following;
         let Some(followed) = following.followed.get_mut(&slot) else { return };
@@ -205,7 +204,7 @@ impl Replication {
         following.busy.insert(id);
     }
 
-    /// Works on all busy links: dials them, subscribes over them, and closes those that are not needed.
+    /// Processes the links in `busy`: dials them, sends their pending subscriptions, and closes unused links.
     pub(super) fn work_links(&mut self, replicas: &mut Replicas) {
         if replicas.is_stopping {
             self.following.busy.clear();
@@ -328,7 +327,7 @@ impl Replication {
         self.timers.set(Timer::Link(id.0, id.1), self.now + wait);
     }
 
-    /// Continues with a link whose timer has fired: the link is dialed again, or subscriptions over it are repeated.
+    /// Handles a link's retry timer: redials the link, or retries the subscriptions that are due.
     pub fn on_link_due(&mut self, id: LinkId) {
         let now = self.now;
         let following = &mut self.following;

@@ -14,14 +14,13 @@ use crate::shard::io::Out;
 use crate::shard::replicas::{Replicas, urgency};
 use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError};
 
-/// The delay before records that the log could not accept are offered to it again.
+/// The delay before retrying an append that the log could not accept.
 const STALL_WAIT: Duration = Duration::from_millis(10);
 
-/// An answer with [`Refusal::Unavailable`] counts like this many refusals
-/// in a row, so that the next subscription is sent only after a long delay.
+/// [`Refusal::Unavailable`] counts as this many consecutive refusals, so that the retry has a long backoff.
 const UNAVAILABLE_TRIES: u32 = 8;
 
-/// The error of an append while the log can accept no more records for the moment.
+/// An append failed because the log temporarily cannot accept records.
 struct Stalled;
 
 /// The reason why a batch from a leader is refused.
@@ -82,7 +81,7 @@ impl Replication {
         self.timers.set(Timer::Stalled, self.now + STALL_WAIT);
     }
 
-    /// Offers the log again the records that it could not accept, and gives leaders the credit that was held back.
+    /// Retries stalled appends, and grants leaders the credit that was withheld.
     pub fn retry_stalled(&mut self, replicas: &mut Replicas) {
         for conn in self.conns() {
             let Some(inbox) = self.inbox(conn) else { continue };
@@ -94,9 +93,9 @@ impl Replication {
         }
     }
 
-    /// Gives the leader new credit for the bytes received, once they are enough to justify a message. While
-    /// the log is busy, the shard holds back the part of the credit that may be used for followers outside
-    /// the ISR (see [`CATCH_UP_SHARE`]). So the leader delays the records for such followers, but no others.
+    /// Grants the leader new credit once enough bytes were received to justify a message. While the log
+    /// is busy, the shard withholds the catch-up share of the credit (see [`CATCH_UP_SHARE`]). This
+    /// throttles only the followers outside the ISR.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
@@ -303,8 +302,8 @@ impl Replication {
         true
     }
 
-    /// Empties the log and restarts it at `start`, which does not lie
-    /// before the present log start. Returns whether the log changed.
+    /// Empties the log and restarts it at `start`, which must be at least the log start
+    /// offset. Returns whether the log changed.
     fn begin_anew(&mut self, replicas: &mut Replicas, slot: Slot, start: Offset) -> bool {
         let partition = &replicas.partitions[slot];
         let (log_start, end) = (partition.log_start(), partition.log_end());
