@@ -9,16 +9,13 @@
 use std::time::{Duration, Instant};
 
 use highwater::{
-    AppendId, Caller, Config, Core, Engine, Partition, Producer, Record, Resident, Result as Outcome, Start,
-    Topic,
+    AppendId, Caller, Config, Core, Engine, Partition, Record, Resident, Result as Outcome, Start, Topic,
 };
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const DURATION: Duration = Duration::from_secs(3);
-/// So many records of 100 B fit into the backlog of the journal, so the disk does not set their pace.
-const BURST: u64 = 500_000;
 
 /// Appends one record after the other on the partition's core, and measures how long each takes to be acknowledged.
 #[derive(Default)]
@@ -55,34 +52,9 @@ fn report(what: &str, mut took: Vec<Duration>) {
     println!("{what}, 1 KiB, one at a time: p50 {:?}, p99 {:?}", share(500), share(990));
 }
 
-/// Publishes records of 100 B while `goes_on` says so for their number and time.
-/// Returns the number, and the rate in millions per second until the last acknowledgement.
-fn publish(producer: &Producer, goes_on: impl Fn(u64, Duration) -> bool) -> Outcome<(u64, f64)> {
-    let (began, mut sent) = (Instant::now(), 0);
-    while goes_on(sent, began.elapsed()) {
-        for _ in 0..1000 {
-            if let Err(full) = producer.try_enqueue(Record::new(&[7; 100])) {
-                producer.enqueue(full.0).wait()?;
-            }
-        }
-        sent += 1000;
-    }
-    producer.flush().wait()?;
-    Ok((sent, sent as f64 / began.elapsed().as_secs_f64() / 1e6))
-}
-
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let data = std::env::args().nth(1).unwrap_or_else(|| "highwater-embedded".into());
     let engine = Engine::start(Config::new(data).resident(|_| OnCore::default()))?;
-    let topic = Topic::new("burst").partitions(1).setting("highwater.durability", "replicated");
-    engine.ensure_topic(topic).wait()?;
-    let (producer, mut rates) = (engine.producer("burst").open()?, Vec::new());
-    for _ in 0..9 {
-        rates.push(publish(&producer, |sent, _| sent < BURST)?.1);
-        std::thread::sleep(Duration::from_millis(500));
-    }
-    rates.sort_by(f64::total_cmp);
-    println!("replicated, 100 B, one thread, {BURST} at once: median {:.1} million records/s", rates[4]);
     for durability in ["replicated", "fsync"] {
         let topic = Topic::new(durability).partitions(1).setting("highwater.durability", durability);
         engine.ensure_topic(topic).wait()?;
@@ -100,8 +72,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let producer = engine.producer("replicated").buffer_bytes(64 << 20).open()?;
     let mut consumer = engine.consumer("replicated").from(Start::Latest).open()?;
-    let (sent, rate) = publish(&producer, |_, time| time < DURATION)?;
-    println!("replicated, 100 B, one thread, for {DURATION:?}: {rate:.1} million records/s");
+    let (record, began, mut sent) = ([7; 100], Instant::now(), 0_u64);
+    while began.elapsed() < DURATION {
+        for _ in 0..1000 {
+            if let Err(full) = producer.try_enqueue(Record::new(&record)) {
+                producer.enqueue(full.0).wait()?;
+            }
+            sent += 1;
+        }
+    }
+    producer.flush().wait()?;
+    let rate = sent as f64 / began.elapsed().as_secs_f64();
+    println!("replicated, 100 B, one thread: {:.1} million records/s", rate / 1e6);
     let (began, mut read) = (Instant::now(), 0);
     while read < sent {
         read += consumer.next().wait()?.iter().count() as u64;
