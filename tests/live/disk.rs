@@ -74,7 +74,7 @@ fn run(command: &mut Command) -> Result<(), String> {
     if output.status.success() { Ok(()) } else { Err(format!("{command:?}: {}", said.trim())) }
 }
 
-/// Mounts a small disk. Prints why and returns `None` if this machine does not allow it. CI sets `HIGHWATER_NO_SKIP=1`,
+/// Mounts a small disk. Prints why and returns `None` if this machine does not allow it. You can set `HIGHWATER_NO_SKIP=1`,
 /// which makes this a failure.
 fn small_disk(home: &Home, size: u64) -> Option<SmallDisk> {
     match SmallDisk::mount(home, size) {

@@ -26,7 +26,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Creates a network. Prints why and returns `None` if this machine does not allow it. CI sets
+    /// Creates a network. Prints why and returns `None` if this machine does not allow it. You can set
     /// `HIGHWATER_NO_SKIP=1`, which makes this a failure.
     pub fn try_new(nodes: usize) -> Option<Self> {
         match Self::new(nodes) {
