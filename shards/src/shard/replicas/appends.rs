@@ -111,6 +111,7 @@ impl Replicas {
         let Terms { to, acks, deadline } = terms;
         let partition = &mut self.partitions[slot];
         let throttle = self.storage.throttle();
+        self.stats.appends_throttled += u64::from(!throttle.is_zero());
         let appended = Appended { base_offset, log_start: partition.log_start(), throttle };
         let waiter = Waiter { end, deadline, since: self.now, reply_to: to, appended };
         if acks == Acks::All && partition.high_watermark() < end {

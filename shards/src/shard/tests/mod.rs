@@ -120,6 +120,7 @@ impl Rig {
             storage: StorageConfig {
                 tail_bytes_max,
                 unmoved_bytes_soft: tail_bytes_max.min(1 << 20),
+                unmoved_bytes_max: 64 << 20,
                 ..StorageConfig::new(journal)
             },
             unsent_bytes_max: 100,
@@ -389,6 +390,23 @@ fn acks_leader_is_answered_before_the_flush() {
     let mut rig = led(PartitionConfig::default());
     let token = rig.append(0, Acks::Leader, batch("a"));
     assert_eq!(rig.base(token), Some(0));
+}
+
+#[test]
+fn appends_that_ask_for_a_pause_are_counted() {
+    let mut rig = led(replicated());
+    let records = batch(&"a".repeat(400_000));
+    loop {
+        let token = rig.append(0, Acks::Leader, records.clone());
+        let Some(Answer::Appended(Ok(appended))) = rig.answer(token) else {
+            panic!("refused before any pause")
+        };
+        let is_throttled = !appended.throttle.is_zero();
+        assert_eq!(rig.shard.replicas.stats.appends_throttled, u64::from(is_throttled));
+        if is_throttled {
+            break;
+        }
+    }
 }
 
 #[test]
