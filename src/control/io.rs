@@ -73,6 +73,11 @@ pub enum Input {
         /// The current Raft leader; `None` if this node knows of none.
         leader: Option<NodeId>,
     },
+    /// Extends the lease, for drivers that obtain leases themselves. Others send [`Input::RenewLease`].
+    Lease {
+        /// When the lease expires.
+        until: Instant,
+    },
     /// It is time to renew the partition leadership lease (see [`super::lease`]); sent regularly.
     RenewLease {
         /// The state of this node's Raft leadership; `None` unless it leads and a majority has responded.

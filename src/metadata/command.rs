@@ -328,6 +328,12 @@ pub enum ConfigOp {
     Subtract(String),
 }
 
+impl ConfigOp {
+    /// The released name of [`Self::Delete`] in `SettingOp`.
+    #[expect(non_upper_case_globals, reason = "it stands for a variant")]
+    pub const Unset: Self = Self::Delete;
+}
+
 impl Command {
     /// Returns an upper bound of the command's encoded length, in bytes.
     pub fn weight(&self) -> usize {

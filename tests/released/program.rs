@@ -11,6 +11,17 @@ mod names {
     use highwater_shards::stream::Ends;
 }
 
+/// Variants by their released names. The test is that they resolve.
+const _: () = {
+    use highwater::control::{Input, forming::Fatal, metadata::command::SettingOp};
+    use highwater_shards::partition::follower::Mend;
+
+    let _: fn(Mend) -> _ = |(Mend::Cut { end: offset } | Mend::Anew { start: offset })| offset;
+    let _: fn(SettingOp) -> _ = |op| matches!(op, SettingOp::Unset);
+    let _: fn(Input) -> _ = |input| matches!(input, Input::Lease { .. });
+    let _: fn(Fatal) -> _ = |fatal| matches!(fatal, Fatal::DiskReplaced { .. });
+};
+
 /// The engine inside a broker, as README shows it.
 #[test]
 fn a_program_that_embeds_the_engine_still_works() -> Result<(), Box<dyn std::error::Error>> {

@@ -54,12 +54,12 @@ pub enum Misfit {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Truncation {
     /// Truncate the log to `end`.
-    To {
+    Cut {
         /// The new log end offset.
         end: Offset,
     },
     /// Empty the log and begin it at `start`.
-    Restart {
+    Anew {
         /// The new log start offset, which is also the new log end offset.
         start: Offset,
     },
@@ -102,7 +102,7 @@ impl Partition {
             // All records of this log have later epochs than `epoch`, so none of them is in the leader's log.
             None => self.log_start,
         };
-        Truncation::To { end: end.clamp(self.log_start, self.ends.log) }
+        Truncation::Cut { end: end.clamp(self.log_start, self.ends.log) }
     }
 
     /// Returns how to truncate after the leader has reported the follower's log end offset as out of
@@ -113,9 +113,9 @@ impl Partition {
     /// emptied, and begins again at `start` or at its present start, whichever is later.
     pub fn truncation_for_range(&self, start: Offset, end: Offset) -> Truncation {
         if self.ends.log == self.log_start && self.ends.log > end {
-            return Truncation::To { end };
+            return Truncation::Cut { end };
         }
-        Truncation::Restart { start: start.max(self.log_start) }
+        Truncation::Anew { start: start.max(self.log_start) }
     }
 
     /// Checks that a batch from the leader continues this log.

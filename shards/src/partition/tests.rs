@@ -155,10 +155,13 @@ fn r20_a_log_is_cut_where_the_common_epoch_ends_first() {
         ((0, 5), 0),
     ] {
         let mend = own.truncation_for_divergence(LeaderEpoch(epoch), Offset(end));
-        assert_eq!(mend, Truncation::To { end: Offset(cut) }, "epoch {epoch} to {end}");
+        assert_eq!(mend, Truncation::Cut { end: Offset(cut) }, "epoch {epoch} to {end}");
     }
     let own = follower(20, &[(5, 20)], 40, 6);
-    assert_eq!(own.truncation_for_divergence(LeaderEpoch(3), Offset(30)), Truncation::To { end: Offset(20) });
+    assert_eq!(
+        own.truncation_for_divergence(LeaderEpoch(3), Offset(30)),
+        Truncation::Cut { end: Offset(20) }
+    );
 }
 
 #[test]
@@ -201,7 +204,7 @@ fn r20_asking_and_cutting_ends_with_a_common_log() {
                 match ask(&mut leader, 6, offset.0, last_epoch.map(|e| e.0)) {
                     Followed::Accepted { .. } => break,
                     Followed::Diverging { epoch, end } => {
-                        let Truncation::To { end } = follower.truncation_for_divergence(epoch, end) else {
+                        let Truncation::Cut { end } = follower.truncation_for_divergence(epoch, end) else {
                             panic!("a cut")
                         };
                         assert!(end < follower.log_end(), "each round cuts: {ours:?} {theirs:?}");
@@ -276,12 +279,12 @@ fn r17_the_high_watermark_of_a_follower_is_the_leaders_within_its_log() {
 fn r24_a_log_that_does_not_meet_the_leaders_begins_anew() {
     let mend = |own: &Partition, start, end| own.truncation_for_range(Offset(start), Offset(end));
     let own = follower(0, EPOCHS, 30, 6);
-    assert_eq!(mend(&own, 50, 60), Truncation::Restart { start: Offset(50) });
-    assert_eq!(mend(&own, 0, 0), Truncation::Restart { start: Offset(0) });
+    assert_eq!(mend(&own, 50, 60), Truncation::Anew { start: Offset(50) });
+    assert_eq!(mend(&own, 0, 0), Truncation::Anew { start: Offset(0) });
     let own = follower(20, EPOCHS, 30, 6);
-    assert_eq!(mend(&own, 10, 25), Truncation::Restart { start: Offset(20) });
+    assert_eq!(mend(&own, 10, 25), Truncation::Anew { start: Offset(20) });
     let empty = follower(30, &[], 30, 6);
-    assert_eq!(mend(&empty, 0, 10), Truncation::To { end: Offset(10) });
+    assert_eq!(mend(&empty, 0, 10), Truncation::Cut { end: Offset(10) });
 }
 
 #[test]

@@ -37,7 +37,11 @@ impl Control {
 
     /// Records a granted lease. `asked` is the time at which this node requested it.
     pub(super) fn on_leased(&mut self, asked: Instant) {
-        self.lease = self.lease.max(Some(self.config.lease.lease_of(asked)));
+        self.extend_lease(self.config.lease.lease_of(asked));
+    }
+
+    pub(super) fn extend_lease(&mut self, until: Instant) {
+        self.lease = self.lease.max(Some(until));
         self.tell_lease();
     }
 

@@ -288,6 +288,7 @@ impl Control {
             Input::RenewLease { standing } => self.renew_lease(standing),
             Input::LeaseAsked { id, asking, standing } => self.on_lease_asked(id, asking, standing),
             Input::Leased { asked } => self.on_leased(asked),
+            Input::Lease { until } => self.extend_lease(until),
             Input::ClusterId(id) => self.image.cluster_id = id,
             Input::Hint(hint) => self.liveness.on_hint(hint),
             Input::Heard(heard) if self.leads() => {

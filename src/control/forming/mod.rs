@@ -227,6 +227,14 @@ pub enum Fatal {
         /// The address of the node that knows the old disk.
         at: Endpoint,
     },
+    /// Kept for released programs that name it. No node reports it; see [`Self::UnderOldIdentity`].
+    #[error("node {node} founded cluster {cluster} with another disk: put the old data directory back")]
+    DiskReplaced {
+        /// This node's id.
+        node: NodeId,
+        /// The cluster that the node founded.
+        cluster: ClusterId,
+    },
     /// Another node has this node's disk id: one data directory is a copy of the other.
     #[error(
         "node {other} at {} has the same disk id as this node: one data directory is a copy of the other's. Start this \

@@ -262,10 +262,10 @@ impl Replication {
         let is_in_sync = partition.follower().is_some_and(|follower| follower.in_sync);
         let name = replicas.named(partition.id).to_string();
         match truncation {
-            Truncation::To { end: cut } => {
+            Truncation::Cut { end: cut } => {
                 tracing::info!(%high_watermark, "{name}: truncating from {end} to {cut}, where the leader's log diverges");
             }
-            Truncation::Restart { start } => {
+            Truncation::Anew { start } => {
                 tracing::info!(
                     %high_watermark, log_end = %end,
                     "{name}: emptying the log and restarting it at {start}, where the leader's log begins"
@@ -273,7 +273,7 @@ impl Replication {
             }
         }
         let done = match truncation {
-            Truncation::To { end: cut } if cut < end => {
+            Truncation::Cut { end: cut } if cut < end => {
                 self.counters.truncations += 1;
                 if cut < high_watermark {
                     self.counters.truncations_below_high_watermark += 1;
@@ -286,8 +286,8 @@ impl Replication {
             }
             // The log does not change, so the leader would give the same
             // answer if the follower subscribed again without delay.
-            Truncation::To { .. } => false,
-            Truncation::Restart { start } => self.begin_anew(replicas, slot, start),
+            Truncation::Cut { .. } => false,
+            Truncation::Anew { start } => self.begin_anew(replicas, slot, start),
         };
         self.resubscribe(slot, done);
     }
