@@ -634,6 +634,26 @@ impl Group {
         }
     }
 
+    /// Renews the session of a member whose commit was accepted, as Kafka does. The member's heartbeats wait behind the
+    /// commit on its connection.
+    pub fn on_commit(&mut self, now: Instant, member: &str) {
+        if let Some(member) = self.members.get_mut(member) {
+            member.expires = member.expires.max(now + member.session_timeout);
+        }
+    }
+
+    /// Gives every member its full session and rebalance timeouts again.
+    pub fn restart_deadlines(&mut self, now: Instant) {
+        for member in self.members.values_mut() {
+            member.expires = member.expires.max(now + member.session_timeout);
+        }
+        let deadline = now + self.rebalance_timeout();
+        self.sync_until = self.sync_until.map(|until| until.max(deadline));
+        if let Phase::Joining { until, first: None, .. } = &mut self.phase {
+            *until = deadline.max(*until);
+        }
+    }
+
     /// Returns the next time at which [`Self::on_timeout`] must be called.
     pub fn due(&self) -> Option<Instant> {
         let phase = match self.phase {

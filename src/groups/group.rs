@@ -209,6 +209,14 @@ impl Group {
         }
     }
 
+    /// Gives every member its full session and rebalance timeouts again.
+    pub fn restart_deadlines(&mut self, now: Instant) {
+        match self {
+            Self::Classic(group) => group.restart_deadlines(now),
+            Self::Consumer(group) => group.restart_deadlines(now),
+        }
+    }
+
     /// Returns the next time at which [`Self::on_timeout`] must be called.
     pub fn due(&self) -> Option<Instant> {
         match self {

@@ -93,6 +93,10 @@ impl<W> Slot<W> {
         self.phase == Phase::Ready
     }
 
+    pub fn was_read(&self) -> bool {
+        self.was_read
+    }
+
     pub fn commit(&mut self, commit: Commit<W>) {
         self.waiting.push(commit);
     }

@@ -528,6 +528,14 @@ impl Group {
         }
     }
 
+    /// Gives every member its full session and rebalance timeouts again.
+    pub fn restart_deadlines(&mut self, now: Instant) {
+        for member in self.members.values_mut() {
+            member.expires = member.expires.max(now + session(&member.kept));
+            member.act_until = member.act_until.map(|until| until.max(now + rebalance_timeout(&member.kept)));
+        }
+    }
+
     /// Returns the next time at which [`Self::on_timeout`] must be called.
     pub fn due(&self) -> Option<Instant> {
         let of = |member: &Member| member.act_until.map_or(member.expires, |until| until.min(member.expires));

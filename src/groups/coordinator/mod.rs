@@ -6,6 +6,7 @@
 //! offsets topic), the slot's groups are dropped here.
 
 mod removal;
+mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -106,6 +107,8 @@ struct Fetch {
 pub struct Coordinator {
     node: NodeId,
     lease: Duration,
+    /// Leadership lease expiry; `None` means no limit.
+    lease_until: Option<Instant>,
     first_delay: Duration,
     now: Instant,
     wall_ms: i64,
@@ -139,6 +142,7 @@ impl Coordinator {
         Self {
             node,
             lease,
+            lease_until: None,
             first_delay,
             now: Instant::ZERO,
             wall_ms: 0,
@@ -358,14 +362,8 @@ impl Coordinator {
                 Err(error) => GroupReply::Sync(Err(error)),
             },
             GroupRequest::Heartbeat(caller) => GroupReply::Heartbeat(match named(self, &caller.group) {
-                // The member's session begins anew when the group is loaded.
-                Err(GroupError::Loading) => Ok(()),
+                Ok(()) | Err(GroupError::Loading) => self.heartbeat(&caller),
                 Err(error) => Err(error),
-                Ok(()) => {
-                    let now = self.now;
-                    let known = self.groups.get_mut(&caller.group);
-                    known.map_or(Err(GroupError::UnknownMember), |k| k.group.heartbeat(now, &caller))
-                }
             }),
             GroupRequest::ConsumerHeartbeat(mut beat) => {
                 match named(self, &beat.group).and_then(|()| self.may_beat(&beat)) {
@@ -483,7 +481,10 @@ impl Coordinator {
     }
 
     fn commit_offsets(&mut self, ask: AskId, commit: CommitOffsets) {
-        let Caller { group, .. } = commit.caller;
+        let Caller { group, member, .. } = commit.caller;
+        if let Some(Known { group: Group::Classic(classic), .. }) = self.groups.get_mut(&group) {
+            classic.on_commit(self.now, &member);
+        }
         let at_ms = self.wall_ms;
         let (mut changes, mut bytes) = (Vec::new(), 0);
         for (topic, partitions) in commit.topics {
@@ -730,12 +731,14 @@ impl Coordinator {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let slots = self.active.iter().filter_map(|index| self.slots[index].due());
         let replies = (!self.replies.is_empty()).then_some(self.now);
-        slots.chain(self.timers.next()).chain(replies).min()
+        slots.chain(self.timers.next().filter(|_| self.has_lease())).chain(replies).min()
     }
 
     /// Fires the timers that are due: session and rebalance timeouts, and the expiry of offsets and groups.
     pub fn on_timeout(&mut self, draw: &mut dyn Draw) {
-        while let Some(timer) = self.timers.pop_due(self.now) {
+        while self.has_lease()
+            && let Some(timer) = self.timers.pop_due(self.now)
+        {
             match timer {
                 Timer::Group(no) => {
                     let Some(name) = self.names.get(&no).cloned() else { continue };

@@ -459,3 +459,16 @@ fn g15_a_static_member_cannot_come_back_under_the_id_of_another_member() {
     assert_eq!([send("1", "a", 0), send("2", "b", 0), send("1", "a", AWAY)], [Ok(()); 3]);
     assert_eq!(send("2", "a", 0), Err(GroupError::FencedInstance));
 }
+
+#[test]
+fn g14_a_session_restarts_when_the_coordinator_regains_its_lease() {
+    let mut world = World::new();
+    world.enter("a");
+    world.groups.set_lease(Some(world.now));
+    world.pass(60);
+    world.groups.set_lease(None);
+    world.pass(44);
+    assert_eq!(world.groups.stats().members, 1);
+    world.pass(1);
+    assert_eq!(world.groups.stats().members, 0);
+}

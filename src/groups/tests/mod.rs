@@ -5,6 +5,7 @@ mod classic;
 mod consumer;
 mod limits;
 mod offsets;
+mod sessions;
 
 use std::collections::VecDeque;
 use std::sync::Arc;

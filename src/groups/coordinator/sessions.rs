@@ -1,0 +1,36 @@
+//! Keeps members in their groups while the coordinator, not the member, is unavailable. Pure.
+
+use highwater_metadata::groups::request::{Caller, GroupError};
+use highwater_metadata::groups::slots::slot_of;
+use highwater_shards::time::Instant;
+
+use super::Coordinator;
+
+impl Coordinator {
+    /// Sets the expiry of this node's leadership lease; `None` means no limit. Call it after [`Self::set_time`].
+    ///
+    /// A node without a lease refuses heartbeats and may be deposed, so its timers do not fire. When it gets a lease
+    /// again, the deadlines of all members restart, as after a takeover.
+    pub fn set_lease(&mut self, until: Option<Instant>) {
+        let had_lease = self.has_lease();
+        self.lease_until = until;
+        if !had_lease && self.has_lease() {
+            // A timer that fires before its group's new deadline is set again.
+            self.groups.values_mut().for_each(|known| known.group.restart_deadlines(self.now));
+        }
+    }
+
+    pub(super) fn has_lease(&self) -> bool {
+        self.lease_until.is_none_or(|until| until > self.now)
+    }
+
+    /// Handles a classic heartbeat for a group of a slot that this node leads.
+    pub(super) fn heartbeat(&mut self, caller: &Caller) -> Result<(), GroupError> {
+        // Sessions start when the first load ends. They keep running while a slot catches up after a failed append.
+        if !self.slots[&slot_of(&caller.group, self.slot_count)].was_read() {
+            return Ok(());
+        }
+        let known = self.groups.get_mut(&caller.group).ok_or(GroupError::UnknownMember)?;
+        known.group.heartbeat(self.now, caller)
+    }
+}

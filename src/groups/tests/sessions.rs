@@ -1,0 +1,60 @@
+//! Members stay in their group while the coordinator cannot serve them.
+
+use super::*;
+
+#[test]
+fn a_commit_renews_the_session_of_a_classic_member() {
+    let mut world = World::new();
+    let all = world.stable(1);
+    for offset in 0..3 {
+        world.pass(9);
+        assert_eq!(world.commit(1, &all[0].member, offset), Ok(()));
+    }
+    world.pass(9);
+    assert_eq!(world.commit(7, &all[0].member, 3), Err(GroupError::IllegalGeneration));
+    world.pass(1);
+    assert_eq!(world.state(), "Empty", "a refused commit renews nothing");
+}
+
+#[test]
+fn heartbeats_count_while_the_slot_catches_up_after_a_failed_append() {
+    let mut world = World::new();
+    let all = world.stable(1);
+    world.refuse_append = Some(PartitionError::TimedOut);
+    assert_eq!(world.commit(1, &all[0].member, 1), Err(GroupError::NotAvailable));
+    world.answers = false;
+    for _ in 0..3 {
+        world.pass(5);
+        assert_eq!(world.heartbeat(1, &all[0].member), Ok(()));
+    }
+    assert_eq!(world.groups.stats().expired, 0);
+    assert_eq!(world.heartbeat(1, "stranger"), Err(GroupError::UnknownMember));
+}
+
+#[test]
+fn a_coordinator_without_a_lease_expires_nobody_and_restarts_sessions_with_the_next_lease() {
+    let mut world = World::new();
+    world.stable(2);
+    world.groups.set_lease(Some(world.now + LEASE));
+    world.pass(30);
+    assert_eq!(world.groups.stats().expired, 0);
+    assert_eq!(world.groups.poll_timeout(), None, "an overdue timer would make the driver spin");
+    world.groups.set_lease(Some(world.now + 60 * SECOND));
+    world.pass(9);
+    assert_eq!(world.state(), "Stable");
+    world.groups.set_lease(Some(world.now + 60 * SECOND));
+    world.pass(1);
+    assert_eq!(world.groups.stats().expired, 2, "a lease that is renewed in time restarts nothing");
+}
+
+#[test]
+fn a_rebalance_does_not_time_out_while_the_coordinator_has_no_lease() {
+    let mut world = World::new();
+    let all = world.stable(1);
+    world.join(member(""));
+    world.groups.set_lease(Some(world.now));
+    world.pass(70);
+    world.groups.set_lease(None);
+    world.pass(1);
+    assert_eq!(world.heartbeat(1, &all[0].member), Err(GroupError::Rebalancing));
+}
