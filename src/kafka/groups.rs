@@ -36,6 +36,8 @@ pub(super) enum Waiting {
     Sync,
     Heartbeat,
     ConsumerHeartbeat,
+    /// A heartbeat that is held for a batch, and its state once it is sent. The request's timer is set.
+    Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
     /// The partial response. Partitions that have no error yet get the coordinator's error code.
     Commit(OffsetCommitResponse),
@@ -47,6 +49,24 @@ pub(super) enum Waiting {
     Describe(DescribeGroupsRequest),
     DescribeConsumers(ConsumerGroupDescribeRequest),
     Delete(DeleteGroupsRequest),
+}
+
+impl Waiting {
+    pub fn is_held(&self) -> bool {
+        matches!(self, Self::Held(_))
+    }
+
+    /// Sends a held heartbeat to the coordinator.
+    pub fn release(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
+        *self = match std::mem::replace(self, Self::Heartbeat) {
+            Self::Held(held) => {
+                let (request, waiting) = *held;
+                cx.ask(header.whole(), Request::Group(request));
+                waiting
+            }
+            sent => sent,
+        };
+    }
 }
 
 fn committed(partition: OffsetCommitRequestPartition) -> Committed {
@@ -195,6 +215,10 @@ pub(super) fn start(
         }
         api => unreachable!("{api:?} is not about groups"),
     };
+    if let Some(until) = kafka.heartbeats.hold_until(cx.now, &request) {
+        cx.set_timer(header.whole(), until);
+        return Ok(Step::Wait(Waiting::Held(Box::new((request, waiting)))));
+    }
     cx.ask(header.whole(), Request::Group(request));
     Ok(Step::Wait(waiting))
 }

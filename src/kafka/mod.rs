@@ -18,6 +18,7 @@ pub mod errors;
 mod fetch;
 mod gather;
 mod groups;
+mod heartbeats;
 mod listed;
 pub mod messages;
 mod metadata;

@@ -10,6 +10,7 @@ use highwater_shards::mail::Token;
 use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
+use super::heartbeats::Heartbeats;
 use super::listed::Listed;
 use super::stats::Stats;
 use super::wire::{DecodeError, Reader, Version, Wire};
@@ -59,12 +60,19 @@ pub struct Kafka {
     /// The key `None` stands for malformed requests, and for all kinds beyond `UNSERVED_MAX`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: Listed,
+    pub(super) heartbeats: Heartbeats,
 }
 
 impl Kafka {
     /// Creates the protocol state of one shard, with all counters at zero.
     pub fn new(config: KafkaConfig) -> Self {
-        Self { config, stats: Stats::default(), unserved: BTreeMap::new(), listed: Listed::default() }
+        Self {
+            config,
+            stats: Stats::default(),
+            unserved: BTreeMap::new(),
+            listed: Listed::default(),
+            heartbeats: Heartbeats::default(),
+        }
     }
 }
 

@@ -164,6 +164,7 @@ impl Front for Kafka {
         } else if session.waiting.len() < self.config.waiting_frames_max {
             session.waiting_bytes += frame.len();
             session.waiting.push_back(frame);
+            session.release_heartbeat(cx);
         } else {
             session.close(cx, CloseReason::TooMany);
         }
@@ -231,11 +232,15 @@ impl Front for Kafka {
         if session.closed {
             return;
         }
-        if let Some((header, Other::Fetch(fetch))) = session.other_numbered(number) {
-            let header = *header;
-            let answer = fetch.on_timeout(self, cx, &header);
-            self.answer_other(cx, session, answer);
-            self.advance(cx, session);
+        match session.other_numbered(number) {
+            Some((header, Other::Fetch(fetch))) => {
+                let header = *header;
+                let answer = fetch.on_timeout(self, cx, &header);
+                self.answer_other(cx, session, answer);
+                self.advance(cx, session);
+            }
+            Some((header, Other::Group(waiting))) => waiting.release(cx, header),
+            _ => {}
         }
     }
 
@@ -244,8 +249,10 @@ impl Front for Kafka {
         if session.paused_until.take().is_some() {
             cx.cancel_timer(PAUSE_OVER);
         }
-        if let Some((header, Other::Fetch(mut fetch))) = session.other.take() {
-            fetch.end(cx, &header);
+        match session.other.take() {
+            Some((header, Other::Fetch(mut fetch))) => fetch.end(cx, &header),
+            Some((header, Other::Group(waiting))) if waiting.is_held() => cx.cancel_timer(header.whole()),
+            _ => {}
         }
         session.produces.clear();
         session.changes = Changes::default();
@@ -297,6 +304,7 @@ impl Kafka {
             let frame = session.waiting.pop_front().expect("there is a front");
             session.waiting_bytes -= frame.len();
             self.take_up(cx, session, &frame);
+            session.release_heartbeat(cx);
         }
     }
 
@@ -463,6 +471,17 @@ impl Session {
         match api {
             ApiKey::Produce => self.changes.is_empty(),
             api => is_change(api) && self.produces.is_empty() && !self.changes.is_full(),
+        }
+    }
+
+    /// Sends a held heartbeat to the coordinator early if another request waits behind it.
+    fn release_heartbeat(&mut self, cx: &mut Cx<'_, Kafka>) {
+        if let Some((header, Other::Group(request))) = &mut self.other
+            && request.is_held()
+            && !self.waiting.is_empty()
+        {
+            cx.cancel_timer(header.whole());
+            request.release(cx, header);
         }
     }
 

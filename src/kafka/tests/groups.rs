@@ -2,6 +2,7 @@
 //! protocol.
 
 use super::*;
+use crate::heartbeats::{UNHELD_MAX, WINDOW};
 use crate::messages::groups::*;
 use highwater_metadata::groups::request::{Committed, FetchOffsets, GroupError, GroupReply, GroupRequest};
 
@@ -101,4 +102,48 @@ fn requests_whose_answers_or_records_could_be_huge_end_their_connection() {
         client.request(9, 1, &fetch(groups, "events"));
         assert_eq!((client.closed.is_some(), client.asks.is_empty()), (is_closed, is_closed));
     }
+}
+
+fn answer_heartbeat(client: &mut Client) {
+    let (token, _) = client.asks.pop().expect("the heartbeat reached the coordinator");
+    client.reply(token, Reply::Group(GroupReply::Heartbeat(Ok(()))));
+    assert_eq!(client.response::<HeartbeatRequest>(4).1.error_code, 0);
+}
+
+fn with_held_heartbeat() -> Client {
+    let mut client = Client::new();
+    for _ in 0..UNHELD_MAX {
+        client.request(4, 1, &HeartbeatRequest::default());
+        answer_heartbeat(&mut client);
+    }
+    client.request(4, 1, &HeartbeatRequest::default());
+    assert!(client.asks.is_empty());
+    client
+}
+
+#[test]
+fn frequent_heartbeats_are_held_until_their_window_ends() {
+    let mut client = with_held_heartbeat();
+    client.advance(WINDOW);
+    answer_heartbeat(&mut client);
+    client.request(4, 2, &HeartbeatRequest::default());
+    answer_heartbeat(&mut client);
+}
+
+#[test]
+fn a_held_heartbeat_delays_no_other_request() {
+    let mut client = with_held_heartbeat();
+    client.request(4, 2, &HeartbeatRequest::default());
+    client.request(9, 3, &fetch(&["g"], "events"));
+    answer_heartbeat(&mut client);
+    answer_heartbeat(&mut client);
+    assert!(matches!(client.asks[..], [(_, Request::Group(GroupRequest::FetchOffsets(_)))]));
+    assert!(client.timers.is_empty());
+}
+
+#[test]
+fn a_held_heartbeat_ends_with_its_connection() {
+    let mut client = with_held_heartbeat();
+    client.hang_up();
+    assert!(client.timers.is_empty());
 }

@@ -1,0 +1,39 @@
+//! Batches the heartbeats of group members on a shard that receives many of them.
+//!
+//! Pure. A heartbeat that travels alone wakes the control core, and its reply wakes the shard again. These wake-ups
+//! cost more than the heartbeat itself, so heartbeats are held briefly and then share them. A heartbeat is never held
+//! while another request waits behind it on its connection.
+
+use std::time::Duration;
+
+use highwater_metadata::groups::request::GroupRequest;
+use highwater_shards::time::Instant;
+
+/// The longest time for which a heartbeat is held. The shortest session timeout is 6 s.
+pub(super) const WINDOW: Duration = Duration::from_millis(25);
+/// Number of heartbeats in each window that are not held, so that a shard with few members holds none.
+pub(super) const UNHELD_MAX: u32 = 4;
+
+/// Counts the heartbeats of all connections of one shard.
+#[derive(Debug, Default)]
+pub(super) struct Heartbeats {
+    window_end: Instant,
+    in_window: u32,
+}
+
+impl Heartbeats {
+    /// Returns when to send the request to the coordinator; `None` means now.
+    pub fn hold_until(&mut self, now: Instant, request: &GroupRequest) -> Option<Instant> {
+        match request {
+            GroupRequest::Heartbeat(_) => {}
+            // Other members wait for one that joins, leaves or reports its partitions.
+            GroupRequest::ConsumerHeartbeat(beat) if beat.epoch > 0 && beat.owned.is_none() => {}
+            _ => return None,
+        }
+        if now >= self.window_end {
+            *self = Self { window_end: now + WINDOW, in_window: 0 };
+        }
+        self.in_window = self.in_window.saturating_add(1);
+        (self.in_window > UNHELD_MAX).then_some(self.window_end)
+    }
+}
