@@ -16,6 +16,7 @@ mod cluster;
 mod disk;
 mod embedded;
 mod failover;
+mod groups;
 mod idle;
 mod kill;
 mod members;

@@ -112,9 +112,11 @@ async fn answer(request: Request<Incoming>, client: SocketAddr, commands: &mpsc:
         return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
     };
     match path {
-        "/metrics" => {
-            typed(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", metrics::render_now(&snapshot))
-        }
+        "/metrics" => typed(
+            StatusCode::OK,
+            "text/plain; version=0.0.4; charset=utf-8",
+            metrics::scrape(&snapshot).await,
+        ),
         "/healthz" => health(&snapshot),
         "/readyz" => readiness(&snapshot),
         "/members" => typed(StatusCode::OK, "application/json", members::render(&snapshot)),

@@ -1,9 +1,10 @@
 //! Renders the metrics of the node in the text format of Prometheus (version 0.0.4).
 //!
-//! Only the process statistics are read from the system; everything else is a function of a [`Snapshot`]. Metric
+//! Everything but the process statistics and other nodes' high watermarks is a function of a [`Snapshot`]. Metric
 //! families are entries of tables, so a new counter is one line. At most [`PARTITIONS_MAX`] partitions are listed one
 //! by one, however many the node has.
 
+mod lag;
 mod peers;
 mod replication;
 
@@ -315,9 +316,15 @@ const PARTITION: [Family<PartitionStats>; 3] = [
     gauge("partition_log_end_offset", "The offset of the next record.", |p| p.log_end.0),
 ];
 
-/// Renders all metric families of the node.
+/// Renders all metric families of the node. The lag of groups covers the topics that this node replicates in full.
 pub(crate) fn render_now(snapshot: &Snapshot) -> String {
-    render(snapshot, &ProcessStats::read())
+    render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &lag::local(snapshot))
+}
+
+/// Like [`render_now`], but asks other nodes for the high watermarks that the lag of groups needs.
+pub(super) async fn scrape(snapshot: &Snapshot) -> String {
+    let high_watermarks = lag::gather(snapshot).await;
+    render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &high_watermarks)
 }
 
 fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {

@@ -414,3 +414,25 @@ fn committed_offsets_have_the_labels_of_their_partitions() {
         7.0
     );
 }
+
+#[test]
+fn lag_is_summed_by_group_and_topic_unless_a_partition_is_missing() {
+    let mut snapshot = snapshot();
+    let offsets =
+        [("a", 0, 7), ("a", 1, 5), ("ahead", 0, 12), ("partial", 0, 1), ("partial", 2, 1), ("z", 0, 1)];
+    let offsets = offsets.map(|(group, partition, offset)| crate::groups::GroupOffset {
+        group: group.into(),
+        topic: "orders".into(),
+        partition,
+        offset,
+    });
+    snapshot.group_offsets = offsets.into();
+    // The last group may have further offsets, which the snapshot does not list.
+    snapshot.control.groups.offsets = 7;
+    let ends = [0, 1].map(|index| (PartitionId { topic: TopicId(1), index: PartitionIndex(index) }, 10));
+    let samples = parse(&lag::render(&snapshot, &ends.into()));
+    assert_eq!(samples[r#"highwater_group_lag_records{group="a",topic="orders"}"#], 8.0);
+    assert_eq!(samples[r#"highwater_group_lag_records{group="ahead",topic="orders"}"#], 0.0);
+    assert_eq!(samples["highwater_group_lags_unknown"], 2.0);
+    assert_eq!(samples.len(), 3);
+}

@@ -1,0 +1,118 @@
+//! The lag of consumer groups by topic: high watermarks minus committed offsets.
+//!
+//! A group's coordinator has the offsets. It takes each high watermark from its own in-sync replica, or else asks the
+//! partition's leader with ListOffsets. The snapshot's limit on offsets bounds the series and the requests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::{Exposition, Kind, Snapshot};
+use crate::groups::GroupOffset;
+use crate::kafka::api::{decode_response, request_frame};
+use crate::kafka::messages::offsets::{
+    ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+};
+use crate::metadata::image::Image;
+
+/// How long a scrape waits for the leaders of partitions.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum size of a leader's response in bytes: enough for 10,000 topics with the longest names.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+const LIST_OFFSETS_VERSION: i16 = 1;
+/// The timestamp with which ListOffsets asks for the high watermark.
+const LATEST: i64 = -1;
+
+pub(super) type HighWatermarks = BTreeMap<PartitionId, u64>;
+/// Partition indexes by topic name.
+type Partitions<'a> = BTreeMap<&'a str, BTreeSet<i32>>;
+
+fn id_of(image: &Image, topic: &str, index: i32) -> Option<PartitionId> {
+    Some(image.topic(topic)?.partition_id(PartitionIndex(index.try_into().ok()?)))
+}
+
+/// Returns the high watermarks of this node's in-sync replicas, as far as the snapshot lists them.
+pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
+    let Some((status, _)) = &snapshot.raft else { return HighWatermarks::new() };
+    let is_in_sync = |id| snapshot.image.partition(id).is_some_and(|state| state.isr.contains(&status.node));
+    let replicas = snapshot.shards.iter().flat_map(|(_, stats)| stats).flat_map(|stats| &stats.partitions);
+    replicas.filter(|r| is_in_sync(r.partition)).map(|r| (r.partition, r.high_watermark.0)).collect()
+}
+
+/// Returns the local high watermarks, and those of the other partitions with offsets whose leaders answer in time.
+pub(super) async fn gather(snapshot: &Snapshot) -> HighWatermarks {
+    let (image, mut known) = (&*snapshot.image, local(snapshot));
+    let mut missing: BTreeMap<NodeId, Partitions<'_>> = BTreeMap::new();
+    for at in &snapshot.group_offsets {
+        let id = id_of(image, &at.topic, at.partition).filter(|id| !known.contains_key(id));
+        if let Some(leader) = id.and_then(|id| image.partition(id)?.leader) {
+            missing.entry(leader).or_default().entry(&at.topic).or_default().insert(at.partition);
+        }
+    }
+    let mut calls = Vec::new();
+    for (leader, partitions) in &missing {
+        calls.push(tokio::time::timeout(TIMEOUT, list_offsets(image, *leader, request(partitions))));
+    }
+    let responses = join_all(calls).await.into_iter().flatten().flatten();
+    for topic in responses.flat_map(|response| response.topics) {
+        for found in topic.partitions.iter().filter(|found| found.error_code == 0) {
+            known.extend(
+                id_of(image, &topic.name, found.partition_index).zip(u64::try_from(found.offset).ok()),
+            );
+        }
+    }
+    known
+}
+
+fn request(partitions: &Partitions<'_>) -> ListOffsetsRequest {
+    let latest =
+        |&partition_index| ListOffsetsPartition { partition_index, timestamp: LATEST, ..Default::default() };
+    let topics = partitions.iter().map(|(&name, indexes)| ListOffsetsTopic {
+        name: name.to_owned(),
+        partitions: indexes.iter().map(latest).collect(),
+    });
+    ListOffsetsRequest { replica_id: -1, topics: topics.collect(), ..Default::default() }
+}
+
+async fn list_offsets(
+    image: &Image,
+    leader: NodeId,
+    request: ListOffsetsRequest,
+) -> Option<ListOffsetsResponse> {
+    let endpoint = &image.nodes.get(&leader)?.client;
+    let mut stream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await.ok()?;
+    stream.write_all(&request_frame(LIST_OFFSETS_VERSION, 0, "highwater-metrics", &request)).await.ok()?;
+    let len = usize::try_from(stream.read_u32().await.ok()?).ok().filter(|len| *len <= RESPONSE_BYTES_MAX)?;
+    let mut frame = vec![0; len];
+    stream.read_exact(&mut frame).await.ok()?;
+    let (_, response) = decode_response::<ListOffsetsRequest>(LIST_OFFSETS_VERSION, &frame.into()).ok()?;
+    Some(response)
+}
+
+/// Renders one series for each group and topic. A sum that lacks a partition would be too low, so it is left out.
+pub(super) fn render(snapshot: &Snapshot, high_watermarks: &HighWatermarks) -> String {
+    let lag_of = |at: &GroupOffset| {
+        let end = high_watermarks.get(&id_of(&snapshot.image, &at.topic, at.partition)?)?;
+        // A negative offset means that nothing is committed.
+        Some(u64::try_from(at.offset).map_or(0, |offset| end.saturating_sub(offset)))
+    };
+    let mut topics = snapshot.group_offsets.chunk_by(|a, b| (&a.group, &a.topic) == (&b.group, &b.topic));
+    let is_truncated = snapshot.control.groups.offsets > snapshot.group_offsets.len() as u64;
+    let mut unknown = u64::from(is_truncated && topics.next_back().is_some());
+    let (mut out, name) = (Exposition::default(), "highwater_group_lag_records");
+    out.family(name, Kind::Gauge, "Records after the group's committed offsets, summed over the topic.");
+    for offsets in topics {
+        match offsets.iter().map(lag_of).sum::<Option<u64>>() {
+            Some(lag) => out.sample(name, &[("group", &offsets[0].group), ("topic", &offsets[0].topic)], lag),
+            None => unknown += 1,
+        }
+    }
+    let name = "highwater_group_lags_unknown";
+    out.family(name, Kind::Gauge, "Pairs of group and topic that have offsets in this text, but no lag.");
+    out.sample(name, &[], unknown);
+    out.text
+}
