@@ -78,8 +78,21 @@ run_script() {
   fi
 }
 
+# Starts the checks of group members in the background, once for each variant of a client.
+start_members() {
+  local name=$1 variant
+  shift
+  for variant in "$@"; do
+    run_script "$name.$variant" "$python" -u "$here/group_checks.py" "$bootstrap" "$variant" &
+  done
+}
+
 run_client() {
   local name=$1 why=
+  case $name in
+    confluent) start_members "$name" confluent-{range,cooperative-sticky,consumer} ;;
+    kafka-python | aiokafka) start_members "$name" "$name" ;;
+  esac
   case $name in
     confluent) run_script "$name" "$python" -u "$here/confluent_client.py" "$bootstrap" ;;
     kafka-python) run_script "$name" "$python" -u "$here/kafka_python_client.py" "$bootstrap" ;;
@@ -97,6 +110,7 @@ run_client() {
       elif ! install_kafkajs; then
         why="npm could not install it"
       else
+        start_members "$name" "$name"
         run_script "$name" "$python" -u "$here/kafkajs_client.py" "$bootstrap"
       fi
       ;;
@@ -130,6 +144,7 @@ run_client() {
       ;;
     *) why="no such client" ;;
   esac
+  wait
   if [ -n "$why" ]; then echo "FAILED  $name: $why" > "$results/$name"; fi
 }
 
@@ -138,7 +153,7 @@ export PYTHONPATH=$here PYTHONDONTWRITEBYTECODE=1 LIVE_NODE_MODULES=$tools/node_
 for client in "${clients[@]}"; do run_client "$client" & done
 wait
 
-for client in "${clients[@]}"; do cat "$results/$client"; done
+cat "$results"/*
 passed=$(cat "$results"/* | grep -c '^ok ' || true)
 failed=$(cat "$results"/* | grep -c '^FAILED ' || true)
 skipped=$(cat "$results"/* | grep -c '^left out ' || true)
