@@ -52,6 +52,24 @@ fn report(what: &str, mut took: Vec<Duration>) {
     println!("{what}, 1 KiB, one at a time: p50 {:?}, p99 {:?}", share(500), share(990));
 }
 
+/// Publishes small records as fast as one thread can. Returns their number.
+fn flood(engine: &Engine, linger: Duration) -> Outcome<u64> {
+    let producer = engine.producer("replicated").buffer_bytes(64 << 20).linger(linger).open()?;
+    let (record, began, mut sent) = ([7; 100], Instant::now(), 0_u64);
+    while began.elapsed() < DURATION {
+        for _ in 0..1000 {
+            if let Err(full) = producer.try_enqueue(Record::new(&record)) {
+                producer.enqueue(full.0).wait()?;
+            }
+            sent += 1;
+        }
+    }
+    producer.flush().wait()?;
+    let rate = sent as f64 / began.elapsed().as_secs_f64();
+    println!("replicated, 100 B, one thread, linger {linger:?}: {:.1} million records/s", rate / 1e6);
+    Ok(sent)
+}
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let data = std::env::args().nth(1).unwrap_or_else(|| "highwater-embedded".into());
     let engine = Engine::start(Config::new(data).resident(|_| OnCore::default()))?;
@@ -70,20 +88,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let took = engine.resident::<OnCore>().expect("it was given one").call("replicated", 0, ()).wait()?;
     report("replicated, from the partition's core", took);
 
-    let producer = engine.producer("replicated").buffer_bytes(64 << 20).open()?;
     let mut consumer = engine.consumer("replicated").from(Start::Latest).open()?;
-    let (record, began, mut sent) = ([7; 100], Instant::now(), 0_u64);
-    while began.elapsed() < DURATION {
-        for _ in 0..1000 {
-            if let Err(full) = producer.try_enqueue(Record::new(&record)) {
-                producer.enqueue(full.0).wait()?;
-            }
-            sent += 1;
-        }
-    }
-    producer.flush().wait()?;
-    let rate = sent as f64 / began.elapsed().as_secs_f64();
-    println!("replicated, 100 B, one thread: {:.1} million records/s", rate / 1e6);
+    let sent = flood(&engine, Duration::ZERO)? + flood(&engine, Duration::from_millis(1))?;
     let (began, mut read) = (Instant::now(), 0);
     while read < sent {
         read += consumer.next().wait()?.iter().count() as u64;

@@ -374,3 +374,25 @@ fn batches_need_memory_and_records_need_none() {
         producer.flush().wait().expect("all are written");
     });
 }
+
+#[test]
+fn records_linger_until_the_time_is_over_a_flush_a_full_buffer_or_the_end_of_the_producer() {
+    with_topic("linger", |engine| {
+        let open =
+            |time| engine.producer("t").idempotent(false).buffer_bytes(1000).linger(time).open().unwrap();
+        let offset =
+            |mut placed: Pending<Placed>| placed.wait_for(CREATE_MAX).expect("it is sent").unwrap().offset;
+        let (patient, brief) = (open(Duration::MAX), open(Duration::from_millis(5)));
+        let held = patient.publish(Record::new("first"));
+        assert_eq!(offset(brief.publish(Record::new("overtakes"))), 0);
+        assert_eq!(offset(brief.publish(Record::new("overtakes too"))), 1);
+        drop(patient.flush());
+        assert_eq!(offset(held), 2);
+        let held = patient.publish(Record::new(&[0; 600]));
+        let last = patient.enqueue(Record::new(&[0; 600]));
+        assert_eq!(offset(held), 3);
+        let last = last.wait().unwrap();
+        drop(patient);
+        assert_eq!(offset(Pending::new(last)), 4);
+    });
+}

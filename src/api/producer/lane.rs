@@ -60,6 +60,10 @@ pub(super) struct Lane {
     flight: Option<Flight>,
     /// Whether the current batch was sent and awaits its response.
     is_sent: bool,
+    /// Until when the last batch waits for more records; `None` if it may be sent.
+    lingers_until: Option<Instant>,
+    /// Whether an alarm will call [`Self::on_linger_alarm`].
+    has_alarm: bool,
     identity: Option<Identity>,
     sequence: u32,
     /// The first error since the last call to `take_error`.
@@ -74,6 +78,8 @@ impl Lane {
             filling: VecDeque::new(),
             flight: None,
             is_sent: false,
+            lingers_until: None,
+            has_alarm: false,
             identity: None,
             sequence: 0,
             failed: None,
@@ -86,10 +92,10 @@ impl Lane {
         let fits = |last: &Filling| last.writer.bytes() + len <= self.batch_bytes_max;
         let is_new = !self.filling.back().is_some_and(fits);
         if is_new {
-            // A batch tends to be as large as the one before it, and growing it would copy its records again.
+            // A batch tends to be about as large as the one before it, and growing it would copy its records again.
             let before = self.filling.back().map(|last| last.writer.bytes());
             let before = before.or(self.flight.as_ref().map(|flight| flight.bytes.len())).unwrap_or(0);
-            let writer = BatchWriter::with_capacity(len + before);
+            let writer = BatchWriter::with_capacity((len + before + before / 2).min(self.batch_bytes_max));
             self.filling.push_back(Filling { writer, room: 0, ticket: Ticket::new(self.index) });
         }
         let last = self.filling.back_mut().expect("there is one now");
@@ -99,9 +105,27 @@ impl Lane {
         (delivery, is_new)
     }
 
-    /// Whether a new batch can be sent: no batch is in flight or awaiting a retry.
+    /// Whether a new batch can be sent: one is ready, and no batch is in flight or awaiting a retry.
     pub fn can_send(&self) -> bool {
-        self.flight.is_none()
+        self.flight.is_none() && self.filling.len() > usize::from(self.lingers_until.is_some())
+    }
+
+    /// Holds the last batch back until `until`. Returns whether the caller has to set an alarm for that time.
+    pub fn linger(&mut self, until: Instant) -> bool {
+        self.lingers_until = Some(until);
+        !std::mem::replace(&mut self.has_alarm, true)
+    }
+
+    /// Handles the alarm. Returns the time for the next alarm if a newer batch still lingers.
+    pub fn on_linger_alarm(&mut self, now: Instant) -> Option<Instant> {
+        self.lingers_until.take_if(|until| *until <= now);
+        self.has_alarm = self.lingers_until.is_some();
+        self.lingers_until
+    }
+
+    /// Makes the last batch ready to be sent. Returns whether it was held back.
+    pub fn end_linger(&mut self) -> bool {
+        self.lingers_until.take().is_some()
     }
 
     pub fn is_idle(&self) -> bool {
@@ -113,7 +137,7 @@ impl Lane {
         if self.is_sent {
             return None;
         }
-        if self.flight.is_none() {
+        if self.can_send() {
             let Filling { writer, room, ticket } = self.filling.pop_front()?;
             if self.identity != identity {
                 (self.identity, self.sequence) = (identity, 0);
@@ -128,7 +152,7 @@ impl Lane {
             self.flight =
                 Some(Flight { bytes, room, records, ticket, until: now + TRIES_MAX, is_doubtful: false });
         }
-        self.is_sent = true;
+        self.is_sent = self.flight.is_some();
         self.flight.as_ref().map(|flight| flight.bytes.clone())
     }
 
@@ -255,6 +279,22 @@ mod tests {
         assert!(matches!(lane.on_answer(late, Err(PartitionError::NotLeader)), Next::Lost(_)));
         assert_eq!(record.wait().unwrap_err().outcome(), Outcome::Unknown);
         assert_eq!(lane.take_error().map(|error| error.kind()), Some(ErrorKind::NotAvailable));
+    }
+
+    #[test]
+    fn a_batch_lingers_until_its_own_time_or_until_it_is_full() {
+        let at = |ms| Instant::ZERO + Duration::from_millis(ms);
+        let mut lane = Lane::new(0, 1000);
+        push(&mut lane);
+        assert!(lane.linger(at(5)));
+        push(&mut lane);
+        assert_eq!(sent(&mut lane), None);
+        assert!(lane.push(&Record::new(&[0; 900]), 5).1, "the first batch is full");
+        assert!(!lane.linger(at(8)), "a lane has one alarm");
+        assert_eq!(sent(&mut lane), Some((0, 2)));
+        lane.on_answer(at(4), appended(0));
+        assert_eq!((lane.on_linger_alarm(at(5)), sent(&mut lane)), (Some(at(8)), None));
+        assert_eq!((lane.on_linger_alarm(at(8)), sent(&mut lane)), (None, Some((2, 1))));
     }
 
     #[test]

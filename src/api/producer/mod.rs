@@ -35,6 +35,8 @@ const RETRY: Duration = Duration::from_millis(20);
 const APPEND_MAX: Duration = Duration::from_secs(10);
 /// Largest batch that a producer makes, in bytes, if the topic allows it.
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Longest time that a batch waits for more records.
+const LINGER_MAX: Duration = Duration::from_secs(3600);
 
 /// Opens a [`Producer`].
 #[derive(Clone, Debug)]
@@ -44,6 +46,7 @@ pub struct ProducerBuilder {
     topic: String,
     acks: Acks,
     buffer_bytes: usize,
+    linger: Duration,
     is_idempotent: bool,
 }
 
@@ -54,6 +57,7 @@ impl ProducerBuilder {
             topic: topic.to_owned(),
             acks: Acks::All,
             buffer_bytes: 32 << 20,
+            linger: Duration::ZERO,
             is_idempotent: true,
         }
     }
@@ -67,6 +71,16 @@ impl ProducerBuilder {
     /// Sets how many bytes may be queued or in flight. The default is 32 MiB.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {
         self.buffer_bytes = bytes;
+        self
+    }
+
+    /// Lets each batch wait up to `time` (at most an hour) for more records, which trades latency for throughput.
+    /// The wait ends early when the batch or the buffer is full, on [`Producer::flush`], and when the producer is
+    /// dropped. Flush before you stop the engine, because records that still wait then fail.
+    ///
+    /// The default is zero: the records that arrive while a batch is in flight form the next batch.
+    pub fn linger(mut self, time: Duration) -> Self {
+        self.linger = time.min(LINGER_MAX);
         self
     }
 
@@ -111,6 +125,7 @@ impl ProducerBuilder {
                 room: SegQueue::new(),
                 acks: self.acks,
                 buffer_bytes: self.buffer_bytes,
+                linger: self.linger,
                 batch_bytes_max,
                 site: self.site,
             }
@@ -185,7 +200,10 @@ impl Producer {
     /// Waits until all records enqueued so far are acknowledged. Fails if any record failed since the last flush.
     pub fn flush(&self) -> Pending<()> {
         let shared = Arc::clone(&self.0.0);
-        let last: Vec<Delivery> = shared.with(|core| core.lanes.iter().filter_map(Lane::last).collect());
+        let last: Vec<Delivery> = shared.with(|core| {
+            core.send_all(&shared);
+            core.lanes.iter().filter_map(Lane::last).collect()
+        });
         Pending::new(async move {
             for delivery in last {
                 // Its error is the lane's, too, which may have had another one before.
@@ -204,7 +222,8 @@ struct Handle(Arc<Shared>);
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        Arc::clone(&self.0).linger();
+        self.0.with(|core| core.send_all(&self.0));
+        Arc::clone(&self.0).keep_until_idle();
     }
 }
 
@@ -219,6 +238,7 @@ struct Shared {
     room: SegQueue<Waker>,
     acks: Acks,
     buffer_bytes: usize,
+    linger: Duration,
     batch_bytes_max: usize,
 }
 
@@ -260,7 +280,7 @@ impl Shared {
             let len = record.bytes();
             let has_room = |core: &Core| core.used == 0 || core.used + len <= self.buffer_bytes;
             if !has_room(core) {
-                core.work(self);
+                core.send_all(self);
             }
             if has_room(core) { Ok(self.take(core, &record, len)) } else { Err(Full(record)) }
         })
@@ -282,13 +302,17 @@ impl Shared {
         }
         let (delivery, is_new) = core.lanes[index].push(record, clock::wall_ms());
         if is_new {
+            if !self.linger.is_zero() && core.lanes[index].linger(clock::now() + self.linger) {
+                self.set_linger_alarm(self.linger, index);
+            }
             self.grow(core);
             if record.partition.is_none() && record.key.is_none() {
                 core.turn = (index + 1) % core.lanes.len();
             }
         }
         core.used += len;
-        if core.lanes[index].can_send() {
+        // Whatever makes an older batch ready also sends it.
+        if is_new && core.lanes[index].can_send() {
             core.todo.push(index);
             core.work(self);
         }
@@ -354,6 +378,23 @@ impl Shared {
         });
     }
 
+    /// Sends the lingering batch of partition `index` after `time`, or later if the batch is newer than this alarm.
+    fn set_linger_alarm(&self, time: Duration, index: usize) {
+        let this = self.this.clone();
+        self.site.alarm().after(time, move || {
+            let Some(this) = this.upgrade() else { return };
+            this.with(|core| {
+                let now = clock::now();
+                if let Some(until) = core.lanes[index].on_linger_alarm(now) {
+                    this.set_linger_alarm(until - now, index);
+                } else if core.lanes[index].can_send() {
+                    core.todo.push(index);
+                    core.work(&this);
+                }
+            });
+        });
+    }
+
     /// Requests a new producer id: at the start, or when it is unknown which sequence numbers were consumed.
     fn renew(&self, after: Duration) {
         let this = self.this.clone();
@@ -373,11 +414,11 @@ impl Shared {
     }
 
     /// Keeps the shared state alive until all records are acknowledged.
-    fn linger(self: Arc<Self>) {
+    fn keep_until_idle(self: Arc<Self>) {
         let is_done = self.with(|core| core.ended.is_some() || core.lanes.iter().all(Lane::is_idle));
         if !is_done {
             let site = Arc::clone(&self.site);
-            site.alarm().after(RETRY, move || self.linger());
+            site.alarm().after(RETRY, move || self.keep_until_idle());
         }
     }
 }
@@ -412,6 +453,18 @@ impl Owner for Shared {
 }
 
 impl Core {
+    /// Ends the wait of all lingering batches, then does the same as [`Self::work`].
+    fn send_all(&mut self, shared: &Shared) {
+        if !shared.linger.is_zero() {
+            for (index, lane) in self.lanes.iter_mut().enumerate() {
+                if lane.end_linger() && lane.can_send() {
+                    self.todo.push(index);
+                }
+            }
+        }
+        self.work(shared);
+    }
+
     /// Handles responses, and sends the batches that are ready.
     fn work(&mut self, shared: &Shared) {
         while let Some((Token(token), answer)) = shared.inbox.next() {
