@@ -71,7 +71,7 @@ pub mod store;
 #[cfg(feature = "node")]
 pub use api::{
     AppendId, Caller, Calls, Consumer, Core, Delivery, Engine, Event, Group, GroupEvent, Partition, Placed,
-    Producer, Record, Records, Resident, Serving, Start, Topic,
+    Producer, ReadId, Record, Records, Resident, Serving, Start, Topic,
 };
 pub use config::{Config, Cores};
 #[cfg(feature = "raft")]

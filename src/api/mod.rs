@@ -50,7 +50,7 @@ pub use events::{Event, Events, NextChange};
 pub use group::{Group, GroupBuilder, GroupEvent, NextEvent};
 pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
 pub use record::{Read, Record, Records};
-pub use resident::{AppendId, Caller, Calls, Core, Partition, Resident};
+pub use resident::{AppendId, Caller, Calls, Core, Partition, ReadId, Resident};
 pub use serving::{OnCores, Serving};
 pub use topic::Topic;
 

@@ -1,18 +1,22 @@
 //! The actions available to a resident on its shard. They take effect when the resident's callback returns.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_shards::batch::{Attributes, BatchWriter};
-use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex, ShardId};
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::time::Instant;
 
 use crate::api::record::Record;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::image::Image;
+
+/// Maximum number of unanswered [`Core::read`] calls on one core.
+pub(super) const READS_MAX: usize = 64;
 
 /// A partition that this node leads.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -65,7 +69,15 @@ impl fmt::Display for Partition {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct AppendId(pub(super) u64);
 
+/// Identifies one [`Core::read`] on its core.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct ReadId(pub(super) u64);
+
+/// The partition and start offset of each unanswered read.
+pub(super) type Reads = BTreeMap<ReadId, (Partition, Offset)>;
+
 pub(super) enum Action {
+    Read { id: ReadId },
     Append { id: AppendId, shard: ShardId, partition: PartitionId, records: Bytes },
     SetTimer { id: u32, at: Instant },
     CancelTimer { id: u32 },
@@ -77,7 +89,8 @@ pub struct Core<'a> {
     pub(super) node: NodeId,
     pub(super) shard: ShardId,
     pub(super) view: &'a Image,
-    pub(super) last_append: &'a mut u64,
+    pub(super) last_op: &'a mut u64,
+    pub(super) reads: &'a mut Reads,
     pub(super) actions: &'a mut Vec<Action>,
 }
 
@@ -98,7 +111,12 @@ impl Core<'_> {
         self.now - Instant::ZERO
     }
 
-    /// Looks up a partition, to append to it. It may belong to another core of this node.
+    /// Returns the wall clock in ms since 1970, as in the timestamps of records. It may go back.
+    pub fn wall_ms(&self) -> i64 {
+        wall_ms()
+    }
+
+    /// Looks up a partition, to append to it or read it. It may belong to another core of this node.
     ///
     /// # Errors
     /// When there is no such partition, or this node does not lead it.
@@ -112,10 +130,27 @@ impl Core<'_> {
         let mut batch = BatchWriter::with_capacity(records.iter().map(Record::bytes).sum());
         let now_ms = wall_ms();
         records.iter().for_each(|record| record.write(&mut batch, now_ms));
-        *self.last_append += 1;
-        let (id, records) = (AppendId(*self.last_append), batch.finish(Attributes::default(), None));
+        *self.last_op += 1;
+        let (id, records) = (AppendId(*self.last_op), batch.finish(Attributes::default(), None));
         self.actions.push(Action::Append { id, shard: to.shard, partition: to.id, records });
         id
+    }
+
+    /// Reads about 1 MiB of committed records, beginning at the offset `from`. It does not wait for new records.
+    /// [`Resident::fetched`](super::Resident::fetched) gets the outcome with the returned id.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Overloaded`] while 64 reads of this core are unanswered.
+    pub fn read(&mut self, partition: &Partition, from: u64) -> Result<ReadId> {
+        if self.reads.len() >= READS_MAX {
+            let words = format!("{READS_MAX} reads of this core are unanswered: wait for one of them");
+            return Err(Error::new(ErrorKind::Overloaded, words));
+        }
+        *self.last_op += 1;
+        let id = ReadId(*self.last_op);
+        self.reads.insert(id, (partition.clone(), Offset(from)));
+        self.actions.push(Action::Read { id });
+        Ok(id)
     }
 
     /// Schedules one call of [`Resident::timer`](super::Resident::timer) after `time`. Replaces any timer with this id.

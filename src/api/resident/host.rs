@@ -15,17 +15,17 @@ use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use highwater_shards::front::{Cx, Front};
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, ShardId};
-use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, ReadError, Token};
+use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, ReadError, ReadOut, Token};
 use highwater_shards::time::Instant;
 use tokio::sync::mpsc;
 
 use super::Resident;
 use super::calls::{CALLS_MAX, Queued, Residents};
-use super::core::{Action, AppendId, Core, Partition};
+use super::core::{Action, AppendId, Core, Partition, ReadId, Reads};
 use super::saves::{Job, Saved, Saves};
 use crate::api::record::Records;
 use crate::config::Config;
-use crate::handle::{Error, Result};
+use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 
@@ -38,7 +38,7 @@ const RETRY: Duration = Duration::from_millis(5);
 /// Maximum number of responses that a resident handles per iteration of the shard's loop. In-memory appends complete at
 /// once, so a resident that appends on every response would otherwise monopolize the core.
 pub(super) const TURN_ANSWERS_MAX: usize = 256;
-/// Marks the tokens of followed partitions. Tokens without it are the resident's appends and timers.
+/// Marks the tokens of followed partitions. Tokens without it are the resident's appends, reads and timers.
 const FOLLOWED: u64 = 1 << 63;
 /// The timer for responses deferred to the next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
@@ -98,28 +98,59 @@ impl Followed {
     }
 }
 
+fn read_op(current_epoch: Option<LeaderEpoch>, offset: Offset, watch_below_bytes: u32) -> Op {
+    Op::Read {
+        from_follower: false,
+        nearer: Vec::new(),
+        current_epoch,
+        offset,
+        bytes_max: READ_BYTES,
+        first_batch_whole: true,
+        watch_below_bytes,
+    }
+}
+
+/// Translates the response to a [`Core::read`].
+fn records_of(partition: &Partition, from: Offset, read: Result<ReadOut, ReadError>) -> Result<Records> {
+    match read {
+        Ok(read) => Records::new(partition.index(), from, read.records),
+        Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) }) => {
+            let (start, end) = (ends.log_start, ends.high_watermark);
+            let words = format!("{partition} has the offsets {start}..{end}; {from} is outside of them");
+            Err(Error::new(ErrorKind::Invalid, words))
+        }
+        Err(failed) => Err(failed.error.into()),
+    }
+}
+
 /// A resident and the context for its callbacks.
 pub(super) struct Tenant<R> {
     pub state: R,
     node: NodeId,
     saves: Arc<Saves>,
-    last_append: u64,
+    /// The id of the resident's latest append or read.
+    last_op: u64,
+    reads: Reads,
     actions: Vec<Action>,
 }
 
 impl<R: Resident> Tenant<R> {
     /// Calls the resident, and carries out its actions.
     fn call(&mut self, cx: &mut Cx<'_, Host<R>>, call: impl FnOnce(&mut R, &mut Core<'_>)) {
-        let Self { state, node, last_append, actions, .. } = self;
+        let Self { state, node, last_op, reads, actions, .. } = self;
         call(
             state,
-            &mut Core { now: cx.now, node: *node, shard: cx.shard, view: cx.view, last_append, actions },
+            &mut Core { now: cx.now, node: *node, shard: cx.shard, view: cx.view, last_op, reads, actions },
         );
         for action in actions.drain(..) {
             match action {
                 Action::Append { id, shard, partition, records } => {
                     let op = Op::Append { acks: Acks::All, deadline: cx.now + APPEND_MAX, records };
                     cx.submit(shard, partition, Token(id.0), op);
+                }
+                Action::Read { id } => {
+                    let (partition, from) = &reads[&id];
+                    cx.submit(partition.shard, partition.id, Token(id.0), read_op(None, *from, 0));
                 }
                 Action::SetTimer { id, at } => cx.set_timer(Token(id.into()), at),
                 Action::CancelTimer { id } => cx.cancel_timer(Token(id.into())),
@@ -173,15 +204,7 @@ impl<R: Resident> Tenant<R> {
             }
             Stage::Checking(saved) => Op::EpochEnd { current_epoch, epoch: saved.epoch },
             Stage::Locating => Op::Locate { current_epoch, at: Locate::Latest },
-            Stage::Reading { .. } => Op::Read {
-                from_follower: false,
-                nearer: Vec::new(),
-                current_epoch,
-                offset: followed.next,
-                bytes_max: READ_BYTES,
-                first_batch_whole: true,
-                watch_below_bytes: 1,
-            },
+            Stage::Reading { .. } => read_op(current_epoch, followed.next, 1),
             Stage::Failed(_) => return,
         };
         cx.submit(cx.shard, followed.partition.id, token, op);
@@ -241,7 +264,7 @@ pub(in crate::api) struct Host<R: Resident> {
 impl<R: Resident> Host<R> {
     pub(super) fn new(state: R, node: NodeId, calls: mpsc::Receiver<Queued<R>>, saves: Arc<Saves>) -> Self {
         Self {
-            tenant: Tenant { state, node, saves, last_append: 0, actions: Vec::new() },
+            tenant: Tenant { state, node, saves, last_op: 0, reads: Reads::new(), actions: Vec::new() },
             calls,
             held: BTreeMap::new(),
             held_count: 0,
@@ -362,6 +385,10 @@ impl<R: Resident> Host<R> {
         if let Answer::Appended(appended) = answer {
             let offset = appended.map(|at| at.base_offset.0).map_err(Error::from);
             self.tenant.call(cx, |state, core| state.appended(core, AppendId(token.0), offset));
+        } else if let Some((partition, from)) = self.tenant.reads.remove(&ReadId(token.0)) {
+            let Answer::Read(read) = answer else { unreachable!("a read without a watch has one response") };
+            let records = records_of(&partition, from, read);
+            self.tenant.call(cx, |state, core| state.fetched(core, ReadId(token.0), records));
         } else if let Some(followed) = self.followed.get_mut(&token) {
             self.tenant.on_step(cx, token, followed, answer);
             if followed.has_caught_up() != Ok(false) {

@@ -13,7 +13,7 @@ mod tests;
 use bytes::Bytes;
 
 pub use self::calls::{Caller, Calls};
-pub use self::core::{AppendId, Core, Partition};
+pub use self::core::{AppendId, Core, Partition, ReadId};
 pub(super) use self::host::prepare;
 use super::record::Records;
 use crate::handle::Result;
@@ -79,6 +79,10 @@ pub trait Resident: 'static {
 
     /// Handles the outcome of [`Core::append`]: the offset of the first record once all are committed, or an error.
     fn appended(&mut self, core: &mut Core<'_>, append: AppendId, offset: Result<u64>) {}
+
+    /// Handles the outcome of [`Core::read`]. There are no records if the read began at the high watermark. An offset
+    /// outside of the log is an error.
+    fn fetched(&mut self, core: &mut Core<'_>, read: ReadId, records: Result<Records>) {}
 
     /// Handles the expiry of a timer of [`Core::set_timer`].
     fn timer(&mut self, core: &mut Core<'_>, id: u32) {}

@@ -26,6 +26,7 @@ struct Ledger {
     applied: BTreeMap<u32, i64>,
     appends: usize,
     booking: BTreeMap<AppendId, Caller<i64>>,
+    summing: BTreeMap<ReadId, Caller<i64>>,
     sleeping: Option<Caller<i64>>,
 }
 
@@ -34,6 +35,10 @@ enum Call {
     Balance,
     Applied,
     Sleep,
+    /// Sums the records of a partition from an offset on.
+    Sum(u32, u64),
+    /// Reads until a read is refused, and counts the others.
+    Flood,
 }
 
 impl Resident for Ledger {
@@ -47,6 +52,13 @@ impl Resident for Ledger {
             }
             Call::Balance => caller.answer(Ok(self.balances[&partition.index()])),
             Call::Applied => caller.answer(Ok(self.applied.get(&partition.index()).copied().unwrap_or(0))),
+            Call::Sum(index, from) => {
+                let other = core.partition("transfers", index).unwrap();
+                self.summing.insert(core.read(&other, from).unwrap(), caller);
+            }
+            Call::Flood => {
+                caller.answer(Ok((0..1000).map_while(|_| core.read(partition, 0).ok()).count() as i64))
+            }
             Call::Sleep => {
                 self.sleeping = Some(caller);
                 core.set_timer(1, Duration::ZERO);
@@ -65,6 +77,12 @@ impl Resident for Ledger {
         self.appends += 1;
         if let Some(caller) = self.booking.remove(&append) {
             caller.answer(offset.map(u64::cast_signed));
+        }
+    }
+
+    fn fetched(&mut self, _: &mut Core<'_>, read: ReadId, records: Result<Records>) {
+        if let Some(caller) = self.summing.remove(&read) {
+            caller.answer(records.map(|all| all.iter().map(|record| number(record.value().unwrap())).sum()));
         }
     }
 
@@ -259,6 +277,17 @@ fn state_comes_back_from_its_saves_or_else_from_the_log() {
     producer.publish(Record::new(&(-25_i64).to_le_bytes()).partition(1)).wait().unwrap();
     assert_eq!(call(1, Call::Sleep).wait(), Ok(2));
     assert_eq!(call(1, Call::Balance).wait(), Ok(100));
+    // Partition 1 is read from its own core and from the other one.
+    for asked in 0..4 {
+        let sum = |from| call(asked, Call::Sum(1, from)).wait();
+        assert_eq!([0, 24, 26].map(sum), [Ok(100), Ok(-20), Ok(0)]);
+        assert_eq!(
+            sum(27).unwrap_err().to_string(),
+            "transfers/1 has the offsets 0..26; 27 is outside of them"
+        );
+        assert_eq!(sum(u64::MAX).unwrap_err().kind(), ErrorKind::Invalid);
+    }
+    assert_eq!(call(1, Call::Flood).wait(), Ok(super::core::READS_MAX as i64));
     engine.stop().expect("a clean end");
     assert_eq!(call(1, Call::Balance).wait().unwrap_err().kind(), ErrorKind::Stopped);
 
@@ -266,6 +295,7 @@ fn state_comes_back_from_its_saves_or_else_from_the_log() {
         let (engine, call) = start();
         assert_eq!((call(1, Call::Balance).wait(), call(3, Call::Balance).wait()), (Ok(100), Ok(125)));
         assert_eq!(call(1, Call::Applied).wait(), Ok(applied));
+        assert_eq!(call(1, Call::Sum(1, 25)).wait(), Ok(-25), "a record from before the restart");
         engine.stop().expect("a clean end");
         for save in std::fs::read_dir(folder.join("residents")).unwrap() {
             std::fs::write(save.unwrap().path(), "damaged").unwrap();
