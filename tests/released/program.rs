@@ -22,6 +22,15 @@ const _: () = {
     let _: fn(Fatal) -> _ = |fatal| matches!(fatal, Fatal::DiskReplaced { .. });
 };
 
+/// Fields by their released names. The test is that they resolve.
+const _: () = {
+    use highwater_shards::partition::{Audience, Member, Partition};
+
+    let _: fn(Partition) -> Audience = |partition| partition.audience;
+    let _: fn(Audience) -> _ = |Audience { members, is_marked }| (members, is_marked);
+    let _: fn(Member) -> _ = |Member { node, conn, handle }| (node, conn, handle);
+};
+
 /// The engine inside a broker, as README shows it.
 #[test]
 fn a_program_that_embeds_the_engine_still_works() -> Result<(), Box<dyn std::error::Error>> {

@@ -12,9 +12,10 @@ pub mod producers;
 pub mod waiters;
 
 use crate::batch::{BatchHeader, Batches as ProducedBatches};
-use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId};
+use crate::ids::{ConnId, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId};
 use crate::log::checkpoint::LogState;
 use crate::mail::{Assignment, Durability, EpochEnd, PartitionConfig, PartitionError, ReadEnds};
+use crate::stream::Handle;
 use crate::time::Instant;
 
 use epochs::EpochCache;
@@ -52,6 +53,28 @@ pub struct Partition {
     high_watermark: Offset,
     /// The produce and fetch requests that wait for the high watermark to advance.
     pub waiters: Waiters,
+    /// A place for the subscriptions of a program that replicates partitions itself. A shard leaves it empty.
+    pub audience: Audience,
+}
+
+/// The followers that subscribe to a partition.
+#[derive(Debug, Default)]
+pub struct Audience {
+    /// The subscriptions, at most one per node.
+    pub members: Vec<Member>,
+    /// Whether an update to the followers is scheduled.
+    pub is_marked: bool,
+}
+
+/// A follower's subscription. Each node has at most one per partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Member {
+    /// The follower's node.
+    pub node: NodeId,
+    /// The replication stream that carries the subscription.
+    pub conn: ConnId,
+    /// Identifies the subscription within its stream.
+    pub handle: Handle,
 }
 
 /// The effect of an [`Assignment`] on a replica.
@@ -105,6 +128,7 @@ impl Partition {
             ends: Ends::default(),
             high_watermark: Offset::ZERO,
             waiters: Waiters::default(),
+            audience: Audience::default(),
         }
     }
 

@@ -21,10 +21,11 @@ use bytes::Bytes;
 use super::fill::without_gaps;
 use super::urgency::CatchUpUrgency;
 use super::{CATCH_UP_SHARE, Replication, Side, Timer};
-use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset};
+use crate::ids::{ConnId, LeaderEpoch, Map, Offset};
 use crate::log::Slot;
 use crate::log::storage::{Found, ReadFault, ReadRequest};
 use crate::mail::{Durability, ReadEnds};
+pub(super) use crate::partition::Member as Subscriber;
 use crate::partition::Partition;
 use crate::partition::isr::Ends;
 use crate::partition::leader::Followed;
@@ -135,14 +136,6 @@ impl Outflow {
         self.catching_up < urgency.scale(in_flight_max)
             && self.window - self.credit < self.window / i64::from(share)
     }
-}
-
-/// An entry in a partition's list of subscriptions. Each node has at most one subscription per partition.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Subscriber {
-    node: NodeId,
-    pub conn: ConnId,
-    handle: Handle,
 }
 
 /// A segment read for a subscription.
