@@ -65,7 +65,13 @@ impl Host {
             .and_then(|list| parse_cores(list.trim()))
             .map_or_else(|| allowed.clone(), |cores| cores.into_iter().collect());
         let quota = groups("cpu").iter().filter_map(|group| quota_in(group)).min();
-        Self { online, allowed, claimed: BTreeSet::new(), quota, hides_nodes: is_in_container() }
+        Self {
+            online,
+            allowed,
+            claimed: BTreeSet::new(),
+            quota,
+            hides_nodes: is_in_container(Path::new("/proc")),
+        }
     }
 }
 
@@ -83,9 +89,9 @@ pub fn memory_limit() -> Option<u64> {
 /// Whether this process is in a container, where it cannot see the core claims of all nodes on the host. True if its
 /// PID namespace is not the initial namespace, whose id is the same on every host. Also true if its network namespace
 /// differs from that of PID 1, as it may for a service.
-fn is_in_container() -> bool {
+fn is_in_container(proc: &Path) -> bool {
     const HOST: &str = "pid:[4026531836]";
-    let namespace = |of: &str| fs::read_link(format!("/proc/{of}")).ok();
+    let namespace = |of: &str| fs::read_link(proc.join(of)).ok();
     let network = namespace("self/ns/net");
     // Only root can read the namespaces of process 1.
     let is_other_network = namespace("1/ns/net").is_some_and(|host| Some(host) != network);
@@ -222,6 +228,29 @@ mod tests {
         fs::remove_dir_all(root).unwrap();
         assert_eq!(total_in("MemTotal:       24683572 kB\nMemFree: 1 kB\n"), Some(24_683_572 * 1024));
         assert!(memory_limit().is_some_and(|bytes| bytes > 1 << 20));
+    }
+
+    #[test]
+    fn a_container_is_recognised_by_its_namespaces() {
+        let (host, other) = (Some("pid:[4026531836]"), Some("pid:[4026532201]"));
+        for (pid, first_network, want) in [
+            (host, Some("net:[1]"), false),
+            (host, None, false),
+            (host, Some("net:[2]"), true),
+            (other, Some("net:[1]"), true),
+            (None, None, true),
+        ] {
+            let proc = folder("namespaces", &[("self/ns/mnt", ""), ("1/ns/mnt", "")]);
+            for (link, to) in
+                [("self/ns/pid", pid), ("self/ns/net", Some("net:[1]")), ("1/ns/net", first_network)]
+            {
+                if let Some(to) = to {
+                    std::os::unix::fs::symlink(to, proc.join(link)).unwrap();
+                }
+            }
+            assert_eq!(is_in_container(&proc), want, "{pid:?}, {first_network:?}");
+            fs::remove_dir_all(proc).unwrap();
+        }
     }
 
     #[test]

@@ -10,7 +10,9 @@ use std::process::Command;
 
 use kafka_protocol::messages::DeleteTopicsRequest;
 
+use crate::cluster::{Fleet, highwater, leader, topics, wait_for_leader};
 use crate::node::{Home, Node, wait_for};
+use crate::partitions::change;
 use crate::records::{Producer, batch};
 use crate::wire::{Conn, NONE, topic_name};
 
@@ -295,5 +297,44 @@ fn a_dying_disk_stops_the_node_with_a_message_and_loses_nothing_acked() {
     let node = home.start();
     check_held(&node, acked);
     assert!(node.stop().success());
+    disk.unmount();
+}
+
+#[test]
+fn a_metadata_leader_whose_disk_is_full_hands_over_and_catches_up_when_space_returns() {
+    let mut fleet = Fleet::new("full-leader", 3);
+    let Some(disk) = small_disk(&fleet.homes[0], 128 << 20) else { return };
+    let full = fleet.homes.remove(0).small_journal().data_in(&disk.folder);
+    let (node, _others) = (full.spawn(), fleet.start());
+    let other = &fleet.homes[0];
+    wait_for_leader(&[&full, other, &fleet.homes[1]]);
+    let mut conn = Conn::open(other.client).unwrap();
+    conn.create_on("t", &[[2]], &[]);
+    disk.fill("ballast");
+    // The Raft journal is preallocated, so it takes many changes until the log needs space.
+    let mut value = 0;
+    wait_for("the full leader to hand over", || {
+        if node.log_text().contains("transfer leadership to node") {
+            return Some(());
+        }
+        if leader(other)?.0 != 1 {
+            highwater(&["cluster", "transfer-leader", "--to", "1", "--admin", &other.admin.to_string()]);
+            return None;
+        }
+        for _ in 0..10 {
+            value += 1;
+            conn.call(0, &change("t", value)).unwrap();
+        }
+        None
+    });
+    assert!(node.log_text().contains("no space left: this node takes no change of the metadata"));
+    wait_for("another leader", || leader(other).filter(|(id, _)| *id != 1));
+    wait_for("a change while the disk is full", || {
+        highwater(&["topic", "create", "meanwhile", "--bootstrap", &other.client.to_string()]);
+        topics(other).contains("meanwhile").then_some(())
+    });
+    fs::remove_file(disk.folder.join("ballast")).unwrap();
+    wait_for("the former leader to catch up", || topics(&full).contains("meanwhile").then_some(()));
+    node.kill();
     disk.unmount();
 }

@@ -35,4 +35,5 @@ mod replication;
 mod restart;
 mod rust_client;
 mod start;
+mod wall_clock;
 mod wire;

@@ -111,4 +111,5 @@ fn a_node_under_load_stays_within_the_memory_of_its_container() {
     assert!(peak <= LIMIT, "{peak} bytes in memory");
     node.terminate();
     assert!(node.wait_exit().success());
+    assert!(node.log_text().contains("memory: 200 MiB may be used"), "{}", node.log_text());
 }

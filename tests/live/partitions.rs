@@ -134,7 +134,7 @@ fn try_create(node: SocketAddr, name: &str) -> i16 {
 }
 
 /// Returns a request that changes a topic's setting to a value that it did not have.
-fn change(topic: &str, value: u64) -> IncrementalAlterConfigsRequest {
+pub fn change(topic: &str, value: u64) -> IncrementalAlterConfigsRequest {
     let config = AlterableConfig::default()
         .with_name(StrBytes::from_static_str("retention.ms"))
         .with_value(Some(StrBytes::from_string((1_000_000 + value).to_string())));

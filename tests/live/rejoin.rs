@@ -77,6 +77,10 @@ fn a_killed_node_is_in_sync_again_while_producers_go_on() {
         wait_for_more(number("HIGHWATER_MISSED_MIB", 16));
         println!("then {:.0} MB/s", mb_per_s(all() - before, began.elapsed()));
     });
+    let line = format!("{TOPIC}/0: proposing ISR change: ");
+    wait_for("a leader to log the ISR change with the topic's name", || {
+        nodes.iter().flatten().any(|node| node.log_text().contains(&line)).then_some(())
+    });
     for (partition, acked) in (0..).zip(&acked) {
         let leader = wait_for("a leader", || leader_of(&clients, TOPIC, partition));
         let end = Conn::open(leader).unwrap().list_offset(TOPIC, partition, -1).unwrap();

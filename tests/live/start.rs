@@ -32,7 +32,7 @@ fn a_second_node_on_the_same_data_is_refused() {
     let mut first = home.start();
     let mut second = Home::new("twice-too").small_journal();
     second.data = home.data.clone();
-    refused(&second, ENVIRONMENT, &[&home.data.display().to_string()]);
+    refused(&second, ENVIRONMENT, &[&home.data.display().to_string(), "waiting up to 10 s for that to end"]);
     assert!(first.is_running(), "the first one goes on");
     first.kill();
     // The lock on the data directory ends with the process, also after kill -9.
