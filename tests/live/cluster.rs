@@ -215,7 +215,15 @@ fn a_minority_refuses_changes_and_goes_on_by_itself_when_others_are_back() {
         nodes[other].take().unwrap().kill();
     }
     wait_for("a refusal that can be tried again", || {
-        let (created, said) = create_topic(homes[0], "alone");
+        let (created, said) = highwater(&[
+            "topic",
+            "create",
+            "alone",
+            "--timeout",
+            "2",
+            "--bootstrap",
+            &homes[0].client.to_string(),
+        ]);
         assert!(!created, "a single node of three has made a topic: {said}");
         (said.contains("try again") || said.contains("not the controller")).then_some(())
     });

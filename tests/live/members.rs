@@ -104,10 +104,15 @@ async fn measure(what: &str, config: impl Fn(SwimConfig) -> SwimConfig) {
 
 #[test]
 fn fifty_members_in_one_process_join_idle_and_see_a_death() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    tokio::task::LocalSet::new().block_on(&runtime, async {
-        measure("ping_interval_ms: 100", |config| config).await;
-        measure("ping_interval_ms: 1000", SwimConfig::with_paper_times).await;
+    let run = |what, config: fn(SwimConfig) -> SwimConfig| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        tokio::task::LocalSet::new().block_on(&runtime, measure(what, config));
+    };
+    // All three mostly wait, and each measures the processor time of its own thread.
+    std::thread::scope(|scope| {
+        scope.spawn(|| run("ping_interval_ms: 100", |config| config));
+        scope.spawn(|| run("ping_interval_ms: 1000", SwimConfig::with_paper_times));
+        scope.spawn(measure_bare_datagrams);
     });
 }
 
@@ -349,8 +354,7 @@ fn a_taken_port_and_a_wildcard_are_refused_in_clear_words() {
 
 /// Measures the processor time for bare datagrams, for comparison with the protocol.
 /// There are as many datagrams as between members that probe once per second.
-#[test]
-fn what_as_many_bare_datagrams_cost() {
+fn measure_bare_datagrams() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let mut sockets = Vec::new();

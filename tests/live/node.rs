@@ -15,13 +15,16 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Calls `look` until it returns something. Panics with `what` when [`PATIENCE`] is over.
 pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let began = Instant::now();
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < deadline, "waited {PATIENCE:?} in vain for {what}");
-        std::thread::sleep(Duration::from_millis(5));
+        assert!(began.elapsed() < PATIENCE, "waited {PATIENCE:?} in vain for {what}");
+        // A look costs the nodes processor time, so long waits look less often.
+        std::thread::sleep(
+            (began.elapsed() / 16).clamp(Duration::from_millis(5), Duration::from_millis(100)),
+        );
     }
 }
 

@@ -241,7 +241,7 @@ fn a_leader_that_reaches_only_one_follower_does_not_stall_the_cluster() {
             number += 1;
             slowest = slowest.max(fleet.make(node, &format!("topic-{number}")));
         }
-        sleep(Duration::from_millis(20));
+        sleep(Duration::from_millis(200));
     }
     tell(&format!("{number} topics were made meanwhile, the slowest in {slowest:?}"));
     // The follower that the leader does not reach may cause an election, but not again and again.
@@ -324,6 +324,15 @@ fn is_fenced(home: &Home, node: usize) -> Option<bool> {
 
 #[test]
 fn members_that_held_each_other_for_dead_meet_again_when_the_cut_heals() {
+    // Both cases mostly wait, so they run at the same time.
+    std::thread::scope(|scope| {
+        scope.spawn(|| cut_off_until_dead(false));
+        scope.spawn(|| cut_off_until_dead(true));
+    });
+}
+
+/// Cuts off the leader or a follower until both sides hold each other for dead, then heals the cut.
+fn cut_off_until_dead(is_leader: bool) {
     let Some(mut fleet) = Fleet::start("gossip-cut") else { return };
     let all_alive = |fleet: &Fleet| {
         let good = |home: &Home| {
@@ -332,29 +341,26 @@ fn members_that_held_each_other_for_dead_meet_again_when_the_cut_heals() {
         fleet.homes.iter().all(good).then_some(())
     };
     wait_for("all to see all", || all_alive(&fleet));
-    // The first round cuts off a follower, the second one the leader.
-    for round in 0..2 {
-        let (led, [one, other]) = fleet.roles();
-        let (away, rest) = if round == 0 { (other, [led, one]) } else { (led, [one, other]) };
-        rest.iter().for_each(|node| fleet.network.cut(away, *node));
-        let began = Instant::now();
-        wait_for("both sides to hold each other for dead", || {
-            let theirs = rest.iter().all(|node| see(fleet.home(*node), &[away], "dead"));
-            (theirs && see(fleet.home(away), &rest, "dead")).then_some(())
-        });
-        let dead = began.elapsed();
-        // This is much longer than a suspicion can last, which is two seconds at most with these settings.
-        sleep(Duration::from_secs(10));
-        assert!(see(fleet.home(away), &rest, "dead"));
-        fleet.network.heal();
-        let healed = Instant::now();
-        wait_for("all to see all again", || all_alive(&fleet));
-        tell(&format!(
-            "node {away} cut off (node {led} led): dead on both sides after {dead:?}; all alive and unfenced everywhere {:?} \
+    let (led, [one, other]) = fleet.roles();
+    let (away, rest) = if is_leader { (led, [one, other]) } else { (other, [led, one]) };
+    rest.iter().for_each(|node| fleet.network.cut(away, *node));
+    let began = Instant::now();
+    wait_for("both sides to hold each other for dead", || {
+        let theirs = rest.iter().all(|node| see(fleet.home(*node), &[away], "dead"));
+        (theirs && see(fleet.home(away), &rest, "dead")).then_some(())
+    });
+    let dead = began.elapsed();
+    // This is much longer than a suspicion can last, which is two seconds at most with these settings.
+    sleep(Duration::from_secs(10));
+    assert!(see(fleet.home(away), &rest, "dead"));
+    fleet.network.heal();
+    let healed = Instant::now();
+    wait_for("all to see all again", || all_alive(&fleet));
+    tell(&format!(
+        "node {away} cut off (node {led} led): dead on both sides after {dead:?}; all alive and unfenced everywhere {:?} \
              after it was healed",
-            healed.elapsed()
-        ));
-        fleet.make(away, &format!("after-{round}"));
-    }
-    fleet.wait_for_agreement(&["after-0", "after-1"]);
+        healed.elapsed()
+    ));
+    fleet.make(away, "after");
+    fleet.wait_for_agreement(&["after"]);
 }

@@ -71,8 +71,8 @@ fn killed_leaders_are_replaced_and_nothing_committed_is_lost() {
 
 #[test]
 fn who_is_told_that_the_leader_is_dead_succeeds_it_once_its_lease_has_run_out() {
-    run(async || {
-        for seed in 0..20 {
+    for seed in 0..20 {
+        run(async || {
             let mut world = World::of_three(seed).await;
             let leader = world.leader().await;
             world.kill(leader).await;
@@ -90,8 +90,9 @@ fn who_is_told_that_the_leader_is_dead_succeeds_it_once_its_lease_has_run_out() 
             let (heard_of, silent) = world.raft(next).status().predecessor.unwrap();
             assert_eq!(heard_of, leader);
             assert!(silent >= config.election_max, "its lease had run out: {silent:?}");
-        }
-    });
+            world.end().await;
+        });
+    }
 }
 
 #[test]
@@ -110,7 +111,12 @@ fn a_leader_that_is_wrongly_said_to_be_dead_goes_on_leading() {
 #[test]
 fn a_node_far_behind_catches_up_by_a_snapshot() {
     run(async || {
-        let mut world = World::of_three(3).await;
+        let mut world = World::new(3);
+        (world.config.snapshot_every, world.config.keep_entries) = (500, 250);
+        for node in [A, B, C] {
+            world.start(node).await;
+        }
+        world.found(&[A, B, C]).await;
         let leader = world.leader().await;
         world.commit(leader, &register()).await;
         let behind = world.follower(leader);
@@ -118,14 +124,14 @@ fn a_node_far_behind_catches_up_by_a_snapshot() {
         world.kill(behind).await;
         let leader = world.leader().await;
         for _ in 0..50 {
-            let probes = (0..2000).map(|n| world.raft(leader).probe(Bytes::from(vec![n as u8; 20])));
+            let probes = (0..100).map(|n| world.raft(leader).probe(Bytes::from(vec![n as u8; 20])));
             for result in join_all(probes).await {
                 result.unwrap();
             }
             world.count(leader).await;
         }
         let status = world.raft(leader).status();
-        assert!(status.last_log > Some(100_000) && status.purged > Some(80_000), "{status:?}");
+        assert!(status.last_log > Some(5000) && status.purged > Some(3500), "{status:?}");
         world.start(behind).await;
         world.same(50).await;
         assert!(world.seen(behind).installed >= 1);

@@ -289,7 +289,7 @@ pub(super) fn member(node: NodeId) -> Member {
 /// Runs a test in virtual time.
 pub(super) fn run(test: impl AsyncFnOnce()) {
     let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_all().start_paused(true).build().unwrap();
+    let runtime = builder.enable_time().start_paused(true).build().unwrap();
     LocalSet::new().block_on(&runtime, test());
 }
 
@@ -340,7 +340,11 @@ impl World {
             loop {
                 let writing = busy.0.borrow().running.values().any(|raft| raft.0.log.is_writing());
                 match writing {
-                    true => tokio::task::yield_now().await,
+                    true => {
+                        // The log's thread may need this processor.
+                        std::thread::park_timeout(Duration::from_micros(20));
+                        tokio::task::yield_now().await;
+                    }
                     false => sleep(Duration::from_millis(1)).await,
                 }
             }
