@@ -1,4 +1,4 @@
-//! The status of the Raft group, and changes of its membership and leadership.
+//! The status of the Raft group, and changes of its membership.
 //!
 //! Runs on the control core. Only the leader can make changes;
 //! on other nodes they fail with an error that names the leader.
@@ -10,15 +10,12 @@ use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use openraft::{ChangeMembers, Instant as _};
-use tokio::time::Instant;
 
 use super::Raft;
 use super::types::{DiskId, Member, TypeConfig, node_id, raft_id};
 
 /// Maximum number of log entries that a learner may lack when it becomes a voter.
 const PROMOTE_LAG_MAX: u64 = 1000;
-/// Polling interval while waiting for a new leader.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// Why a change of the Raft group failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -36,9 +33,12 @@ pub enum AdminError {
     /// This node cannot form a new cluster, because it is already in one.
     #[error("there is a cluster already")]
     Initialized,
-    /// The node is not a member or, in a leadership transfer, not a voter.
+    /// The node is not a member.
     #[error("node {0} is not a member of the cluster")]
     UnknownNode(NodeId),
+    /// The target of a leadership transfer is a member, but does not vote.
+    #[error("node {0} is a learner: only a voter can become the metadata leader")]
+    NotVoter(NodeId),
     /// The cluster has a member with this node id and another disk.
     #[error(
         "the disk of node {node} was replaced: if the old disk is lost, run \
@@ -117,10 +117,6 @@ pub struct Status {
     pub purged: Option<u64>,
 }
 
-fn ended(error: openraft::errors::Fatal<TypeConfig>) -> AdminError {
-    AdminError::Ended(error.to_string())
-}
-
 impl AdminError {
     pub(super) fn of_write(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Self {
         match error {
@@ -161,6 +157,7 @@ impl Raft {
         if self.status().members.get(&node) == Some(&member) {
             return Ok(());
         }
+        self.0.shared.wait_for_transfer().await;
         self.0.group.add_learner(id, member, false).await.map(drop).map_err(AdminError::of_write)
     }
 
@@ -229,59 +226,8 @@ impl Raft {
     }
 
     async fn change(&self, change: ChangeMembers<u64, Member>, retain: bool) -> Result<(), AdminError> {
+        self.0.shared.wait_for_transfer().await;
         self.0.group.change_membership(change, retain).await.map(drop).map_err(AdminError::of_write)
-    }
-
-    /// Transfers leadership to the voter `to`, and waits until it leads.
-    ///
-    /// openraft steps down for good when it requests the transfer: if the voter does not take over, there is no leader
-    /// until the next election. So no transfer is started to an unresponsive or lagging voter.
-    ///
-    /// # Errors
-    /// When this node does not lead, `to` is not a voter or not ready, or it does not take over within `deadline`.
-    pub async fn transfer_leader(&self, to: NodeId, deadline: Duration) -> Result<(), AdminError> {
-        let status = self.leading_status()?;
-        if !status.voters.contains(&to) {
-            return Err(AdminError::UnknownNode(to));
-        }
-        if to == self.0.node {
-            return Ok(());
-        }
-        let is_ready = tokio::time::timeout(self.0.patience, self.wait_until_ready(to, status.last_log));
-        is_ready.await.map_err(|_| AdminError::NotReady(to))??;
-        let asked = Instant::now();
-        self.0.group.trigger().transfer_leader(raft_id(to)).await.map_err(ended)?;
-        let transferred = async {
-            // If this node's disk is too full to store the new term,
-            // this node hears the new leader but cannot follow it.
-            let leads = |status: Status| {
-                let spoke =
-                    status.predecessor.is_some_and(|(node, ago)| node == to && ago <= asked.elapsed());
-                spoke || status.leader == Some(to)
-            };
-            while !leads(self.status()) {
-                tokio::time::sleep(LOOK_AGAIN).await;
-            }
-        };
-        let in_time = tokio::time::timeout(deadline, transferred).await;
-        in_time.map_err(|_| AdminError::NotTransferred(to))
-    }
-
-    /// Waits until `node` has answered a message that was sent after this call began, and has the log up to `last`.
-    async fn wait_until_ready(&self, node: NodeId, last: Option<u64>) -> Result<(), AdminError> {
-        let asked = Instant::now();
-        let mut metrics = self.0.group.metrics();
-        self.0.group.trigger().heartbeat().await.map_err(ended)?;
-        loop {
-            drop(metrics.borrow_and_update());
-            let status = self.status();
-            let answered = status.silent.get(&node).is_some_and(|silent| *silent <= asked.elapsed());
-            let matched = status.progress.get(&node).and_then(|progress| progress.matched);
-            if answered && matched >= last {
-                return Ok(());
-            }
-            metrics.changed().await.map_err(|_| AdminError::Ended("its tasks have ended".into()))?;
-        }
     }
 
     /// Whether a change that `node` proposed was ever applied, even if `node` is no longer a member.
@@ -294,7 +240,7 @@ impl Raft {
         self.0.log.is_full()
     }
 
-    fn leading_status(&self) -> Result<Status, AdminError> {
+    pub(super) fn leading_status(&self) -> Result<Status, AdminError> {
         let status = self.status();
         match status.leader == Some(self.0.node) {
             true => Ok(status),

@@ -25,6 +25,7 @@ mod serve;
 mod snapshot;
 mod state;
 mod store;
+mod transfer;
 pub mod types;
 mod watch;
 pub mod wire;
@@ -312,8 +313,9 @@ pub struct Raft(Rc<Inner>);
 struct Inner {
     node: NodeId,
     heartbeat: Duration,
-    /// How long a leadership transfer waits for the voter to show that it is ready: the maximum election timeout.
+    /// How long a leadership transfer waits for the voter in each of its steps: the maximum election timeout.
     patience: Duration,
+    request_transfer: transfer::Request,
     group: Group,
     log: LogReader,
     shared: Rc<Shared>,
@@ -402,6 +404,7 @@ impl Raft {
             working: Cell::new(None),
         };
         let (asks, asked) = mpsc::channel(PROPOSALS_MAX);
+        let request_transfer = transfer::request_over(net.clone(), config.election_max);
         let proposer = Proposer {
             node: config.node,
             group: group.clone(),
@@ -427,6 +430,7 @@ impl Raft {
             node: config.node,
             heartbeat: config.heartbeat,
             patience: config.election_max,
+            request_transfer,
             group,
             log: reader,
             shared,
@@ -505,6 +509,7 @@ impl Raft {
     /// # Errors
     /// When this node does not lead.
     pub async fn probe(&self, bytes: Bytes) -> Result<(), AdminError> {
+        self.0.shared.wait_for_transfer().await;
         self.0.group.client_write(Payload::Probe(bytes)).await.map(drop).map_err(AdminError::of_write)
     }
 

@@ -130,6 +130,7 @@ impl<N: Network> Proposer<N> {
     }
 
     async fn attempt(&self, payload: &Payload) -> Attempt {
+        self.shared.wait_for_transfer().await;
         let leader = self.group.metrics().borrow_watched().current_leader.and_then(node_id);
         let answer = match leader {
             None => return Attempt::NotTaken("no leader of the metadata is known".into()),

@@ -254,6 +254,7 @@ impl Server {
     }
 
     async fn on_propose(&self, from: NodeId, payload: Payload) -> ProposeAnswer {
+        self.shared.wait_for_transfer().await;
         if self.log.is_full() {
             return ProposeAnswer::NotTaken("the leader's disk is full".into());
         }

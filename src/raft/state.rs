@@ -48,6 +48,8 @@ pub(super) struct Shared {
     pub own_applied: Notify,
     /// Signals that a snapshot is due because of [`SNAPSHOT_BYTES`].
     pub snapshot_due: Notify,
+    /// Locked while a leadership transfer holds new log entries back.
+    pub transfer: Mutex<()>,
     /// The current snapshot. It is locked while another snapshot replaces it.
     current: Mutex<Option<WholeSnapshot>>,
 }
@@ -60,6 +62,14 @@ pub(super) struct Own {
 }
 
 impl Shared {
+    /// Waits for a leadership transfer in progress. Call this before each write to the log, because the transfer's
+    /// target loses its election if it lacks an entry.
+    pub(super) async fn wait_for_transfer(&self) {
+        if self.transfer.try_lock().is_err() {
+            drop(self.transfer.lock().await);
+        }
+    }
+
     /// Reports `error` to the control loop, which stops the node. Returns it as an I/O error for openraft.
     pub(super) async fn refuse(&self, error: RaftError) -> io::Error {
         let why = io::Error::other(error.to_string());
@@ -86,6 +96,7 @@ impl Shared {
             own: RefCell::new(None),
             own_applied: Notify::new(),
             snapshot_due: Notify::new(),
+            transfer: Mutex::new(()),
             current: Mutex::new(current),
         }
     }

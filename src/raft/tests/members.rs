@@ -56,6 +56,44 @@ fn a_transfer_to_a_node_that_does_not_answer_leaves_the_leader_alone() {
 }
 
 #[test]
+fn a_transfer_whose_target_dies_after_the_probe_leaves_the_leader_in_its_term() {
+    run(async || {
+        let mut world = World::of_three(17).await;
+        let leader = world.leader().await;
+        world.commit(leader, &register()).await;
+        let (raft, target) = (world.raft(leader).clone(), world.follower(leader));
+        let term = raft.status().term;
+        world.hub.0.borrow_mut().lost_at_transfer = Some(target);
+        let (transferred, ()) = tokio::join!(raft.transfer_leader(target, Duration::from_secs(5)), async {
+            world.until("the request", |world| world.hub.0.borrow().lost_at_transfer.is_none()).await;
+            timeout(Duration::from_secs(2), world.count(leader)).await.expect("changes wait only briefly");
+        });
+        assert_eq!(transferred, Err(AdminError::NotTransferred(target)));
+        assert_eq!((raft.status().term, raft.status().leader), (term, Some(leader)));
+        world.end().await;
+    });
+}
+
+#[test]
+fn a_transfer_among_proposals_takes_one_term_and_loses_none() {
+    run(async || {
+        let mut world = World::of_three(18).await;
+        world.commit(A, &register()).await;
+        for round in 1..=4 {
+            let leader = world.leader().await;
+            let (term, to) = (world.raft(leader).status().term, world.follower(leader));
+            for node in [A, B, C].repeat(10) {
+                world.give(node, &take_one());
+            }
+            world.raft(leader).transfer_leader(to, Duration::from_secs(5)).await.unwrap();
+            world.same(30 * round).await;
+            assert_eq!((world.leader().await, world.raft(to).status().term), (to, term + 1));
+        }
+        world.end().await;
+    });
+}
+
+#[test]
 fn a_node_whose_disk_is_full_ends_when_it_is_told_to() {
     run(async || {
         let mut world = World::of_three(16).await;
@@ -92,6 +130,8 @@ fn members_come_and_go() {
         assert_eq!(refused, AdminError::DiskReplaced { node: D });
         assert!(refused.to_string().contains("highwater cluster replace"));
         world.count(D).await;
+        let refused = world.raft(leader).transfer_leader(D, STUCK).await.unwrap_err();
+        assert_eq!(refused.to_string(), "node 4 is a learner: only a voter can become the metadata leader");
         world.raft(leader).promote(D).await.unwrap();
         assert_eq!(world.raft(leader).status().voters, BTreeSet::from([A, B, C, D]));
         world.raft(leader).demote(follower).await.unwrap();

@@ -99,6 +99,8 @@ pub(super) struct HubState {
     pub lost_answers: u32,
     /// Whether the next answer to a snapshot chunk is lost.
     pub loses_chunk: bool,
+    /// The node that is cut off from all others as soon as a leadership transfer is requested.
+    pub lost_at_transfer: Option<NodeId>,
     pub delay_ms_max: u64,
     /// Time when the last message from one node to another arrives,
     /// for each class. Messages of one class keep their order.
@@ -142,6 +144,9 @@ impl Network for Line {
         };
         let (goes, arrival) = {
             let mut hub = self.hub.0.borrow_mut();
+            if let Some(lost) = hub.lost_at_transfer.take_if(|_| kind == TRANSFER_LEADER) {
+                hub.cut.extend([A, B, C].into_iter().flat_map(|other| [(lost, other), (other, lost)]));
+            }
             (!hub.loses(self.me, to), hub.arrival(self.me, to, class))
         };
         if !goes {
@@ -331,6 +336,7 @@ impl World {
             lost: 0,
             lost_answers: 0,
             loses_chunk: false,
+            lost_at_transfer: None,
             delay_ms_max: 3,
             arrives: BTreeMap::new(),
             random: Xoshiro256PlusPlus::seed_from_u64(seed),

@@ -1,0 +1,121 @@
+//! Transfers the Raft leadership to another voter (Ongaro's dissertation, section 3.10).
+//!
+//! Runs on the control core. openraft's own trigger must not be used: it ends the leader's heartbeats and writes for
+//! the rest of the term, even if the target never takes over. Here the leader sends the same request itself, holds new
+//! entries back for a bounded time, and leads until it hears of a higher term.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use highwater_shards::ids::NodeId;
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::TransferLeaderRequest;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::types::{TypeConfig, raft_id};
+use super::wire::{self, TRANSFER_LEADER};
+use super::{AdminError, Raft};
+use crate::net::{CallError, Class, Network};
+
+/// Polling interval while waiting for a new leader.
+const LOOK_AGAIN: Duration = Duration::from_millis(10);
+
+type Body = TransferLeaderRequest<TypeConfig>;
+
+/// Asks a node to start an election at once.
+pub(super) type Request = Box<dyn Fn(NodeId, &Body) -> LocalBoxFuture<'static, Result<Bytes, CallError>>>;
+
+pub(super) fn request_over(net: impl Network, deadline: Duration) -> Request {
+    Box::new(move |to, body| {
+        let (net, body) = (net.clone(), wire::encode(TRANSFER_LEADER, body));
+        Box::pin(async move { net.call(to, Class::Urgent, TRANSFER_LEADER, body, deadline).await })
+    })
+}
+
+impl Raft {
+    /// Transfers leadership to the voter `to`, and waits until it leads.
+    ///
+    /// If the voter starts no election, this node stays the leader. Proposals are delayed by at most two maximum
+    /// election timeouts.
+    ///
+    /// # Errors
+    /// When this node does not lead, `to` is not a voter or not ready, or it does not take over within `deadline`.
+    pub async fn transfer_leader(&self, to: NodeId, deadline: Duration) -> Result<(), AdminError> {
+        let status = self.leading_status()?;
+        if status.learners.contains(&to) {
+            return Err(AdminError::NotVoter(to));
+        }
+        if !status.voters.contains(&to) {
+            return Err(AdminError::UnknownNode(to));
+        }
+        if to == self.0.node {
+            return Ok(());
+        }
+        let (patience, not_ready) = (self.0.patience, |_| AdminError::NotReady(to));
+        // Proposals go on during this first probe, so a dead or lagging voter does not delay them.
+        timeout(patience, self.wait_until_ready(to, status.last_log)).await.map_err(not_ready)??;
+        let hold = self.0.shared.transfer.lock().await;
+        timeout(patience, self.wait_until_ready(to, None)).await.map_err(not_ready)??;
+        let asked = Instant::now();
+        let transferred = async {
+            let first_try = async {
+                self.request_election(to).await?;
+                self.wait_until_leads(to, asked).await;
+                Ok(())
+            };
+            if let Ok(outcome) = timeout(patience, first_try).await {
+                return outcome;
+            }
+            drop(hold);
+            self.wait_until_leads(to, asked).await;
+            Ok(())
+        };
+        timeout(deadline, transferred).await.map_err(|_| AdminError::NotTransferred(to))?
+    }
+
+    /// Waits until `node` has answered a message that was sent after this call began, and has the log up to `last`.
+    /// `None` means the whole log, including entries that are appended meanwhile.
+    async fn wait_until_ready(&self, node: NodeId, last: Option<u64>) -> Result<(), AdminError> {
+        let asked = Instant::now();
+        let mut metrics = self.0.group.metrics();
+        self.0.group.trigger().heartbeat().await.map_err(|error| AdminError::Ended(error.to_string()))?;
+        loop {
+            drop(metrics.borrow_and_update());
+            let status = self.leading_status()?;
+            let answered = status.silent.get(&node).is_some_and(|silent| *silent <= asked.elapsed());
+            let matched = status.progress.get(&node).and_then(|progress| progress.matched);
+            if answered && matched >= last.or(status.last_log) {
+                return Ok(());
+            }
+            metrics.changed().await.map_err(|_| AdminError::Ended("its tasks have ended".into()))?;
+        }
+    }
+
+    /// Asks `to` to start an election. Fails only if `to` declines, because an unanswered request may have arrived.
+    async fn request_election(&self, to: NodeId) -> Result<(), AdminError> {
+        let body = {
+            let metrics = self.0.group.metrics();
+            let metrics = metrics.borrow_watched();
+            let matched = metrics.replication.as_ref().and_then(|all| *all.get(&raft_id(to))?);
+            Body::new(metrics.vote, raft_id(to), matched)
+        };
+        let answer = (self.0.request_transfer)(to, &body).await;
+        match answer.map(|bytes| wire::decode_answer::<Body>(TRANSFER_LEADER, &bytes)) {
+            Ok(Ok(Err(_))) => Err(AdminError::NotReady(to)),
+            _ => Ok(()),
+        }
+    }
+
+    async fn wait_until_leads(&self, to: NodeId, asked: Instant) {
+        loop {
+            let status = self.status();
+            // If this node's disk is too full to store the new term, it hears the new leader but cannot follow it.
+            let spoke = status.predecessor.is_some_and(|(node, ago)| node == to && ago <= asked.elapsed());
+            if spoke || status.leader == Some(to) {
+                return;
+            }
+            sleep(LOOK_AGAIN).await;
+        }
+    }
+}
