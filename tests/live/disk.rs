@@ -293,6 +293,11 @@ fn a_dying_disk_stops_the_node_with_a_message_and_loses_nothing_acked() {
     drop(node);
 
     disk.unmount();
+    // Another process may still have the dead file system in a copy of the mount namespace, as `ip -n` makes one.
+    // Mounting the same file would then return that file system, so a copy of the file is mounted.
+    let copy = disk.image.with_extension("copy");
+    run(Command::new("cp").arg(&disk.image).arg(&copy)).unwrap();
+    fs::rename(copy, &disk.image).unwrap();
     disk.mount_again().unwrap();
     let node = home.start();
     check_held(&node, acked);
