@@ -57,6 +57,12 @@ def kafka_versions(port):
     return [struct.unpack(">hhh", body[10 + 6 * n : 16 + 6 * n]) for n in range(count)]
 
 
+def metrics(node):
+    """The name and type of each metric that the node serves."""
+    text = urllib.request.urlopen(f"http://127.0.0.1:{node.admin}/metrics").read().decode()
+    return set(re.findall(r"^# TYPE (\S+ \S+)", text, re.MULTILINE))
+
+
 def done(futures):
     for future in futures.values():
         future.result(PATIENCE_S)
@@ -107,6 +113,9 @@ def folder(binary, name, peers, is_killed, out):
                         node.stop()
                     for node in nodes:
                         node.start()
+            if peers:
+                more = set().union(*map(metrics, nodes)) - set((out / "metrics.txt").read_text().splitlines())
+                (out / "cluster-metrics.txt").write_text("\n".join(sorted(more)) + "\n")
         finally:
             for node in nodes:
                 node.process.kill() if is_killed else node.process.terminate()
@@ -130,9 +139,7 @@ def main():
             admin = AdminClient({"bootstrap.servers": f"127.0.0.1:{node.client}"})
             done(admin.create_topics([NewTopic("one", 1)]))
             produce(f"127.0.0.1:{node.client}", "one", [(0, None, "record")])
-            metrics = urllib.request.urlopen(f"http://127.0.0.1:{node.admin}/metrics").read().decode()
-            names = sorted(set(re.findall(r"^# TYPE (\S+ \S+)", metrics, re.MULTILINE)))
-            (out / "metrics.txt").write_text("\n".join(names) + "\n")
+            (out / "metrics.txt").write_text("\n".join(sorted(metrics(node))) + "\n")
             versions = "".join(f"{key} {low} {high}\n" for key, low, high in kafka_versions(node.client))
             (out / "kafka.txt").write_text(versions)
         finally:

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kafka_protocol::messages::ApiVersionsRequest;
 
 use super::{RELEASES, lines, noted};
-use crate::cluster::highwater;
+use crate::cluster::{Fleet, highwater, wait_for_leader};
 use crate::node::{Home, http_get};
 use crate::records::{Producer, batch};
 use crate::wire::{Conn, NONE};
@@ -61,6 +61,31 @@ fn routes_metrics_and_kafka_versions_of_a_release_are_still_served() {
                 api.api_key == numbers[0] && api.min_version <= numbers[1] && api.max_version >= numbers[2]
             });
             assert!(serves, "{release}: API {} in versions {} to {}", numbers[0], numbers[1], numbers[2]);
+        }
+    }
+}
+
+#[test]
+fn routes_and_metrics_of_a_released_cluster_are_still_served() {
+    let fleet = Fleet::new("cluster-surface", 2);
+    let _nodes = fleet.start();
+    wait_for_leader(&fleet.homes.iter().collect::<Vec<_>>());
+    let status = |route: &str| http_get(fleet.homes[0].admin, route).unwrap().0;
+    assert_eq!(status("/cluster/none"), 404);
+    for (folder, routes) in
+        [("cluster", ["join", "remove", "transfer-leader"]), ("members/keys", ["install", "use", "remove"])]
+    {
+        assert_eq!(
+            routes.map(|route| status(&format!("/{folder}/{route}"))),
+            [405; 3],
+            "they take only POST"
+        );
+    }
+    let metrics: String =
+        fleet.homes.iter().map(|home| http_get(home.admin, "/metrics").unwrap().1).collect();
+    for release in RELEASES {
+        for metric in lines(release, "cluster-metrics.txt") {
+            assert!(metrics.contains(&format!("# TYPE {metric}\n")), "{release}: {metric} is gone");
         }
     }
 }
