@@ -40,13 +40,19 @@ impl Write {
         match self {
             Self::Data { at, data } => {
                 if bytes.len() < at + data.len() {
-                    bytes.resize(at + data.len(), 0);
+                    resize(bytes, at + data.len());
                 }
                 bytes[*at..at + data.len()].copy_from_slice(data);
             }
-            Self::Len(len) => bytes.resize(*len, 0),
+            Self::Len(len) => resize(bytes, *len),
         }
     }
+}
+
+/// Truncates `bytes` or pads it with zeros. `Vec::resize` writes byte by byte in a build without optimisation.
+pub(crate) fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.extend_from_slice(&vec![0; len - bytes.len()]);
 }
 
 impl CrashDisk {
@@ -136,8 +142,9 @@ impl StorageBackend for CrashDisk {
             return Err(kind.into());
         }
         if !state.dead {
-            state.synced = state.current.clone();
-            state.unsynced.clear();
+            for write in std::mem::take(&mut state.unsynced) {
+                write.apply(&mut state.synced);
+            }
             state.syncs += 1;
         }
         Ok(())

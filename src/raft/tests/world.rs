@@ -27,6 +27,7 @@ use super::super::host::{Backend, File, Folder};
 use super::super::*;
 use crate::metadata::command::RegisterNode;
 use crate::net::{CallError, Class};
+use crate::store::crash_disk::resize;
 
 /// Time limit of a scenario. None takes this long in virtual time unless something is stuck.
 pub(super) const STUCK: Duration = Duration::from_secs(120);
@@ -63,7 +64,7 @@ impl StorageBackend for MemoryDisk {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.write().unwrap().resize(usize::try_from(len).unwrap(), 0);
+        resize(&mut self.0.write().unwrap(), usize::try_from(len).unwrap());
         Ok(())
     }
 
@@ -75,7 +76,7 @@ impl StorageBackend for MemoryDisk {
         let at = usize::try_from(offset).unwrap();
         let mut file = self.0.write().unwrap();
         let end = file.len().max(at + data.len());
-        file.resize(end, 0);
+        resize(&mut file, end);
         file[at..at + data.len()].copy_from_slice(data);
         Ok(())
     }
