@@ -11,6 +11,7 @@ pub use highwater_shards::ids::RegistrationEpoch;
 use highwater_shards::ids::{
     LeaderEpoch, NodeId, PartitionEpoch, PartitionId, PartitionIndex, ProducerId, Revision, ShardId, TopicId,
 };
+use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
@@ -300,6 +301,28 @@ impl Image {
         self.names.values().filter_map(|id| self.topics.get(id))
     }
 
+    /// Returns the topics that are new or different since `old`. It skips the memory that both images share.
+    pub fn topics_changed_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = &'a Arc<Topic>> {
+        old.topics.diff(&self.topics).filter_map(|item| match item {
+            DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } => Some(topic),
+            DiffItem::Remove(..) => None,
+        })
+    }
+
+    /// Whether the image has the same replicated metadata as `other`, given that `before` holds a
+    /// predecessor of each and that those had. Only the topics that changed since then are compared.
+    pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
+        let rest = |image: &Self| Self {
+            topics: OrdMap::new(),
+            names: OrdMap::new(),
+            local_shards: OrdMap::new(),
+            ..image.clone()
+        };
+        before.0.topics.diff(&self.topics).eq(before.1.topics.diff(&other.topics))
+            && before.0.names.diff(&self.names).eq(before.1.names.diff(&other.names))
+            && rest(self) == rest(other)
+    }
+
     /// Returns the number of topics, including internal topics.
     pub fn topic_count(&self) -> usize {
         self.topics.len()
@@ -529,6 +552,27 @@ mod tests {
         assert_eq!(image.topic_like("ab"), None);
         image.remove_topic(TopicId(1));
         assert_eq!(image.topic_like("a_b"), None);
+    }
+
+    #[test]
+    fn a_difference_in_any_topic_is_seen_among_shared_ones() {
+        let many = || {
+            let mut image = Image::default();
+            (0..300).for_each(|id| image.put_topic(topic(id, &format!("t{id}"), 1)));
+            image
+        };
+        let before = (&many(), &many());
+        for id in (0..300).map(TopicId) {
+            let (mut one, mut other) = (before.0.clone(), before.1.clone());
+            let config = BTreeMap::from([("retention.ms".to_owned(), "1".to_owned())]);
+            one.put_topic_config(id, config.clone());
+            assert!(one.topics_changed_since(before.0).map(|topic| topic.id).eq([id]));
+            assert!(!one.still_agrees_with(&other, before));
+            other.put_topic_config(id, config);
+            assert!(one.still_agrees_with(&other, before));
+            other.controller_term += 1;
+            assert!(!one.still_agrees_with(&other, before));
+        }
     }
 
     #[test]

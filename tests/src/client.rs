@@ -23,6 +23,8 @@ use crate::rng::Rng;
 use crate::shadow::Boot;
 use crate::wire::{Call, Said, Wire};
 
+/// Pause of a client that will send nothing more and waits for no answer.
+const IDLE: Duration = Duration::from_millis(200);
 /// Maximum number of calls that a client sends in one turn.
 const CALLS_MAX: u32 = 8;
 
@@ -148,6 +150,14 @@ impl Client {
         }
     }
 
+    fn is_retired(&self, scene: &Scene<'_>) -> bool {
+        match &self.role {
+            Role::Producer(p) => p.is_done(),
+            Role::Consumer(_) => scene.healing,
+            Role::Auditor(_) => false,
+        }
+    }
+
     pub fn conn(&self, node: usize) -> Option<ConnId> {
         self.links.get(&node).map(|l| l.conn)
     }
@@ -203,6 +213,7 @@ impl Client {
             };
             let (node, call, uids) = match next {
                 Move::Call(node, call, uids) => (node, call, uids),
+                Move::Rest(_) if open == 0 && self.is_retired(scene) => return Ok(IDLE),
                 Move::Rest(time) => return Ok(time),
             };
             let Some(link) = self.links.get_mut(&node) else {

@@ -89,6 +89,11 @@ pub trait Plane<W: Wire>: Sized + 'static {
         None
     }
 
+    /// Whether [`Self::partitions`] or [`Self::truth`] may have changed since the last call.
+    fn take_changed(&mut self) -> bool {
+        true
+    }
+
     /// Whether every replica is in sync, on nodes that serve.
     fn is_whole(&self) -> bool {
         true

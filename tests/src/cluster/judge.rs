@@ -1,7 +1,9 @@
 //! Checks the invariants of a cluster against what clients heard and what the
 //! replicas hold. Each invariant has a checker in [`crate::checkers`].
 
-use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, Revision, ShardId};
+use std::collections::BTreeMap;
+
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::Assignment;
 use highwater_shards::shard::ReplicaLook;
 use highwater_shards::time::Instant;
@@ -37,12 +39,24 @@ pub struct ClusterCheckers {
     truncations: Truncations,
     /// The committed assignment of each partition.
     truth: Truth,
+    /// The replicas that have passed since their partition's assignment or committed end last changed.
+    passed: BTreeMap<PartitionId, Vec<Passed>>,
     /// Metadata revisions that the shards of each node applied.
     applied: Vec<Revisions>,
     shrinks: u64,
     expansions: u64,
     follower_reads: u64,
     story: Option<Vec<String>>,
+}
+
+/// Everything that the checkers read of a replica. The same state would pass again.
+#[derive(Debug)]
+struct Passed {
+    node: NodeId,
+    life: u32,
+    look: ReplicaLook,
+    /// The offset of the last committed record, and the leader epoch that the replica has there.
+    last: Option<(Offset, Option<LeaderEpoch>)>,
 }
 
 impl ClusterCheckers {
@@ -174,6 +188,13 @@ impl Judge for ClusterCheckers {
         epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
     ) -> Verdict {
         let node = node_id(node);
+        let passed = self.passed.entry(partition).or_default();
+        if let Some(before) = passed.iter().find(|before| before.node == node)
+            && (before.life, before.look) == (life, *look)
+            && before.last.is_none_or(|(at, epoch)| epoch_of(at) == epoch)
+        {
+            return Ok(());
+        }
         let Some(truth) = self.truth.get(&partition) else { return Ok(()) };
         let ReplicaLook { leads, log_start, high_watermark, log_end, flushed_end } = *look;
         let committed = self.watermarks.committed(partition);
@@ -190,10 +211,12 @@ impl Judge for ClusterCheckers {
             }
         }
         self.maximal_isr.check(truth, self.watermarks.committed(partition))?;
-        match self.agreement.end(partition).filter(|end| *end > log_start) {
-            Some(end) => self.agreement.check(truth, node, epoch_of(Offset(end.0 - 1))),
-            None => Ok(()),
-        }
+        let end = self.agreement.end(partition).filter(|end| *end > log_start);
+        let last = end.map(|end| Offset(end.0 - 1)).map(|at| (at, epoch_of(at)));
+        let has_advanced = leads.is_some() && high_watermark > committed;
+        passed.retain(|before| before.node != node && !has_advanced);
+        passed.push(Passed { node, life, look: *look, last });
+        last.map_or(Ok(()), |(_, epoch)| self.agreement.check(truth, node, epoch))
     }
 
     fn on_truth(&mut self, truth: &Truth) -> Verdict {
@@ -211,6 +234,7 @@ impl Judge for ClusterCheckers {
             self.shrinks += u64::from(now.isr.len() < before);
             self.expansions += u64::from(now.isr.len() > before);
             self.truth.insert(*id, now.clone());
+            self.passed.remove(id);
             self.tell(|| {
                 let Assignment { leader, leader_epoch, partition_epoch, isr, .. } = now;
                 let leader = leader.map_or("nobody".to_owned(), |l| format!("node {l}"));

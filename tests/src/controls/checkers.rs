@@ -21,6 +21,8 @@ use crate::checkers::{Verdict, broken};
 
 #[derive(Debug, Default)]
 pub struct Checkers {
+    /// The last image of each node that was found to follow from the log.
+    images: BTreeMap<NodeId, Image>,
     /// The node that led in each leader epoch of a partition, and the node's incarnation.
     leaders: BTreeMap<(PartitionId, LeaderEpoch), (NodeId, u32)>,
     producers: BTreeSet<ProducerId>,
@@ -33,11 +35,10 @@ pub struct Checkers {
 }
 
 impl Checkers {
-    pub fn image(&self, node: NodeId, image: &Image, oracle: &Oracle) -> Verdict {
-        let entries = usize::try_from(image.revision.0).expect("a run has few entries");
-        let mut plain = image.clone();
-        plain.clear_local_shards();
-        if plain == *oracle.image(entries) {
+    pub fn image(&mut self, node: NodeId, image: &Image, oracle: &Oracle) -> Verdict {
+        let of_log = |image: &Image| oracle.image(usize::try_from(image.revision.0).expect("few entries"));
+        let before = self.images.insert(node, image.clone()).unwrap_or_default();
+        if image.still_agrees_with(of_log(image), (&before, of_log(&before))) {
             return Ok(());
         }
         let what = format!("node {node} has another image at {} than the log makes", image.revision);
@@ -137,9 +138,9 @@ impl Checkers {
     /// Checks at the end of a run that the log agrees with all answers that were given.
     pub fn end(&self, oracle: &Oracle) -> Verdict {
         let mut made: BTreeMap<TopicId, Arc<str>> = BTreeMap::new();
-        for entries in 0..=oracle.len() {
-            let image = oracle.image(entries);
-            made.extend(image.topics().map(|t| (t.id, t.name.clone())));
+        for entries in 1..=oracle.len() {
+            let changed = oracle.image(entries).topics_changed_since(oracle.image(entries - 1));
+            made.extend(changed.map(|t| (t.id, t.name.clone())));
         }
         for (name, id) in &self.created {
             if made.get(id).is_none_or(|made| **made != **name) {

@@ -29,6 +29,8 @@ pub struct Host {
     pub stopping: bool,
     /// Number of entries of the metadata log that the node has applied. This survives a restart.
     pub applied: usize,
+    /// Whether the node has applied the whole log, so that the next append has to schedule a delivery.
+    pub awaits_entry: bool,
     /// The shard that owns each of the node's partitions. This survives a restart.
     placements: BTreeMap<PartitionId, ShardId>,
     /// The node's proposal to the metadata log whose outcome is not known yet, if any.
@@ -73,6 +75,7 @@ impl Host {
             ready: false,
             stopping: false,
             applied: 0,
+            awaits_entry: false,
             placements: BTreeMap::new(),
             proposal: None,
             term: 0,
@@ -83,6 +86,7 @@ impl Host {
     /// Starts a new incarnation of the control plane from what the node's disk holds.
     pub fn start(&mut self, oracle: &Oracle, settings: Settings) {
         self.life += 1;
+        self.awaits_entry = false;
         (self.ready, self.stopping, self.proposal, self.term) = (false, false, None, 0);
         let mut image = oracle.image(self.applied).clone();
         for (&partition, &shard) in &self.placements {

@@ -1,6 +1,6 @@
 //! A simulated node: its control plane, and fake shards.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use highwater::metadata::placement::{Placement, Strategy};
 use highwater::metadata::request::Reply;
 use highwater_shards::ids::{NodeId, PartitionId, Revision};
 use highwater_shards::mail::{Assignment, FromControl, PeerNode};
+use highwater_shards::time::Instant;
 
 use super::host::{Host, Settings};
 use super::oracle::Oracle;
@@ -25,6 +26,8 @@ pub type ToShard = FromControl<Arc<Image>, Reply>;
 #[derive(Debug)]
 pub struct Node {
     pub host: Host,
+    /// When the last scheduled timer event is due.
+    pub timer: Option<Instant>,
     pub shards: [FakeShard; SHARDS as usize],
 }
 
@@ -34,20 +37,27 @@ pub struct FakeShard {
     pub told: VecDeque<ToShard>,
     pub revision: Revision,
     /// Assignments of the partitions that the shard owns in this
-    /// incarnation. `held` lists the partitions that it has on its disk.
+    /// incarnation. `held` lists the partitions that it found on its disk.
     pub owned: BTreeMap<PartitionId, Assignment>,
+    /// The owned partitions that this node leads and that have followers.
+    pub followed: BTreeSet<PartitionId>,
     pub nodes: Vec<PeerNode>,
     pub held: Vec<PartitionId>,
 }
 
 impl Node {
     pub fn new(id: NodeId) -> Self {
-        Self { host: Host::new(id), shards: Default::default() }
+        Self { host: Host::new(id), timer: None, shards: Default::default() }
     }
 
     /// Starts a new incarnation of the node from what its disk holds.
     pub fn start(&mut self, oracle: &Oracle, rng: &mut Rng) {
+        self.timer = None;
         for shard in &mut self.shards {
+            if shard.revision > Revision::default() {
+                // Some partitions have records, which the shard finds on its disk.
+                shard.held = shard.owned.keys().copied().filter(|p| p.index.0 % 3 != 1).collect();
+            }
             let held = std::mem::take(&mut shard.held);
             *shard = FakeShard { held, ..FakeShard::default() };
         }

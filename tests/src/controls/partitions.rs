@@ -4,18 +4,24 @@
 //! The commands of one entry are checked one by one, because two valid steps may look invalid together. An example is
 //! a reassignment that completes, and a leader that is fenced right after it. How an image came about does not matter.
 
+use std::sync::Arc;
+
 use highwater::metadata::image::{Image, PartitionState};
-use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 
 use crate::checkers::{Verdict, broken};
 
 /// Checks the metadata image after a command, both alone and against the image before the command.
 pub fn check(old: &Image, new: &Image) -> Verdict {
-    for topic in new.topics_from(TopicId::default()) {
+    // An unchanged partition can only become invalid through a change of the nodes.
+    let none = Image::default();
+    for topic in new.topics_changed_since(if old.nodes == new.nodes { old } else { &none }) {
+        let changed = old.topic_by_id(topic.id).filter(|before| !Arc::ptr_eq(before, topic));
+        let mut before = changed.into_iter().flat_map(|before| &before.partitions);
         for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
             let id = topic.partition_id(index);
             state_holds(id, state, new)?;
-            if let Some(before) = old.partition(id) {
+            if let Some(before) = before.next() {
                 step_holds(id, before, state, new)?;
             }
         }

@@ -14,7 +14,7 @@ use highwater::metadata::request::{
 use highwater_shards::ids::{NodeId, PartitionIndex, ShardId, TopicId};
 use highwater_shards::mail::{FromControl, IsrChange, ToControl};
 use highwater_shards::time::Instant;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::checkers::Checkers;
 use super::host;
@@ -32,6 +32,8 @@ const WORK: Duration = Duration::from_secs(40);
 const HEAL: Duration = Duration::from_secs(60);
 const REST_MAX: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// One of so many seeds has topics that are too large for one entry. Such a run takes ten times as long.
+const STAGING_EVERY: u64 = 16;
 /// Maximum number of events of a run. A run with more is taken for an endless loop.
 const STEPS_MAX: u64 = 2_000_000;
 
@@ -75,6 +77,8 @@ pub struct World {
     /// Open requests by number, each with the index of the node that got it and the node's incarnation.
     asked: BTreeMap<u64, (usize, u32, Request)>,
     asked_next: u64,
+    /// Number of partitions of a large topic.
+    large_partitions: u32,
     checkers: Checkers,
     counts: Counts,
     healing: bool,
@@ -93,6 +97,7 @@ impl World {
             nodes: (1..).take(NODES).map(|id| Node::new(NodeId(id))).collect(),
             asked: BTreeMap::new(),
             asked_next: 0,
+            large_partitions: if seed % STAGING_EVERY == 1 { 2500 } else { 20 },
             checkers: Checkers::default(),
             counts: Counts::default(),
             healing: false,
@@ -147,16 +152,24 @@ impl World {
     }
 
     fn note(&mut self, event: &Event) {
-        // Formatting large entries would take most of a run's time.
-        let words = match event {
-            Event::Arrive { origin, entry } if !self.print => format!("{origin:?} {}", entry.commands.len()),
-            Event::Node(node, _, ForNode::Host(host::Event::Keep(id, changes))) if !self.print => {
-                format!("{node} {id:?} {}", changes.len())
-            }
-            event => format!("{event:?}"),
+        let (kind, node, detail) = match event {
+            Event::Ask => (0, 0, self.asked_next),
+            Event::Fault => (1, 0, 0),
+            Event::Arrive { origin, entry } => (2, origin.0, entry.commands.len() as u64),
+            Event::Start { node } => (3, *node, 0),
+            Event::Node(node, life, event) => match event {
+                ForNode::Host(host::Event::Keep(_, changes)) => (4, *node, changes.len() as u64),
+                ForNode::Host(event) => (5, *node, xxh3_64(format!("{event:?}").as_bytes())),
+                ForNode::ProposeIsr => (6, *node, u64::from(*life)),
+                ForNode::Deliver => (7, *node, u64::from(*life)),
+                ForNode::Shard(shard) => (8, *node, u64::from(shard.0)),
+                ForNode::Timer => (9, *node, u64::from(*life)),
+            },
         };
-        self.hash = xxh3_64_with_seed(words.as_bytes(), self.hash ^ self.now.as_nanos());
+        let numbers = [kind, node as u64, detail].map(u64::to_le_bytes);
+        self.hash = xxh3_64_with_seed(numbers.as_flattened(), self.hash ^ self.now.as_nanos());
         if self.print {
+            let words = format!("{event:?}");
             println!("{} {}", self.now.as_nanos(), words.chars().take(400).collect::<String>());
         }
     }
@@ -190,6 +203,7 @@ impl World {
             ForNode::Deliver => return self.on_deliver(node),
             ForNode::Shard(shard) => return self.on_shard(node, shard),
             ForNode::Timer => {
+                self.nodes[node].timer.take_if(|at| *at <= self.now);
                 let control = self.nodes[node].host.control.as_ref().expect("it is up");
                 control.poll_timeout().filter(|&at| at <= self.now).map(|_| Input::Timeout)
             }
@@ -207,7 +221,9 @@ impl World {
         for output in outputs {
             self.on_output(node, output)?;
         }
-        if let Some(at) = timer {
+        if let Some(at) = timer
+            && self.nodes[node].timer.replace(at) != timer
+        {
             self.queue.push(at.max(self.now), Event::Node(node, life, ForNode::Timer));
         }
         Ok(())
@@ -286,6 +302,10 @@ impl World {
     fn on_deliver(&mut self, node: usize) -> Verdict {
         let (id, life, applied) =
             (self.nodes[node].host.id, self.nodes[node].host.life, self.nodes[node].host.applied);
+        if self.healing && applied == self.oracle.len() {
+            self.nodes[node].host.awaits_entry = true;
+            return Ok(());
+        }
         let pause = if !self.healing && self.rng.chance(5) { 4000 } else { 10 };
         self.after(pause, Event::Node(node, life, ForNode::Deliver));
         if applied < self.oracle.compacted {
@@ -360,14 +380,18 @@ impl World {
                     format!("shard {shard} of node {id} has not heard of node {unknown}, which is in sync");
                 return Err(broken("I7 revisions", what));
             }
+            if assignment.leader == Some(id) && assignment.replicas.len() > 1 {
+                state.followed.insert(assignment.partition);
+            } else {
+                state.followed.remove(&assignment.partition);
+            }
             state.owned.insert(assignment.partition, assignment.clone());
             self.checkers.assigned(id, life, assignment)?;
         }
         for partition in unassign {
             state.owned.remove(&partition);
+            state.followed.remove(&partition);
         }
-        // Some partitions have records, which the shard finds on its disk at the next start.
-        state.held = state.owned.keys().copied().filter(|p| p.index.0 % 3 != 1).collect();
         self.input(node, Input::FromShard { shard, message: ToControl::Applied { revision } })
     }
 
@@ -382,7 +406,7 @@ impl World {
                 |node: NodeId| state.nodes.iter().find(|peer| peer.node == node).map(|peer| peer.epoch);
             let eligible = |node: NodeId| state.nodes.iter().any(|peer| peer.node == node && peer.eligible);
             let mut changes = Vec::new();
-            for assignment in state.owned.values().filter(|a| a.leader == Some(id) && a.replicas.len() > 1) {
+            for assignment in state.followed.iter().map(|partition| &state.owned[partition]) {
                 if !self.healing && !self.rng.chance(200) {
                     continue;
                 }
@@ -447,12 +471,13 @@ impl World {
     }
 
     fn request(&mut self) -> Request {
-        let known: Vec<(TopicId, String, usize)> =
-            self.oracle.newest().topics().map(|t| (t.id, t.name.to_string(), t.partitions.len())).collect();
+        let image = self.oracle.newest().clone();
+        let known = || image.topics_from(TopicId::default());
         let timeout = REQUEST_TIMEOUT;
         match self.rng.below(12) {
-            kind @ 3..=6 if !known.is_empty() => {
-                let (id, name, partitions) = self.rng.pick(&known).clone();
+            kind @ 3..=6 if image.topic_count() > 0 => {
+                let topic = known().nth(self.rng.index(image.topic_count())).expect("within the count");
+                let (id, name, partitions) = (topic.id, topic.name.to_string(), topic.partitions.len());
                 match kind {
                     3 => Request::DeleteTopics { topics: vec![TopicRef::Id(id)], timeout },
                     4 => {
@@ -475,14 +500,9 @@ impl World {
             }
             7 | 8 => Request::NewProducerId,
             10 => {
-                let all: Vec<(String, u32, usize)> = self
-                    .oracle
-                    .newest()
-                    .topics()
+                let all: Vec<(&str, u32, usize)> = known()
                     .flat_map(|t| {
-                        (0..)
-                            .zip(&t.partitions)
-                            .map(|(p, state)| (t.name.to_string(), p, state.replicas.len()))
+                        (0..).zip(&t.partitions).map(|(p, state)| (&*t.name, p, state.replicas.len()))
                     })
                     .filter(|(.., replicas)| *replicas > 1)
                     .collect();
@@ -490,8 +510,11 @@ impl World {
                     return Request::NewProducerId;
                 }
                 let some: Vec<PartitionRef> = (0..3)
-                    .map(|_| self.rng.pick(&all).clone())
-                    .map(|(topic, index, _)| PartitionRef { topic, index: PartitionIndex(index) })
+                    .map(|_| *self.rng.pick(&all))
+                    .map(|(topic, index, _)| PartitionRef {
+                        topic: topic.to_owned(),
+                        index: PartitionIndex(index),
+                    })
                     .collect();
                 if self.rng.chance(300) {
                     let kind = ElectionKind::Preferred;
@@ -516,7 +539,7 @@ impl World {
                 let topic = |world: &mut Self, at: u64| NewTopic {
                     name: format!("t{}-{at}", world.asked_next),
                     partitions: Some(if many {
-                        2500
+                        world.large_partitions
                     } else {
                         1 + u32::try_from(world.rng.below(6)).expect("few")
                     }),
@@ -569,6 +592,11 @@ impl World {
             old = new;
         }
         self.oracle.append(entry, origin, &mut self.counts);
+        for node in 0..NODES {
+            if std::mem::take(&mut self.nodes[node].host.awaits_entry) {
+                self.after(10, Event::Node(node, self.nodes[node].host.life, ForNode::Deliver));
+            }
+        }
         Ok(())
     }
 

@@ -376,22 +376,26 @@ impl<B: Builder> World<B> {
         for (at, event) in self.later.drain(..) {
             self.queue.push(at.max(self.now), Event::Plane(event));
         }
-        for (node, shard, told) in std::mem::take(&mut self.tells) {
+        let mut tells = std::mem::take(&mut self.tells);
+        for (node, shard, told) in tells.drain(..) {
             let life = self.net.node(node).life;
             let at = self.now + self.dice.plane.tailed(&self.config.mail);
             let at = self.host(node, shard).told.arrival(at);
             self.queue.push(at, Event::Shard(node, shard, life, ForShard::Told(told)));
         }
-        if let Some(truth) = self.plane.truth() {
-            self.judge.on_truth(truth)?;
+        self.tells = tells;
+        if self.plane.take_changed() {
+            if let Some(truth) = self.plane.truth() {
+                self.judge.on_truth(truth)?;
+            }
+            self.partitions.clear();
+            self.partitions.extend(self.plane.partitions(&self.config));
         }
         for node in 0..self.config.nodes {
             if self.net.node(node).up && self.plane.has_stopped(node) {
                 self.stopped(node);
             }
         }
-        self.partitions.clear();
-        self.partitions.extend(self.plane.partitions(&self.config));
         Ok(())
     }
 
@@ -461,7 +465,7 @@ impl<B: Builder> World<B> {
 
     fn end_of_phase(&mut self) {
         match self.phase {
-            Phase::Healing if self.unrest().is_none() && self.clients.iter().all(Client::is_done) => {
+            Phase::Healing if self.clients.iter().all(Client::is_done) && self.unrest().is_none() => {
                 self.trace.note(self.now, "the audit begins");
                 self.phase = Phase::Audit;
                 let id = self.clients.len();

@@ -7,7 +7,7 @@ use highwater::control::lease::Standing;
 use highwater::control::liveness::{Heard, Hint, Sign};
 use highwater::metadata::image::Incarnation;
 
-use super::{Event, Planes, to_host};
+use super::{Event, IDLE_STEP, Planes, to_host};
 use crate::checkers::Verdict;
 use crate::cluster::node_id;
 use crate::cluster::plane::Cx;
@@ -45,7 +45,12 @@ impl Planes {
     }
 
     pub(super) fn on_tick(&mut self, cx: &mut Cx<'_>) -> Verdict {
-        cx.later.push((cx.now + self.patience / 3, Event::Tick));
+        self.is_idle = self.is_healing
+            && self.oracle.leader.is_some()
+            && (0..self.members.len()).all(|node| is_reached(node, cx) && !self.members[node].host.stopping)
+            && self.replicas_unrest().is_none()
+            && self.groups.unrest().is_some();
+        cx.later.push((cx.now + if self.is_idle { IDLE_STEP } else { self.patience / 3 }, Event::Tick));
         let Some(leader) = self.oracle.leader else {
             if cx.now >= self.elect_at {
                 self.elect(cx);

@@ -34,12 +34,19 @@ use crate::front::SimWire;
 use crate::plane::{Plane, Truth};
 use crate::world::{self, Upset};
 
+/// Interval of heartbeats and leases in an idle cluster. The session of a dead member may last another 45 s.
+const IDLE_STEP: Duration = Duration::from_secs(1);
+
 #[derive(Debug)]
 pub struct Planes {
     oracle: Oracle,
     counts: Counts,
     members: Vec<Member>,
     truth: Truth,
+    has_changed: bool,
+    is_healing: bool,
+    /// Whether the cluster has recovered, and the run only waits for timeouts of consumer groups.
+    is_idle: bool,
     /// How long followers of the metadata log wait for its leader before they elect another one.
     patience: Duration,
     /// When the leader of the metadata log last reached a majority.
@@ -178,13 +185,20 @@ impl Planes {
         Ok(())
     }
 
-    fn append(&mut self, entry: Entry, origin: Option<Origin>, config: &Config) {
+    fn append(&mut self, entry: Entry, origin: Option<Origin>, cx: &mut Cx<'_>) {
         self.oracle.append(entry, origin, &mut self.counts);
         let image = self.oracle.newest();
-        for topic in image.topics() {
+        for (node, member) in self.members.iter_mut().enumerate() {
+            if std::mem::take(&mut member.host.awaits_entry) {
+                let at = cx.now + cx.rng.between(Duration::ZERO, Duration::from_millis(4));
+                cx.later.push((at, Event::Node(node, member.host.life, ForNode::Deliver)));
+            }
+        }
+        for topic in image.topics_changed_since(self.oracle.image(self.oracle.len() - 1)) {
+            self.has_changed = true;
             for (index, _) in (0..).zip(topic.partitions.iter()) {
                 let id = topic.partition_id(highwater_shards::ids::PartitionIndex(index));
-                if let Some(a) = assignment(image, id, config) {
+                if let Some(a) = assignment(image, id, cx.config) {
                     self.truth.insert(id, a);
                 }
             }
@@ -219,6 +233,10 @@ impl Planes {
                     }
                 }
             }
+            ForNode::AskForLease if self.is_idle => {
+                cx.later.push((cx.now + IDLE_STEP, Event::Node(node, life, ForNode::AskForLease)));
+                Some(Input::Lease { until: cx.net.clock(node, cx.now) + IDLE_STEP + cx.config.session })
+            }
             ForNode::AskForLease => {
                 cx.later.push((cx.now + self.patience, Event::Node(node, life, ForNode::AskForLease)));
                 Some(Input::RenewLease { standing: None })
@@ -232,6 +250,10 @@ impl Planes {
 
     /// Delivers the next entry of the metadata log to the node.
     fn on_deliver(&mut self, node: usize, cx: &mut Cx<'_>) -> Verdict {
+        if self.members[node].host.applied == self.oracle.len() {
+            self.members[node].host.awaits_entry = true;
+            return Ok(());
+        }
         let life = self.members[node].host.life;
         let pause = cx.rng.between(Duration::from_micros(200), Duration::from_millis(6));
         let wait = pause + cx.net.pause_left(node, cx.now);
@@ -285,6 +307,9 @@ impl Plane<SimWire> for Planes {
             counts: Counts::default(),
             members: (0..config.nodes).map(Member::new).collect(),
             truth: Truth::new(),
+            has_changed: false,
+            is_healing: false,
+            is_idle: false,
             // This makes a session about as long as a lease.
             patience: config.session / 5,
             quorum_at: Instant::ZERO,
@@ -391,7 +416,7 @@ impl Plane<SimWire> for Planes {
                     return Ok(());
                 }
                 let fenced = groups::Fenced::of(&entry, self.oracle.newest());
-                self.append(entry, Some(origin), cx.config);
+                self.append(entry, Some(origin), cx);
                 fenced.check(self.oracle.newest())
             }
             Event::Asked { node, life, asking, asked } => {
@@ -451,6 +476,14 @@ impl Plane<SimWire> for Planes {
 
     fn truth(&self) -> Option<&Truth> {
         Some(&self.truth)
+    }
+
+    fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    fn heal(&mut self, _: &mut Cx<'_>) {
+        self.is_healing = true;
     }
 
     fn is_whole(&self) -> bool {

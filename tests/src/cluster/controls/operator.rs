@@ -22,7 +22,7 @@ impl Planes {
         }
         if cx.config.groups {
             let commands = vec![Command::SetFeatureLevel(FeatureLevel::GROUPS)];
-            self.append(Entry { commands }, None, cx.config);
+            self.append(Entry { commands }, None, cx);
         }
         for (at, made) in (1..).zip(&cx.config.topics) {
             let is_of_groups = cx.config.groups && at == cx.config.topics.len() as u128;
@@ -46,7 +46,7 @@ impl Planes {
                 automatic: false,
             };
             let entry = Entry { commands: vec![Command::CreateTopics(vec![topic])] };
-            self.append(entry, None, cx.config);
+            self.append(entry, None, cx);
         }
     }
 
@@ -80,7 +80,7 @@ impl Planes {
                 prefer_another(id, now, by)
             }
         };
-        self.append(Entry { commands }, None, cx.config);
+        self.append(Entry { commands }, None, cx);
     }
 
     /// Makes the node of each pair the leader of the pair's partition, if the node is in sync.
@@ -92,7 +92,7 @@ impl Planes {
         });
         let commands: Vec<_> = commands.collect();
         if !commands.is_empty() {
-            self.append(Entry { commands }, None, cx.config);
+            self.append(Entry { commands }, None, cx);
         }
     }
 }
