@@ -62,6 +62,7 @@ pub struct Settings {
     pub seed: u64,
     pub shards: u16,
     pub lease: Times,
+    pub first_rebalance_delay: Duration,
     pub placement: Placement,
     pub feature_level: FeatureLevel,
 }
@@ -108,7 +109,7 @@ impl Host {
             shards: settings.shards,
             defaults: TopicDefaults::default(),
             lease: settings.lease,
-            first_rebalance_delay: Duration::from_secs(3),
+            first_rebalance_delay: settings.first_rebalance_delay,
             placement: settings.placement,
             seed,
         };

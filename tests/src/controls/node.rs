@@ -64,6 +64,7 @@ impl Node {
         let settings = Settings {
             seed: rng.draw(),
             shards: SHARDS,
+            first_rebalance_delay: Duration::from_secs(3),
             lease: Times::of(Duration::from_secs(1)),
             placement: Placement { strategy: *rng.pick(&STRATEGIES), ..Placement::default() },
             feature_level: RegisterNode::default().feature_level,

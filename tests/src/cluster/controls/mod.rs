@@ -168,6 +168,8 @@ impl Planes {
             }
             Output::LocalReply { id, reply } => {
                 if let Reply::Group(reply) = reply {
+                    cx.judge.tell(|| format!("node {} answers {id:?}: {reply:?}", node_id(node)));
+                    self.groups.witness.on_reply(cx.now, id, &reply)?;
                     cx.later.push((soon, Event::Group(groups::Event::Hear { id, reply })));
                 }
             }
@@ -188,6 +190,7 @@ impl Planes {
     fn append(&mut self, entry: Entry, origin: Option<Origin>, cx: &mut Cx<'_>) {
         self.oracle.append(entry, origin, &mut self.counts);
         let image = self.oracle.newest();
+        self.groups.witness.on_image(cx.now, image);
         for (node, member) in self.members.iter_mut().enumerate() {
             if std::mem::take(&mut member.host.awaits_entry) {
                 let at = cx.now + cx.rng.between(Duration::ZERO, Duration::from_millis(4));
@@ -334,6 +337,8 @@ impl Plane<SimWire> for Planes {
             shards: cx.config.shards[node],
             lease: Times::of(self.patience),
             placement: Placement::default(),
+            // Few coordinators last for the usual 3 s while there are faults.
+            first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
             feature_level: if cx.config.groups { FeatureLevel::HIGHEST } else { FeatureLevel::FIRST },
         };
         let member = &mut self.members[node];
@@ -434,7 +439,14 @@ impl Plane<SimWire> for Planes {
                 self.groups.turn(member, self.oracle.newest(), cx);
                 Ok(())
             }
-            Event::Group(groups::Event::Ask { node, id, request, .. }) => {
+            Event::Group(groups::Event::Watch(group)) => {
+                self.groups.watch(group, self.oracle.newest(), cx);
+                Ok(())
+            }
+            Event::Group(groups::Event::Ask { node, id, mut request, .. }) => {
+                let image = self.members[node].host.control.as_ref().expect("it is up").image();
+                self.groups.witness.on_request(cx.now, node, image, id, &mut request);
+                cx.judge.tell(|| format!("node {} is asked {id:?}: {request:?}", node_id(node)));
                 self.groups.arrive(id);
                 self.input(node, Input::Local { id, request: Request::Group(request) }, cx)
             }

@@ -22,7 +22,7 @@ pub const REBALANCE: Duration = Duration::from_secs(7);
 /// The protocol that a member speaks with the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Protocol {
-    /// The members compute the assignments, and give up everything in a rebalance.
+    /// The members compute the assignments.
     #[default]
     Classic,
     /// The coordinator assigns (KIP-848).
@@ -40,6 +40,10 @@ impl Protocol {
 pub struct Member {
     pub group: usize,
     pub protocol: Protocol,
+    /// Whether the member keeps its partitions during a classic rebalance (KIP-429).
+    pub is_cooperative: bool,
+    /// The partitions that the member owned when it last sent a Join.
+    pub claimed: BTreeSet<i32>,
     /// The name that a static member keeps when it restarts.
     pub instance: Option<String>,
     /// Number of the member's process.
@@ -99,9 +103,10 @@ impl Member {
 
     /// Returns the next process of the member at this place, which knows nothing.
     pub fn reborn(&self, at: usize) -> Self {
-        let Self { group, protocol, life, ref instance, .. } = *self;
+        let Self { group, protocol, is_cooperative, life, ref instance, .. } = *self;
         let instance = instance.clone();
-        let mut member = Self { group, protocol, life: life + 1, instance, ..Self::default() };
+        let mut member =
+            Self { group, protocol, is_cooperative, life: life + 1, instance, ..Self::default() };
         member.name_itself(at);
         member
     }
@@ -122,7 +127,7 @@ impl Member {
                 session_timeout_ms: i32::try_from(self.protocol.session().as_millis()).expect("short"),
                 rebalance_timeout_ms: i32::try_from(REBALANCE.as_millis()).expect("short"),
                 protocol_type: "consumer".to_owned(),
-                protocols: vec![("range".to_owned(), subscription())],
+                protocols: vec![("range".to_owned(), subscription(&self.claimed))],
                 needs_id: true,
                 may_skip_assignment: true,
                 ..Join::default()
@@ -133,11 +138,7 @@ impl Member {
                 assignments: assignments.clone(),
                 ..Sync::default()
             })),
-            (Phase::Fetch, _) => GroupRequest::FetchOffsets(FetchOffsets {
-                group: name_of(self.group),
-                topics: Some(vec![(TOPIC.to_owned(), self.owned.keys().copied().collect())]),
-                member: None,
-            }),
+            (Phase::Fetch, _) => fetch(self.group, self.owned.keys().copied().collect()),
             (Phase::Work, Protocol::Classic) => GroupRequest::Heartbeat(self.caller()),
             (Phase::Work, Protocol::Consumer) => self.heartbeat(self.generation),
         }
@@ -182,23 +183,39 @@ impl Member {
     }
 }
 
+pub fn fetch(group: usize, partitions: Vec<i32>) -> GroupRequest {
+    let topics = Some(vec![(TOPIC.to_owned(), partitions)]);
+    GroupRequest::FetchOffsets(FetchOffsets { group: name_of(group), topics, member: None })
+}
+
 pub fn name_of(group: usize) -> String {
     format!("group-{group}")
 }
 
-/// The subscription of a consumer that has no partitions.
-fn subscription() -> Bytes {
+/// The subscription of a consumer that owns these partitions.
+fn subscription(owned: &BTreeSet<i32>) -> Bytes {
     let mut text = vec![0, 1, 0, 0, 0, 1, 0, u8::try_from(TOPIC.len()).expect("short")];
     text.put_slice(TOPIC.as_bytes());
     text.put_i32(-1);
-    text.put_i32(0);
+    text.put_i32(i32::from(!owned.is_empty()));
+    if !owned.is_empty() {
+        text.put_u16(u16::try_from(TOPIC.len()).expect("short"));
+        text.put_slice(TOPIC.as_bytes());
+        text.put_i32(i32::try_from(owned.len()).expect("few"));
+        owned.iter().for_each(|&partition| text.put_i32(partition));
+    }
     text.into()
 }
 
 /// Shares the partitions among the members of a generation, in the format of Kafka's consumers.
+/// A partition that another member still owns goes to nobody in this generation.
 pub fn assignments(joined: &Joined, partitions: i32) -> Vec<(String, Bytes)> {
     let count = joined.members.len();
-    let share = |at| (0..partitions).filter(move |p| usize::try_from(*p).expect("few") % count == at);
+    let is_free = |at: usize, partition: i32| {
+        let mut others = joined.members.iter().enumerate().filter(|(other, _)| *other != at);
+        others.all(|(_, other)| !claimed(&other.subscription).contains(&partition))
+    };
+    let share = |at| (0..partitions).skip(at).step_by(count).filter(move |&partition| is_free(at, partition));
     let text = |at| {
         let mut text = vec![0, 1, 0, 0, 0, 1, 0, u8::try_from(TOPIC.len()).expect("short")];
         text.put_slice(TOPIC.as_bytes());
@@ -213,6 +230,15 @@ pub fn assignments(joined: &Joined, partitions: i32) -> Vec<(String, Bytes)> {
 /// Returns the partitions of an assignment that [`assignments`] or the coordinator made.
 pub fn assigned(assignment: &[u8]) -> Vec<i32> {
     let begin = 2 + 4 + 2 + TOPIC.len() + 4;
-    let numbers = assignment.get(begin..assignment.len().saturating_sub(4)).unwrap_or_default();
-    numbers.chunks_exact(4).map(|n| i32::from_be_bytes(n.try_into().expect("four bytes"))).collect()
+    numbers(assignment.get(begin..assignment.len().saturating_sub(4)).unwrap_or_default())
+}
+
+/// Returns the owned partitions of a [`subscription`].
+fn claimed(subscription: &[u8]) -> Vec<i32> {
+    let topic = 4 + 2 + TOPIC.len();
+    numbers(subscription.get(2 + topic + 4 + topic + 4..).unwrap_or_default())
+}
+
+fn numbers(bytes: &[u8]) -> Vec<i32> {
+    bytes.chunks_exact(4).map(|n| i32::from_be_bytes(n.try_into().expect("four bytes"))).collect()
 }

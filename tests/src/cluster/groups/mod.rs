@@ -1,12 +1,14 @@
 //! Members of consumer groups in a simulated cluster. They join, share partitions, commit and come back, as clients of
 //! both protocols do, in groups of one protocol and in mixed ones. Now and then a member dies, leaves, or stands still for
-//! longer than its session lasts.
+//! longer than its session lasts, and answers are lost. Classic members are eager or cooperative.
 //!
 //! Checked are: a partition never has two owners (by what each of them was told, and when it asked); no committed offset
 //! goes back; no generation goes back; and when the faults are over, every group gets its work done again.
+//! [`Witness`] checks the answers where the coordinators give them.
 
 mod fenced;
 mod member;
+mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +19,8 @@ use highwater::metadata::image::Image;
 use highwater_shards::time::Instant;
 
 pub use self::fenced::Fenced;
-use self::member::{Member, Open, Phase, Protocol, REBALANCE, assigned, assignments, name_of};
+use self::member::{Member, Open, Phase, Protocol, REBALANCE, assigned, assignments, fetch, name_of};
+pub use self::witness::Witness;
 use super::config::Config;
 use super::index_of;
 use super::plane::Cx;
@@ -41,6 +44,13 @@ pub struct Groups {
     generations: BTreeMap<usize, i32>,
     /// Until then members die, leave and stand still.
     unsteady_until: Instant,
+    /// A member dies in two of so many turns, and stands still in two others.
+    steadiness: u64,
+    /// Chance in each turn that a member leaves, in thousandths.
+    leaving: u32,
+    /// Chance in each turn that a member gives up what it was told to, in thousandths.
+    yielding: u32,
+    pub witness: Witness,
     last: u64,
     pub commits: u64,
     pub rebalances: u64,
@@ -49,6 +59,8 @@ pub struct Groups {
 #[derive(Clone, Debug)]
 pub enum Event {
     Turn(usize),
+    /// A tool fetches the offsets of this group.
+    Watch(usize),
     /// A request reaches a node.
     Ask {
         node: usize,
@@ -66,6 +78,7 @@ pub enum Event {
 /// Lets a member act on the refusal of a request.
 fn refused(member: &mut Member, error: GroupError) -> Verdict {
     match error {
+        GroupError::Rebalancing if member.is_cooperative => member.phase = Phase::Join,
         GroupError::Rebalancing => member.release(),
         GroupError::UnknownMember
         | GroupError::IllegalGeneration
@@ -96,7 +109,12 @@ impl Groups {
         }
         self.unsteady_until = cx.now + config.peace + config.duration;
         self.partitions = i32::try_from(config.topics[0].partitions).expect("few");
+        self.steadiness = *cx.rng.pick(&[200, 200, 1000, 5000]);
+        self.leaving = *cx.rng.pick(&[10, 60]);
+        self.yielding = *cx.rng.pick(&[500, 100]);
         for group in 0..1 + cx.rng.index(2) {
+            cx.later.push((cx.now + config.peace, super::controls::Event::Group(Event::Watch(group))));
+            let cooperates = cx.rng.flip();
             let kind = cx.rng.index(3);
             if kind == 2 {
                 self.mixed.insert(group);
@@ -109,25 +127,44 @@ impl Groups {
                     cx.now + config.peace,
                     super::controls::Event::Group(Event::Turn(self.members.len())),
                 ));
-                let mut member = Member { group, protocol, instance, ..Member::default() };
+                // A static member that restarts would not join a second time for what it had to give up.
+                let is_cooperative = cooperates && is_classic && instance.is_none();
+                let mut member = Member { group, protocol, is_cooperative, instance, ..Member::default() };
                 member.name_itself(at);
                 self.members.push(member);
             }
         }
     }
 
+    /// Fetches all offsets of a group, for [`Witness`] to check.
+    pub fn watch(&mut self, group: usize, image: &Image, cx: &mut Cx<'_>) {
+        let pause_max = Duration::from_millis(if cx.now < self.unsteady_until { 300 } else { 5000 });
+        let next = cx.now + cx.rng.between(Duration::ZERO, pause_max);
+        cx.later.push((next, super::controls::Event::Group(Event::Watch(group))));
+        if let Some(node) =
+            image.slot_of_group(&name_of(group)).and_then(|slot| slot.coordinator).map(index_of)
+        {
+            self.last += 1;
+            let request = fetch(group, (0..self.partitions).collect());
+            let ask = Event::Ask { node, life: cx.net.node(node).life, id: LocalId(self.last), request };
+            cx.later.push((cx.now, super::controls::Event::Group(ask)));
+        }
+    }
+
     /// Lets a member act. `image` tells it who coordinates its group.
     pub fn turn(&mut self, at: usize, image: &Image, cx: &mut Cx<'_>) {
         let member = &mut self.members[at];
-        let pause = cx.rng.between(Duration::from_millis(5), Duration::from_millis(150));
+        let is_unsteady = cx.now < self.unsteady_until;
+        let pause_max = Duration::from_millis(if is_unsteady { 150 } else { 1000 });
+        let pause = cx.rng.between(Duration::from_millis(5), pause_max);
         if cx.now >= member.owns_until && !member.owned.is_empty() {
             member.release();
         }
-        if !member.giving_up.is_empty() && cx.rng.flip() {
+        if !member.giving_up.is_empty() && (!is_unsteady || cx.rng.chance(self.yielding)) {
             let given_up = std::mem::take(&mut member.giving_up);
             member.owned.retain(|partition, _| !given_up.contains(partition));
         }
-        let mischief = if cx.now < self.unsteady_until { cx.rng.below(200) } else { u64::MAX };
+        let mischief = if is_unsteady { cx.rng.below(self.steadiness) } else { u64::MAX };
         if mischief < 2 {
             // Its process ends, and another one takes its place.
             *member = member.reborn(at);
@@ -135,7 +172,11 @@ impl Groups {
             cx.later.push((back, super::controls::Event::Group(Event::Turn(at))));
             return;
         }
-        if mischief < 4 {
+        let has_unused_id = member.generation == 0
+            && member.protocol == Protocol::Classic
+            && !member.id.is_empty()
+            && member.open.is_none();
+        if mischief < 4 || is_unsteady && has_unused_id && cx.rng.chance(30) {
             // What it is about to send leaves only when it goes on.
             member.stands_still_until =
                 cx.now + cx.rng.between(Duration::ZERO, Protocol::Classic.session() * 3);
@@ -153,17 +194,24 @@ impl Groups {
             Some(node) if !cx.rng.chance(50) => index_of(node),
             _ => cx.rng.index(cx.config.nodes),
         };
+        if member.is_cooperative {
+            let has_given_up = member.claimed.iter().any(|partition| !member.owned.contains_key(partition));
+            if matches!((&member.phase, has_given_up), (Phase::Join, _) | (Phase::Work, true)) {
+                member.phase = Phase::Join;
+                member.claimed = member.owned.keys().copied().collect();
+            }
+        }
         let mut commits = BTreeMap::new();
         let request = match &member.phase {
             // Once the faults are over, nothing is appended: replicas with tiny windows could never catch up.
-            Phase::Work if !member.owned.is_empty() && cx.now < self.unsteady_until && cx.rng.flip() => {
+            Phase::Work if !member.owned.is_empty() && is_unsteady && cx.rng.flip() => {
                 for (&partition, next) in &mut member.owned {
                     *next += i64::try_from(cx.rng.below(3)).expect("small");
                     commits.insert(partition, *next);
                 }
                 member.commit(&commits)
             }
-            Phase::Work if cx.now < self.unsteady_until && cx.rng.chance(10) => {
+            Phase::Work if is_unsteady && cx.rng.chance(self.leaving) => {
                 member.release();
                 member.farewell(cx.rng.flip())
             }
@@ -209,6 +257,10 @@ impl Groups {
             return Ok(());
         }
         let open = member.open.take().expect("it was just seen");
+        if cx.now < self.unsteady_until && cx.rng.chance(10) {
+            // The connection breaks, and the answer is lost.
+            return Ok(());
+        }
         match reply {
             GroupReply::Join(Err(refusal)) if refusal.error == GroupError::MemberIdRequired => {
                 member.id = refusal.member;
@@ -234,6 +286,11 @@ impl Groups {
             // It has left: what it joins with next is a new member.
             GroupReply::ConsumerHeartbeat(Ok(state)) if state.epoch < 0 => {
                 *member = member.reborn(at);
+                if self.mixed.contains(&member.group) {
+                    // The others may go back to the classic protocol meanwhile.
+                    member.stands_still_until =
+                        cx.now + cx.rng.between(Duration::ZERO, Duration::from_secs(1));
+                }
                 Ok(())
             }
             GroupReply::ConsumerHeartbeat(Ok(state)) => self.follow(at, &open, &state, cx.now),
@@ -257,7 +314,9 @@ impl Groups {
                     }
                     member.owned.entry(partition).and_modify(|next| *next = offset);
                 }
-                member.phase = Phase::Work;
+                if matches!(member.phase, Phase::Fetch) {
+                    member.phase = Phase::Work;
+                }
                 Ok(())
             }
             GroupReply::Sync(Err(error))
@@ -283,7 +342,8 @@ impl Groups {
         }
         self.check_free(at, partitions, now)?;
         let member = &mut self.members[at];
-        member.owned = partitions.iter().map(|&partition| (partition, 0)).collect();
+        member.giving_up = member.owned.keys().filter(|p| !partitions.contains(p)).copied().collect();
+        member.owned.extend(partitions.iter().map(|&partition| (partition, 0)));
         (member.owns_until, member.phase) = (until, Phase::Fetch);
         self.note_generation(at);
         Ok(())

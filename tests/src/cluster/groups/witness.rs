@@ -1,0 +1,204 @@
+//! Checks the answers of coordinators at the moment when they are given, against the metadata log and earlier answers:
+//!
+//! - a fetch shows no commit older than one that was acknowledged or shown before
+//! - a member gets an assignment only under an id that the metadata log has stored
+//! - a takeover alone removes no member and starts no rebalance
+//! - a member id that was handed out expires if it is not used within a session (G2)
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use highwater::control::LocalId;
+use highwater::metadata::groups::StoredGroup;
+use highwater::metadata::groups::request::{GroupError, GroupReply, GroupRequest};
+use highwater::metadata::image::Image;
+use highwater_shards::ids::LeaderEpoch;
+use highwater_shards::time::Instant;
+
+use super::NAME;
+use super::member::Protocol;
+use crate::checkers::{Verdict, broken};
+
+#[derive(Debug, Default)]
+pub struct Witness {
+    groups: BTreeMap<String, Group>,
+    asked: BTreeMap<LocalId, Asked>,
+    /// Number of the last commit. Commits are numbered as they arrive, which is also their order in the log.
+    commit_last: u64,
+    /// When each node last got a request. Its timers up to then have fired.
+    asked_at: BTreeMap<usize, Instant>,
+}
+
+#[derive(Debug, Default)]
+struct Group {
+    /// The newest leader epoch of the group's slot.
+    epoch: LeaderEpoch,
+    /// When `epoch` began, and the group at that time. `None` once a member has asked to join or leave.
+    taken_over: Option<(Instant, Arc<StoredGroup>)>,
+    ever_stored: BTreeSet<String>,
+    /// The unused member ids, each with its expiry.
+    promised: BTreeMap<String, Instant>,
+    /// The newest commit of each partition that a coordinator acknowledged or showed, and that coordinator's epoch.
+    shown: BTreeMap<i32, (u64, LeaderEpoch)>,
+}
+
+#[derive(Debug)]
+struct Asked {
+    group: String,
+    member: String,
+    /// The leader epoch in which the node believed that it coordinates the group.
+    epoch: LeaderEpoch,
+    has_expired_id: bool,
+    /// By partition: the number of this commit, or the lowest number that this fetch may show.
+    commits: BTreeMap<i32, u64>,
+}
+
+impl Witness {
+    /// Notes the metadata after an entry of the log.
+    pub fn on_image(&mut self, now: Instant, image: &Image) {
+        for (name, stored) in image.groups() {
+            let (Some(group), Some(slot)) = (self.groups.get_mut(&**name), image.slot_of_group(name)) else {
+                continue;
+            };
+            if slot.epoch > group.epoch {
+                (group.epoch, group.taken_over) = (slot.epoch, Some((now, Arc::clone(stored))));
+            }
+            for id in ids(stored) {
+                if !group.ever_stored.contains(id) {
+                    group.ever_stored.insert(id.clone());
+                }
+            }
+        }
+    }
+
+    /// Notes a request that reaches a node with this image. A commit gets its number, as the metadata of its offsets.
+    pub fn on_request(
+        &mut self,
+        now: Instant,
+        node: usize,
+        image: &Image,
+        id: LocalId,
+        request: &mut GroupRequest,
+    ) {
+        let asked_before = self.asked_at.insert(node, now).unwrap_or_default();
+        let (name, member, joins_or_leaves) = match &*request {
+            GroupRequest::Join(join) => (&join.group, &*join.member, true),
+            GroupRequest::Leave { group, .. } => (group, "", true),
+            GroupRequest::ConsumerHeartbeat(beat) => (&beat.group, &*beat.member, beat.epoch <= 0),
+            GroupRequest::Sync(sync) => (&sync.caller.group, &*sync.caller.member, false),
+            GroupRequest::Heartbeat(caller) => (&caller.group, &*caller.member, false),
+            GroupRequest::CommitOffsets(commit) => (&commit.caller.group, &*commit.caller.member, false),
+            GroupRequest::FetchOffsets(fetch) => (&fetch.group, "", false),
+            _ => return,
+        };
+        let Some(epoch) = image.slot_of_group(name).map(|slot| slot.epoch) else { return };
+        let group = self.groups.entry(name.clone()).or_default();
+        if joins_or_leaves && epoch >= group.epoch {
+            (group.epoch, group.taken_over) = (epoch, None);
+        }
+        let mut asked = Asked {
+            group: name.clone(),
+            member: member.to_owned(),
+            epoch,
+            has_expired_id: group.promised.remove(member).is_some_and(|expiry| expiry < asked_before),
+            commits: BTreeMap::new(),
+        };
+        match request {
+            GroupRequest::CommitOffsets(commit) => {
+                self.commit_last += 1;
+                for (partition, committed) in commit.topics.iter_mut().flat_map(|(_, all)| all) {
+                    committed.metadata = self.commit_last.to_string();
+                    asked.commits.insert(*partition, self.commit_last);
+                }
+            }
+            GroupRequest::FetchOffsets(_) => {
+                // Until its lease is over, a deposed coordinator answers without knowing what its successor has.
+                let known = group.shown.iter().filter(|(_, (_, shown_in))| *shown_in <= epoch);
+                asked.commits.extend(known.map(|(&partition, &(number, _))| (partition, number)));
+            }
+            _ => {}
+        }
+        self.asked.insert(id, asked);
+    }
+
+    pub fn on_reply(&mut self, now: Instant, id: LocalId, reply: &GroupReply) -> Verdict {
+        let Some(asked) = self.asked.remove(&id) else { return Ok(()) };
+        let group = self.groups.get_mut(&asked.group).expect("its request has added it");
+        let wrong = |what: String| {
+            Err(broken(NAME, format!("{} in leader epoch {}: {what}", asked.group, asked.epoch)))
+        };
+        let member = &asked.member;
+        if group.is_upset_by_takeover(now, &asked, reply) {
+            return wrong(format!("after a takeover alone, {member} hears {reply:?}"));
+        }
+        match reply {
+            GroupReply::Join(Err(refusal)) if refusal.error == GroupError::MemberIdRequired => {
+                group.promised.insert(refusal.member.clone(), now + Protocol::Classic.session());
+            }
+            // A group of the consumer protocol names no leader, and accepts any id.
+            GroupReply::Join(Ok(joined)) if asked.has_expired_id && !joined.leader.is_empty() => {
+                return wrong(format!("the id {member} was unused for a session, and is accepted"));
+            }
+            GroupReply::Sync(Ok(_)) if !group.ever_stored.contains(member) => {
+                return wrong(format!("{member} has an assignment, and is not in the metadata log"));
+            }
+            GroupReply::CommitOffsets(Ok(())) => {
+                asked
+                    .commits
+                    .iter()
+                    .for_each(|(&partition, &number)| group.show(partition, number, asked.epoch));
+            }
+            GroupReply::FetchOffsets(Ok(found)) => {
+                for (partition, committed) in found.iter().flat_map(|(_, all)| all) {
+                    let number = committed.as_ref().and_then(|c| c.metadata.parse().ok()).unwrap_or(0);
+                    if let Some(least) = asked.commits.get(partition).filter(|least| number < **least) {
+                        return wrong(format!(
+                            "partition {partition} went back from commit {least} to {number}"
+                        ));
+                    }
+                    group.show(*partition, number, asked.epoch);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Group {
+    fn show(&mut self, partition: i32, number: u64, epoch: LeaderEpoch) {
+        let shown = self.shown.entry(partition).or_default();
+        if number > shown.0 {
+            *shown = (number, epoch);
+        }
+    }
+
+    /// Whether the reply disturbs a stored member, though nobody came or went and no session can have expired.
+    fn is_upset_by_takeover(&self, now: Instant, asked: &Asked, reply: &GroupReply) -> bool {
+        let Some((since, stored)) = &self.taken_over else { return false };
+        let disturbs = match (reply, &**stored) {
+            (GroupReply::Heartbeat(Err(GroupError::Rebalancing)), StoredGroup::Classic(_)) => true,
+            (GroupReply::ConsumerHeartbeat(Ok(state)), StoredGroup::Consumer(group)) => {
+                group.epoch == group.target_epoch && state.epoch > group.epoch
+            }
+            (GroupReply::Heartbeat(Err(error)) | GroupReply::ConsumerHeartbeat(Err(error)), _) => {
+                matches!(
+                    error,
+                    GroupError::UnknownMember | GroupError::UnknownGroup | GroupError::FencedInstance
+                )
+            }
+            _ => false,
+        };
+        disturbs
+            && asked.epoch == self.epoch
+            && now < *since + Protocol::Classic.session()
+            && ids(stored).contains(&&asked.member)
+    }
+}
+
+fn ids(stored: &StoredGroup) -> Vec<&String> {
+    match stored {
+        StoredGroup::Classic(group) => group.members.iter().map(|member| &member.id).collect(),
+        StoredGroup::Consumer(group) => group.members.keys().collect(),
+    }
+}
