@@ -198,16 +198,21 @@ impl Trace {
                 self.word("reply", &[conn.0, token.0]);
                 self.text(&format!("{reply:?}"));
             }
-            FromControl::Nodes(nodes) => self.text(&format!("nodes {nodes:?}")),
+            FromControl::Nodes(nodes) => {
+                for peer in nodes.iter() {
+                    self.word("node", &[u64::from(peer.node.0), peer.epoch.0, u64::from(peer.eligible)]);
+                }
+            }
             FromControl::IsrRefused { partition, partition_epoch, refusal } => {
                 self.partition(*partition);
                 self.text(&format!("isr refused at {partition_epoch}: {refusal:?}"));
             }
-            FromControl::Lease { until } => self.text(&format!("lease until {until:?}")),
+            FromControl::Lease { until } => self.word("lease until", &[until.as_nanos()]),
             FromControl::Stats { id } => self.word("stats", &[*id]),
             FromControl::Op { number, partition, op } => {
                 self.partition(*partition);
-                self.text(&format!("operation {number}: {op:?}"));
+                self.word("operation", &[*number]);
+                self.op(op);
             }
             FromControl::Stop { .. } => self.word("stop", &[]),
         }
@@ -225,10 +230,50 @@ impl Trace {
                 self.text(&format!("{request:?}"));
             }
             ToControl::AlterIsr { changes } => self.text(&format!("alter {changes:?}")),
-            ToControl::Answer { number, answer } => self.text(&format!("answer {number}: {answer:?}")),
+            ToControl::Answer { number, answer } => {
+                self.word("answer", &[*number]);
+                self.answer(answer);
+            }
             ToControl::Dial { node, shard } => self.word("dial", &[u64::from(node.0), u64::from(shard.0)]),
             ToControl::Stats { id, .. } => self.word("stats", &[*id]),
             ToControl::Stopped => self.word("stopped", &[]),
+        }
+    }
+
+    fn op(&mut self, op: &Op) {
+        match op {
+            Op::Append { records, .. } => {
+                self.word("append", &[]);
+                self.bytes(records);
+            }
+            Op::Read { offset, bytes_max, watch_below_bytes, .. } => {
+                self.word("read", &[offset.0, u64::from(*bytes_max), u64::from(*watch_below_bytes)]);
+            }
+            Op::Unwatch => self.word("unwatch", &[]),
+            Op::Locate { .. } => self.word("locate", &[]),
+            Op::EpochEnd { epoch, .. } => self.word("epoch end", &[u64::from(epoch.0)]),
+            Op::DeleteRecords { before, .. } => {
+                self.word("delete", &[before.map_or(u64::MAX, |before| before.0)]);
+            }
+        }
+    }
+
+    fn answer(&mut self, answer: &Answer) {
+        match answer {
+            Answer::Appended(Ok(a)) => self.word("appended", &[a.base_offset.0]),
+            Answer::Appended(Err(e)) => self.text(&e.to_string()),
+            Answer::Read(Ok(r)) => {
+                self.word("read", &[r.high_watermark.0, r.log_start.0, u64::from(r.watching)]);
+                r.records.iter().for_each(|p| self.bytes(p));
+            }
+            Answer::Read(Err(e)) => self.text(&e.error.to_string()),
+            Answer::Readable => self.word("readable", &[]),
+            Answer::Located(Ok(l)) => self.word("located", &[l.map_or(u64::MAX, |l| l.offset.0)]),
+            Answer::Located(Err(e)) | Answer::EpochEnd(Err(e)) | Answer::Deleted(Err(e)) => {
+                self.text(&e.to_string())
+            }
+            Answer::Deleted(Ok(start)) => self.word("deleted", &[start.0]),
+            Answer::EpochEnd(Ok(e)) => self.word("epoch end", &[e.map_or(u64::MAX, |e| e.end.0)]),
         }
     }
 
@@ -237,40 +282,11 @@ impl Trace {
             ShardMail::Op { reply_to, partition, op } => {
                 self.word("op for", &[u64::from(reply_to.shard.0), reply_to.conn.0, reply_to.token.0]);
                 self.partition(*partition);
-                match op {
-                    Op::Append { records, .. } => {
-                        self.word("append", &[]);
-                        self.bytes(records);
-                    }
-                    Op::Read { offset, bytes_max, watch_below_bytes, .. } => {
-                        self.word("read", &[offset.0, u64::from(*bytes_max), u64::from(*watch_below_bytes)]);
-                    }
-                    Op::Unwatch => self.word("unwatch", &[]),
-                    Op::Locate { .. } => self.word("locate", &[]),
-                    Op::EpochEnd { epoch, .. } => self.word("epoch end", &[u64::from(epoch.0)]),
-                    Op::DeleteRecords { before, .. } => {
-                        self.word("delete", &[before.map_or(u64::MAX, |before| before.0)]);
-                    }
-                }
+                self.op(op);
             }
             ShardMail::Answer { conn, token, answer } => {
                 self.word("answer", &[conn.0, token.0]);
-                match answer {
-                    Answer::Appended(Ok(a)) => self.word("appended", &[a.base_offset.0]),
-                    Answer::Appended(Err(e)) => self.text(&e.to_string()),
-                    Answer::Read(Ok(r)) => {
-                        self.word("read", &[r.high_watermark.0, r.log_start.0, u64::from(r.watching)]);
-                        r.records.iter().for_each(|p| self.bytes(p));
-                    }
-                    Answer::Read(Err(e)) => self.text(&e.error.to_string()),
-                    Answer::Readable => self.word("readable", &[]),
-                    Answer::Located(Ok(l)) => self.word("located", &[l.map_or(u64::MAX, |l| l.offset.0)]),
-                    Answer::Located(Err(e)) | Answer::EpochEnd(Err(e)) | Answer::Deleted(Err(e)) => {
-                        self.text(&e.to_string())
-                    }
-                    Answer::Deleted(Ok(start)) => self.word("deleted", &[start.0]),
-                    Answer::EpochEnd(Ok(e)) => self.word("epoch end", &[e.map_or(u64::MAX, |e| e.end.0)]),
-                }
+                self.answer(answer);
             }
         }
     }

@@ -94,7 +94,9 @@ impl Image {
             let index =
                 |at: usize| PartitionIndex(u32::try_from(at).expect("bounded by PARTITIONS_PER_TOPIC_MAX"));
             delta.changed.extend(cleared.iter().map(|(at, _)| PartitionId { topic, index: index(*at) }));
-            self.put_partitions(topic, cleared);
+            if !cleared.is_empty() {
+                self.put_partitions(topic, cleared);
+            }
         }
         if now.unclean && !before.unclean {
             self.change_topic(topic, delta, |state, _| state.leader.is_none().then(|| Target::of(state)));

@@ -52,7 +52,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         topics[0].partitions = topics[0].partitions.max(3);
         topics.push(Topic { partitions: 2, replicas, isr_min, durability: Durability::Fsync });
     }
-    Config {
+    let config = Config {
         seed,
         nodes,
         shards,
@@ -100,5 +100,25 @@ pub fn with(seed: u64, features: Features) -> Config {
         script: Vec::new(),
         crash_at: None,
         rot: false,
+    };
+    if groups && !r.chance(100) { with_few_records(config) } else { config }
+}
+
+/// Shrinks the traffic that has nothing to do with groups. The faults stay the same.
+fn with_few_records(mut config: Config) -> Config {
+    config.topics.drain(1..config.topics.len() - 1);
+    config.shards[1..].fill(1);
+    // Leases are renewed several times in a session.
+    let session = config.session.max(Duration::from_millis(250));
+    Config {
+        producers: 1,
+        consumers: 1,
+        batches: 10,
+        value_max: 16,
+        producer_rests: Duration::from_millis(200),
+        consumer_rests: Duration::from_secs(1),
+        lag_max: config.lag_max + (session - config.session) * 5 / 4,
+        session,
+        ..config
     }
 }

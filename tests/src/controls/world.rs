@@ -33,7 +33,7 @@ const HEAL: Duration = Duration::from_secs(60);
 const REST_MAX: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// One of so many seeds has topics that are too large for one entry. Such a run takes ten times as long.
-const STAGING_EVERY: u64 = 16;
+const STAGING_EVERY: u64 = 32;
 /// Maximum number of events of a run. A run with more is taken for an endless loop.
 const STEPS_MAX: u64 = 2_000_000;
 
@@ -585,13 +585,15 @@ impl World {
 
     fn append(&mut self, entry: Entry, origin: Option<Origin>) -> Verdict {
         let mut old = self.oracle.newest().clone();
-        for command in &entry.commands {
+        // The oracle makes the image after the last command.
+        for command in &entry.commands[..entry.commands.len().saturating_sub(1)] {
             let mut new = old.clone();
             new.try_out(command);
             partitions::check(&old, &new)?;
             old = new;
         }
         self.oracle.append(entry, origin, &mut self.counts);
+        partitions::check(&old, self.oracle.newest())?;
         for node in 0..NODES {
             if std::mem::take(&mut self.nodes[node].host.awaits_entry) {
                 self.after(10, Event::Node(node, self.nodes[node].host.life, ForNode::Deliver));
