@@ -37,6 +37,10 @@ pub struct Groups {
     partitions: i32,
     /// The groups whose members have different protocols. Their generations begin anew when such a group was empty.
     mixed: BTreeSet<usize>,
+    /// The members of the consumer protocol that join just when a cooperative member has to give something up.
+    upgraders: BTreeSet<usize>,
+    /// Whether a member is still to let its new id expire. That takes a coordinator that lasts for a session.
+    dawdles: bool,
     /// The highest offset of each partition whose commit was acknowledged, by group and partition.
     acked: BTreeMap<(usize, i32), i64>,
     /// The highest generation of each group in which a member got partitions. A coordinator
@@ -111,6 +115,7 @@ impl Groups {
         self.partitions = i32::try_from(config.topics[0].partitions).expect("few");
         self.steadiness = *cx.rng.pick(&[200, 200, 1000, 5000]);
         self.leaving = *cx.rng.pick(&[10, 60]);
+        self.dawdles = cx.rng.chance(300);
         self.yielding = *cx.rng.pick(&[500, 100]);
         for group in 0..1 + cx.rng.index(2) {
             cx.later.push((cx.now + config.peace, super::controls::Event::Group(Event::Watch(group))));
@@ -119,8 +124,16 @@ impl Groups {
             if kind == 2 {
                 self.mixed.insert(group);
             }
-            for at in 0..1 + cx.rng.index(4) {
-                let is_classic = if kind == 2 { cx.rng.flip() } else { kind == 0 };
+            let upgrades = kind == 2 && cooperates && cx.rng.chance(700);
+            if upgrades {
+                self.upgraders.insert(self.members.len());
+            }
+            for at in 0..if upgrades { 4 } else { 1 + cx.rng.index(4) } {
+                let is_classic = match kind {
+                    2 if upgrades => at > 0,
+                    2 => cx.rng.flip(),
+                    _ => kind == 0,
+                };
                 let protocol = if is_classic { Protocol::Classic } else { Protocol::Consumer };
                 let instance = cx.rng.chance(300).then(|| format!("static-{group}-{at}"));
                 cx.later.push((
@@ -153,6 +166,8 @@ impl Groups {
 
     /// Lets a member act. `image` tells it who coordinates its group.
     pub fn turn(&mut self, at: usize, image: &Image, cx: &mut Cx<'_>) {
+        let gives_up = |m: &Member| m.group == self.members[at].group && !m.giving_up.is_empty();
+        let holds_back = self.upgraders.contains(&at) && !self.members.iter().any(gives_up);
         let member = &mut self.members[at];
         let is_unsteady = cx.now < self.unsteady_until;
         let pause_max = Duration::from_millis(if is_unsteady { 150 } else { 1000 });
@@ -176,7 +191,10 @@ impl Groups {
             && member.protocol == Protocol::Classic
             && !member.id.is_empty()
             && member.open.is_none();
-        if mischief < 4 || is_unsteady && has_unused_id && cx.rng.chance(30) {
+        if has_unused_id && !is_unsteady && std::mem::take(&mut self.dawdles) {
+            member.stands_still_until = cx.now + Protocol::Classic.session() * 3 / 2;
+        }
+        if mischief < 4 {
             // What it is about to send leaves only when it goes on.
             member.stands_still_until =
                 cx.now + cx.rng.between(Duration::ZERO, Protocol::Classic.session() * 3);
@@ -188,6 +206,9 @@ impl Groups {
                 return;
             }
             member.open = None;
+        }
+        if is_unsteady && holds_back && matches!(member.phase, Phase::Join) {
+            return;
         }
         let coordinator = image.slot_of_group(&name_of(member.group)).and_then(|slot| slot.coordinator);
         let node = match coordinator {

@@ -2,6 +2,7 @@
 //!
 //! - a fetch shows no commit older than one that was acknowledged or shown before
 //! - a member gets an assignment only under an id that the metadata log has stored
+//! - no commit is accepted from a generation that the metadata log has left behind (G21)
 //! - a takeover alone removes no member and starts no rebalance
 //! - a member id that was handed out expires if it is not used within a session (G2)
 
@@ -10,7 +11,7 @@ use std::sync::Arc;
 
 use highwater::control::LocalId;
 use highwater::metadata::groups::StoredGroup;
-use highwater::metadata::groups::request::{GroupError, GroupReply, GroupRequest};
+use highwater::metadata::groups::request::{GroupError, GroupReply, GroupRequest, MemberState};
 use highwater::metadata::image::Image;
 use highwater_shards::ids::LeaderEpoch;
 use highwater_shards::time::Instant;
@@ -49,6 +50,7 @@ struct Asked {
     /// The leader epoch in which the node believed that it coordinates the group.
     epoch: LeaderEpoch,
     has_expired_id: bool,
+    is_of_old_generation: bool,
     /// By partition: the number of this commit, or the lowest number that this fetch may show.
     commits: BTreeMap<i32, u64>,
 }
@@ -101,10 +103,17 @@ impl Witness {
             member: member.to_owned(),
             epoch,
             has_expired_id: group.promised.remove(member).is_some_and(|expiry| expiry < asked_before),
+            is_of_old_generation: false,
             commits: BTreeMap::new(),
         };
         match request {
             GroupRequest::CommitOffsets(commit) => {
+                asked.is_of_old_generation = image.groups().any(|(name, stored)| match &**stored {
+                    StoredGroup::Classic(group) => {
+                        **name == asked.group && commit.caller.generation < group.generation
+                    }
+                    StoredGroup::Consumer(_) => false,
+                });
                 self.commit_last += 1;
                 for (partition, committed) in commit.topics.iter_mut().flat_map(|(_, all)| all) {
                     committed.metadata = self.commit_last.to_string();
@@ -139,8 +148,14 @@ impl Witness {
             GroupReply::Join(Ok(joined)) if asked.has_expired_id && !joined.leader.is_empty() => {
                 return wrong(format!("the id {member} was unused for a session, and is accepted"));
             }
-            GroupReply::Sync(Ok(_)) if !group.ever_stored.contains(member) => {
+            GroupReply::Sync(Ok(_))
+            | GroupReply::ConsumerHeartbeat(Ok(MemberState { assigned: Some(_), .. }))
+                if !group.ever_stored.contains(member) =>
+            {
                 return wrong(format!("{member} has an assignment, and is not in the metadata log"));
+            }
+            GroupReply::CommitOffsets(Ok(())) if asked.is_of_old_generation => {
+                return wrong(format!("{member} has committed in a generation that is over"));
             }
             GroupReply::CommitOffsets(Ok(())) => {
                 asked
