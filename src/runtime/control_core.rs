@@ -39,6 +39,11 @@ const STATS_DEADLINE: Duration = Duration::from_secs(2);
 const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages that are taken from one shard before the next shard gets its turn.
 const BATCH_MAX: usize = 256;
+/// Maximum number of messages for the group coordinator in one turn. A metadata change takes several turns, and waits
+/// for this many commits in each.
+const GROUP_BATCH_MAX: usize = 32;
+/// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' rings.
+const GROUP_QUEUE_MAX: usize = 4096;
 /// Length of a shard's message backlog at which it is given no new connections to remote shards.
 const STREAMS_BACKLOG_MAX: usize = 1024;
 /// Delay before a message is offered again to a shard whose ring was full.
@@ -109,6 +114,8 @@ struct Loop {
     /// For each shard, the messages that its ring had no room for,
     /// in order. [`Control`] limits how many it sends at a time.
     backlog: Vec<VecDeque<ToDriver<Fronts>>>,
+    /// Messages for the group coordinator, in order. All other messages of the shards overtake them.
+    for_groups: VecDeque<Input>,
     waiting: VecDeque<(LocalId, oneshot::Sender<Reply>)>,
     local_next: u64,
     asked: Vec<PendingSnapshot>,
@@ -133,6 +140,7 @@ impl Loop {
             bell,
             learned: None,
             backlog,
+            for_groups: VecDeque::new(),
             waiting: VecDeque::new(),
             local_next: 0,
             asked: Vec::new(),
@@ -154,6 +162,7 @@ impl Loop {
         loop {
             self.watch.on_turn();
             self.take_from_shards()?;
+            self.serve_groups()?;
             self.retry_backlog();
             self.answer_snapshots();
             if self.core.control.poll_timeout().is_some_and(|at| at <= self.now()) {
@@ -162,7 +171,7 @@ impl Loop {
             if let Some((late, clean)) = self.stopped.take() {
                 return self.end(late, clean).await;
             }
-            let may_sleep = self.core.shards.may_sleep();
+            let may_sleep = self.for_groups.is_empty() && self.core.shards.may_sleep();
             self.wait(may_sleep).await?;
         }
     }
@@ -213,8 +222,11 @@ impl Loop {
     }
 
     fn take_from_shards(&mut self) -> Result<(), NodeError> {
-        for shard in 0..self.core.shards.links.len() {
-            for _ in 0..BATCH_MAX {
+        let shards = self.core.shards.links.len();
+        // Each shard gets an equal share of the room, so that a full queue starves none of them.
+        let share = (GROUP_QUEUE_MAX - self.for_groups.len()) / shards;
+        for shard in 0..shards {
+            for _ in 0..share.min(BATCH_MAX) {
                 let Some(message) = self.core.shards.links[shard].recv() else { break };
                 let shard = self.core.shards.links[shard].shard;
                 match message {
@@ -222,6 +234,9 @@ impl Loop {
                     ToControl::Dial { node, shard: remote } => {
                         let effect = self.cluster.dial(shard, node, remote, self.core.control.image());
                         self.carry_out(effect.into_iter().collect())?;
+                    }
+                    ToControl::Request { request: Request::Group(_), .. } | ToControl::Answer { .. } => {
+                        self.for_groups.push_back(Input::FromShard { shard, message });
                     }
                     message => self.handle(Input::FromShard { shard, message })?,
                 }
@@ -233,6 +248,14 @@ impl Loop {
                 ShardExit::Fatal(reason) => return Err(NodeError::Shard { shard, reason }),
                 ShardExit::Panicked => return Err(NodeError::ShardPanicked { shard }),
             }
+        }
+        Ok(())
+    }
+
+    fn serve_groups(&mut self) -> Result<(), NodeError> {
+        for _ in 0..GROUP_BATCH_MAX {
+            let Some(input) = self.for_groups.pop_front() else { break };
+            self.handle(input)?;
         }
         Ok(())
     }
