@@ -5,7 +5,10 @@ tests/live/clients/torture.py BINARY [--groups N] [--seconds N] [--seed N]
 The members are processes with librdkafka: eager, cooperative, static and `group.protocol=consumer`. Fails when two members
 had a partition at once by their own word, when a committed offset went back, when a record was not read, when it was read
 again although its commit had succeeded, or when a group does not settle after the last fault.
-A member that was paused does not know what happened meanwhile, so its word counts again only from its next assignment on.
+
+A member owns a partition from its assign callback to the end of its revoke callback, but no longer than its session. The callback
+alone can come too late: librdkafka cannot call it while the process is paused or blocked in a commit. So a member reports when it
+sent each commit that succeeded, and its ownership ends one session timeout after the last of these.
 """
 
 import argparse
@@ -22,15 +25,21 @@ import threading
 import time
 import traceback
 
-from confluent_kafka import Consumer, ConsumerGroupState, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, ConsumerGroupState, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from network import Network
 from rolling import PATIENCE_S, Node, wait_for
 
-TOPIC, PARTITIONS, MEMBERS_MAX, RECORDS_PER_SECOND = "tortured", 6, 8, 5
+TOPIC, PARTITIONS, MEMBERS_MAX, RECORDS_PER_SECOND = "tortured", 6, 8, 3
+CLASSIC_SESSION_S = 6
+# With `group.protocol=consumer` a session lasts 45 s from the last heartbeat. That may be a heartbeat interval and a fault
+# before the last commit.
+CONSUMER_SESSION_S = 30
 # The processes of all members.
 PROCESSES = []
+# A group is empty when all of its members were fenced or hang.
+SETTLED = (ConsumerGroupState.STABLE, ConsumerGroupState.EMPTY)
 KINDS = {
     "eager": {"partition.assignment.strategy": "range,roundrobin"},
     "cooperative": {"partition.assignment.strategy": "cooperative-sticky"},
@@ -44,25 +53,29 @@ def member(servers, group, kind, name):
     ends, has, done = [], set(), {}
     signal.signal(signal.SIGTERM, lambda *_: ends.append(True))
 
-    def say(what, partition, offset=0):
-        os.write(1, f"{time.monotonic()} {what} {partition} {offset}\n".encode())
+    def say(what, partition, offset=0, at=None):
+        os.write(1, f"{at or time.monotonic()} {what} {partition} {offset}\n".encode())
+
+    def end_if_fenced(error):
+        # librdkafka drops its member id when its session times out. A static member's next request is then fenced, which is fatal.
+        if error.fatal() or error.code() == KafkaError._FATAL:
+            for partition in has:
+                say("gives", partition)
+            os._exit(1)
 
     def commit():
         """Commits what was read."""
         if not done:
             return
         try:
+            sent = time.monotonic()
             consumer.commit(offsets=[TopicPartition(TOPIC, p, at) for p, at in done.items()], asynchronous=False)
+            say("confirmed", -1, at=sent)
             for partition, offset in done.items():
                 say("committed", partition, offset)
             done.clear()
         except KafkaException as why:
-            if why.args[0].fatal():
-                # A static member that was paused for too long came back under its own name, while it still committed under
-                # its old id. This ends it, as with Kafka.
-                for partition in has:
-                    say("gives", partition)
-                os._exit(1)
+            end_if_fenced(why.args[0])
             # Otherwise it is tried again: the coordinator may have moved, or somebody else has the partition and reads on.
 
     def on_assign(_consumer, partitions):
@@ -72,21 +85,29 @@ def member(servers, group, kind, name):
 
     def on_revoke(_consumer, partitions):
         commit()
+        on_lost(_consumer, partitions)
+
+    def on_lost(_consumer, partitions):
         for each in partitions:
             done.pop(each.partition, None)
             has.discard(each.partition)
             say("gives", each.partition)
 
     settings = {"group.id": group, "enable.auto.commit": False, "auto.offset.reset": "earliest"} | KINDS[kind]
+    settings |= {"fetch.wait.max.ms": 1500, "enable.metrics.push": False}
     if kind != "consumer":
-        settings |= {"session.timeout.ms": 6000, "heartbeat.interval.ms": 500}
+        settings |= {"session.timeout.ms": CLASSIC_SESSION_S * 1000, "heartbeat.interval.ms": 1000}
     if kind == "static":
         settings |= {"group.instance.id": name}
     consumer, parent = Consumer(servers | settings), os.getppid()
-    consumer.subscribe([TOPIC], on_assign=on_assign, on_revoke=on_revoke, on_lost=on_revoke)
+    # No session can have begun earlier.
+    say("confirmed", -1)
+    consumer.subscribe([TOPIC], on_assign=on_assign, on_revoke=on_revoke, on_lost=on_lost)
     while not ends and os.getppid() == parent:
-        message = consumer.poll(0.2)
-        if message is not None and message.error() is None:
+        message = consumer.poll(1)
+        if message is not None and message.error():
+            end_if_fenced(message.error())
+        elif message is not None:
             say("read", message.partition(), message.offset())
             done[message.partition()] = message.offset() + 1
         commit()
@@ -103,7 +124,8 @@ class Member:
         with log.open("wb") as out:
             self.process = subprocess.Popen(command, stdout=out)
         PROCESSES.append(self.process)
-        self.pauses, self.ended, self.hung = [], None, False
+        self.session_s = CONSUMER_SESSION_S if kind == "consumer" else CLASSIC_SESSION_S
+        self.ended, self.hung = None, False
 
     def end(self, how):
         self.process.send_signal(how)
@@ -124,7 +146,6 @@ class Member:
         return self.ended is None
 
     def pause(self, seconds):
-        self.pauses.append(time.monotonic())
         self.process.send_signal(signal.SIGSTOP)
         time.sleep(seconds)
         self.process.send_signal(signal.SIGCONT)
@@ -135,18 +156,16 @@ class Member:
             yield float(at), what, int(partition), int(offset)
 
     def times(self):
-        """When the member had a partition, as (partition, from, until)."""
-        has, pauses = {}, list(self.pauses)
-        events = [(at, what, partition) for at, what, partition, _ in self.words() if what in ("has", "gives")]
-        for at, what, partition in sorted(events + [(at, "pause", -1) for at in pauses]):
-            if what == "has":
+        """When the member had a partition, as (partition, from, until). The time is empty if no session is known to cover it."""
+        has, session_end = {}, 0
+        for at, what, partition, _ in self.words():
+            if what == "confirmed":
+                session_end = at + self.session_s
+            elif what == "has":
                 has[partition] = at
             elif what == "gives" and partition in has:
-                yield partition, has.pop(partition), at
-            elif what == "pause":
-                yield from ((partition, since, at) for partition, since in has.items())
-                has = {}
-        yield from ((partition, since, self.ended) for partition, since in has.items())
+                yield partition, has.pop(partition), min(at, session_end)
+        yield from ((partition, since, min(self.ended, session_end)) for partition, since in has.items())
 
 
 class Groups:
@@ -216,15 +235,19 @@ def committed(readers):
 
 
 def check_owners(groups):
-    times = collections.defaultdict(list)
+    """Returns how many assignments were checked, and how many ended before a commit confirmed the member's session."""
+    times, unconfirmed = collections.defaultdict(list), 0
     for each in groups.all:
         for partition, since, until in each.times():
-            times[each.group, partition].append((since, until, each.log.name))
+            if since < until:
+                times[each.group, partition].append((since, until, each.log.name))
+            else:
+                unconfirmed += 1
     for (group, partition), owned in times.items():
         owned.sort()
         for (_, until, one), (since, _, other) in zip(owned, owned[1:]):
             assert until <= since, f"{group}: {one} and {other} both had partition {partition} for {until - since:.3f} s"
-    return sum(map(len, times.values()))
+    return sum(map(len, times.values())), unconfirmed
 
 
 def check_repeats(groups):
@@ -272,7 +295,7 @@ def torture(nodes, network, home, given):
                     went_back.append(f"{key}: {latest[key]} -> {offset}")
                 latest[key] = offset
             reads[0] += 1
-            time.sleep(0.5)
+            time.sleep(1)
 
     groups = Groups(home, bootstrap, given.groups, dice)
     # They belong to no group's members, since they subscribe to nothing.
@@ -289,22 +312,27 @@ def torture(nodes, network, home, given):
         groups.disturb()
         time.sleep(dice.uniform(0, 1))
 
+    last = time.monotonic()
+
+    def are_stable(names):
+        time.sleep(0.2)
+        try:
+            described = admin.describe_consumer_groups(names).values()
+            return all(each.result(timeout=PATIENCE_S).state in SETTLED for each in described)
+        except KafkaException:
+            return False
+
+    # With `group.protocol=consumer`, a group waits 45 s for a member that was killed.
+    classic = [group for group, kind in groups.kinds.items() if kind != "consumer"]
+    wait_for("the classic groups to be stable", lambda: are_stable(classic))
+    classic_settled = time.monotonic() - last
+    wait_for("all groups to be stable", lambda: are_stable(list(groups.kinds)))
+    settled = time.monotonic() - last
     for group, alive in groups.alive.items():
         # A client that hangs may be the only one that is left.
         alive[:] = [each for each in alive if each.is_alive()]
         if len(alive) < MEMBERS_MAX:
             groups.add(group)
-    last = time.monotonic()
-
-    def are_stable():
-        try:
-            described = admin.describe_consumer_groups(list(groups.kinds)).values()
-            return all(each.result(timeout=PATIENCE_S).state == ConsumerGroupState.STABLE for each in described)
-        except KafkaException:
-            return False
-
-    wait_for("all groups to be stable", are_stable)
-    settled = time.monotonic() - last
     goes_on[0] = False
     for thread in threads:
         thread.join()
@@ -312,7 +340,7 @@ def torture(nodes, network, home, given):
     share = lambda partition: len(range(partition, sent[0], PARTITIONS))
     all_read = {(group, partition): share(partition) for group in groups.kinds for partition in partitions}
     try:
-        wait_for("all records to be committed", lambda: committed(readers) == all_read)
+        wait_for("all records to be committed", lambda: time.sleep(0.5) or committed(readers) == all_read)
     except SystemExit:
         found = committed(readers)
         for key, count in all_read.items():
@@ -332,12 +360,13 @@ def torture(nodes, network, home, given):
         missing = set(range(count)) - set(seen[key])
         assert not missing, f"{key}: {len(missing)} of {count} records were not read, such as {min(missing)}"
     check_repeats(groups)
-    owned = check_owners(groups)
+    owned, unconfirmed = check_owners(groups)
     again = sum(count - 1 for offsets in seen.values() for count in offsets.values())
     print(f"{len(groups.all)} members in {given.groups} groups; nodes: {dict(faults)}; {sent[0]} records, {again} read again")
-    print(f"{sum(each.hung for each in groups.all)} clients hung when they were to end")
+    print(f"{sum(each.hung for each in groups.all)} clients hung when they were to end; {unconfirmed} assignments were never confirmed")
     print(f"ok      {owned} assignments, no partition had two owners, and no offset went back in {reads[0]} looks")
-    print(f"ok      all groups were stable {settled:.1f} s after the last fault, and every record was read")
+    print(f"ok      classic groups were stable {classic_settled:.1f} s after the last fault, and all groups after {settled:.1f} s")
+    print("ok      every record was read, and none again after its commit")
 
 
 def main():
