@@ -2,7 +2,8 @@
 """Restarts three nodes one after the other with SIGTERM while a client with default settings produces:
 tests/live/clients/rolling.py BINARY [ROUNDS [RECORDS_PER_SECOND]] [--from OTHER_BINARY]
 
-With --from the nodes run the other binary at first, and this one after their restart: an upgrade.
+With --from the nodes run the other binary at first, and this one after their restart: an upgrade. If this one has consumer
+groups, a member subscribes while the versions are mixed, and must read and commit once all nodes are upgraded.
 
 Fails when the client was told of an error, or when a record that was acknowledged is not read back. Prints how long
 records took to be acknowledged before the restarts and during them.
@@ -21,7 +22,7 @@ import threading
 import time
 import urllib.request
 
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 TOPIC, PARTITIONS = "rolled", 12
@@ -166,6 +167,26 @@ def read_all(bootstrap):
     return found
 
 
+def subscribe(node):
+    settings = {"group.id": "upgraded", "auto.offset.reset": "earliest", "enable.auto.commit": False, "log_level": 2}
+    member = Consumer({"bootstrap.servers": f"127.0.0.1:{node.client}"} | settings)
+    member.subscribe([TOPIC])
+    return member
+
+
+def read_and_commit(member):
+    def has_committed():
+        record = member.poll(0.5)
+        try:
+            return record is not None and record.error() is None and member.commit(record, asynchronous=False)
+        except KafkaException:
+            return False
+
+    wait_for("the member to read and commit", has_committed)
+    member.close()
+    print("ok      a member that subscribed during the upgrade reads and commits")
+
+
 def main():
     arguments = argparse.ArgumentParser()
     arguments.add_argument("binary", type=os.path.abspath)
@@ -199,6 +220,8 @@ def roll(nodes, binary, rounds, rate):
 
     wait_for("the topic to be created", is_created)
     wait_for("all replicas in sync", lambda: are_in_sync(admin))
+    has_groups = subprocess.run([binary, "group", "--help"], capture_output=True).returncode == 0
+    wants_member, member = has_groups and nodes[0].command[0] != binary, None
     load = Load(bootstrap, rate)
     try:
         time.sleep(2)
@@ -220,10 +243,14 @@ def roll(nodes, binary, rounds, rate):
                     f"node {number}: stopped after {stopped - began:.2f} s, ready {ready - stopped:.2f} s later, all in "
                     f"sync {whole - ready:.2f} s later"
                 )
+                if wants_member and member is None:
+                    member = subscribe(node)
                 time.sleep(1)
         during = told("during", load.take())
     finally:
         load.stop()
+    if member is not None:
+        read_and_commit(member)
     lost = load.acked - read_all(bootstrap)
     print(f"{len(load.acked)} records acknowledged, {len(lost)} of them lost, {len(load.errors)} errors reached the client")
     print(f"p99 during the restarts: {during / before:.1f} times that before")
