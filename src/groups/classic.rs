@@ -206,7 +206,7 @@ impl Group {
             client_id: m.client_id.clone(),
             client_host: m.client_host.clone(),
             subscription: if is_stable { m.subscription(&self.protocol) } else { Bytes::new() },
-            assignment: if is_stable { m.assignment.clone() } else { Bytes::new() },
+            assignment: m.assignment.clone(),
         };
         let members = self.members.iter().map(member).collect();
         Described { state: self.state(), protocol_type: self.protocol_type.clone(), protocol, members }
@@ -577,7 +577,10 @@ impl Group {
 
     pub fn leave(&mut self, cx: &mut Cx<'_>, leaving: &Leaving) -> Result<(), GroupError> {
         if self.promised.remove(&leaving.member).is_some() {
-            self.go_on_joining(cx);
+            // Kafka rebalances even though this member had no partitions.
+            if !self.is_empty() {
+                self.go_on(cx);
+            }
             return Ok(());
         }
         let member = match &leaving.instance {

@@ -30,8 +30,9 @@ impl Group {
 
     fn try_join(&mut self, cx: &mut Cx<'_>, join: &Join) -> Result<Joined, JoinRefused> {
         let refused = |error| JoinRefused { error, member: join.member.clone() };
-        let subscription =
-            self.subscription(join).ok_or_else(|| refused(GroupError::InconsistentProtocol))?;
+        if !self.supports(join) {
+            return Err(refused(GroupError::InconsistentProtocol));
+        }
         let is_new = join.member.is_empty();
         let name = join.instance.as_ref().unwrap_or(&join.client_id);
         let id = if is_new { classic::new_id(cx.draw, name) } else { join.member.clone() };
@@ -39,10 +40,15 @@ impl Group {
             return Err(JoinRefused { error: GroupError::MemberIdRequired, member: id });
         }
         let known = join.instance.as_ref().map(|instance| self.statics.get(instance).cloned());
-        match known {
-            Some(Some(known)) if is_new => self.replace(&known, &id),
-            Some(Some(known)) if known != id => return Err(refused(GroupError::FencedInstance)),
+        match &known {
+            Some(Some(known)) if !is_new && *known != id => return Err(refused(GroupError::FencedInstance)),
             Some(None) if !is_new => return Err(refused(GroupError::UnknownMember)),
+            _ => {}
+        }
+        let subscription = Subscription::decode(&join.protocols[0].1)
+            .ok_or_else(|| refused(GroupError::InconsistentProtocol))?;
+        match known.flatten() {
+            Some(known) if is_new => self.replace(&known, &id),
             _ if self.members.contains_key(&id) => {}
             _ => self.add(&id, join.instance.as_ref()).map_err(refused)?,
         }
@@ -71,14 +77,12 @@ impl Group {
         })
     }
 
-    /// Returns a joining member's subscription, provided that the member shares a protocol with all classic members.
-    fn subscription(&self, join: &Join) -> Option<Subscription> {
-        let (_, first) = join.protocols.first()?;
+    /// Whether a joining member shares a protocol with all classic members.
+    fn supports(&self, join: &Join) -> bool {
         let others = || self.members.values().filter_map(|member| member.kept.classic.as_ref());
         let has = |classic: &ClassicProtocols, name: &str| classic.protocols.iter().any(|(n, _)| n == name);
         let is_common = |name: &str| others().all(|classic| has(classic, name));
-        let fits = join.protocol_type == CONSUMER && join.protocols.iter().any(|(name, _)| is_common(name));
-        if fits { Subscription::decode(first) } else { None }
+        join.protocol_type == CONSUMER && join.protocols.iter().any(|(name, _)| is_common(name))
     }
 
     /// Finds the classic member that matches a request's member id, instance id and generation.
@@ -159,11 +163,9 @@ impl Group {
                 known.clone()
             }
         };
-        let kept = &self.members.get(&id).ok_or(GroupError::UnknownMember)?.kept;
-        // Tools remove static members by their instance ids alone, whatever protocol these have.
-        let is_tool = leaving.member.is_empty();
-        if !is_tool {
-            protocols(kept)?;
+        // Tools remove members of both protocols with this request.
+        if !self.members.contains_key(&id) {
+            return Err(GroupError::UnknownMember);
         }
         self.remove(cx, &id);
         Ok(())

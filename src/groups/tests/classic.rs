@@ -259,3 +259,24 @@ fn the_refusal_of_a_change_from_an_earlier_epoch_does_not_concern_the_restored_g
     world.groups.on_stored(&mut world.draw, results);
     assert_eq!(world.heartbeat(1, &one.member), Ok(()));
 }
+
+#[test]
+fn g8_a_member_that_leaves_before_it_used_its_id_starts_a_rebalance() {
+    let mut world = World::new();
+    world.stable(1);
+    let ask = world.join(Join { needs_id: true, ..member("") });
+    let (_, member) = world.joined(ask).unwrap().unwrap_err();
+    world.ask(GroupRequest::Leave { group: "g".into(), members: vec![Leaving { member, instance: None }] });
+    assert_eq!(world.state(), "PreparingRebalance");
+}
+
+#[test]
+fn g29_a_group_that_rebalances_is_described_with_its_last_assignments() {
+    let mut world = World::new();
+    world.stable(1);
+    world.join(member(""));
+    let ask = world.ask(GroupRequest::Describe { groups: vec!["g".into()] });
+    let Some(GroupReply::Describe(all)) = world.reply(ask) else { panic!() };
+    let group = all[0].as_ref().unwrap();
+    assert_eq!((group.state, &group.members[0].assignment[..]), ("PreparingRebalance", &b"share"[..]));
+}

@@ -472,3 +472,29 @@ fn g14_a_session_restarts_when_the_coordinator_regains_its_lease() {
     world.pass(1);
     assert_eq!(world.groups.stats().members, 0);
 }
+
+#[test]
+fn g19_the_ids_of_a_classic_member_are_checked_before_its_subscription() {
+    let mut world = World::new();
+    world.beat(joining_as("a", "one")).unwrap();
+    for (join, expected) in [
+        (instance("stranger", "one"), GroupError::FencedInstance),
+        (instance("stranger", "two"), GroupError::UnknownMember),
+        (Join { needs_id: true, ..member("") }, GroupError::MemberIdRequired),
+        (member(""), GroupError::InconsistentProtocol),
+    ] {
+        let ask = world.join(join);
+        assert_eq!(world.joined(ask).unwrap().unwrap_err().0, expected);
+    }
+    assert_eq!(world.groups.stats().members, 1);
+}
+
+#[test]
+fn g8_a_tool_removes_a_member_of_the_consumer_protocol_by_its_id() {
+    let mut world = World::new();
+    world.enter("a");
+    let members = ["a", "stranger"].map(|id| Leaving { member: id.into(), instance: None }).into();
+    let ask = world.ask(GroupRequest::Leave { group: "g".into(), members });
+    assert_eq!(world.reply(ask), Some(GroupReply::Leave(Ok(vec![Ok(()), Err(GroupError::UnknownMember)]))));
+    assert_eq!(world.groups.stats().members, 0);
+}
