@@ -234,7 +234,7 @@ impl Group {
     }
 
     fn supports(&self, join: &Join) -> bool {
-        if self.members.is_empty() {
+        if self.is_empty() {
             return !join.protocol_type.is_empty() && !join.protocols.is_empty();
         }
         let has = |member: &Member, name: &str| member.protocols.iter().any(|(known, _)| known == name);

@@ -280,3 +280,13 @@ fn g29_a_group_that_rebalances_is_described_with_its_last_assignments() {
     let group = all[0].as_ref().unwrap();
     assert_eq!((group.state, &group.members[0].assignment[..]), ("PreparingRebalance", &b"share"[..]));
 }
+
+#[test]
+fn g1_a_group_keeps_its_protocol_type_until_its_last_rebalance_ends() {
+    let mut world = World::new();
+    let last = Leaving { member: world.stable(1).remove(0).member, instance: None };
+    world.join(Join { needs_id: true, ..member("") });
+    world.ask(GroupRequest::Leave { group: "g".into(), members: vec![last] });
+    let ask = world.join(Join { protocol_type: "connect".into(), ..member("") });
+    assert_eq!(world.joined(ask).unwrap().unwrap_err().0, GroupError::InconsistentProtocol);
+}
