@@ -31,6 +31,8 @@ pub struct ShardStats {
     pub batches_appended: u64,
     /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
+    /// The refused appends that found no room in the log in time, because the disk was too slow.
+    pub appends_overloaded: u64,
     /// Appends whose response throttled the producer.
     pub appends_throttled: u64,
     /// Read operations on the shard's partitions, excluding reads for replication.
@@ -197,6 +199,8 @@ pub struct StorageStats {
     pub unmoved_bytes: u64,
     /// Checkpoints completed since the start.
     pub checkpoints: u64,
+    /// Bytes of batches that became part of a segment without being written again.
+    pub adopted_bytes: u64,
     /// Segments deleted by retention, or because a client deleted all their records.
     pub segments_deleted: u64,
     /// Compactions completed since the start.

@@ -107,6 +107,11 @@ impl<K: Copy + Ord + Hash> TimerTable<K> {
         }
     }
 
+    /// Whether the timer `key` is set.
+    pub fn is_set(&self, key: K) -> bool {
+        self.by_key.contains_key(&key)
+    }
+
     /// Removes the deadline of `key`, if it has one.
     pub fn cancel(&mut self, key: K) {
         if let Some(old) = self.by_key.remove(&key) {

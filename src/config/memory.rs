@@ -93,6 +93,7 @@ impl Memory {
         let at_most =
             |bytes: &mut usize, max: u64| *bytes = (*bytes).min(usize::try_from(max).unwrap_or(usize::MAX));
         storage.unmoved_bytes_max = storage.unmoved_bytes_max.min(self.load / 8 * 3);
+        storage.unmoved_bytes_soft = storage.unmoved_bytes_soft.min(storage.unmoved_bytes_max / 2);
         at_most(&mut storage.journal.backlog_bytes_max, self.load / 8);
         at_most(&mut storage.reader.ahead_bytes_max, self.reads() / 2);
         at_most(&mut storage.reader.index_bytes_max, self.reads() / 4);

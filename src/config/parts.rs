@@ -53,12 +53,13 @@ impl Storage {
         // would increase the bytes written for the journal by up to half.
         let files = checkpoint_bytes.div_ceil(self.journal_file_bytes) + SPARE_FILES_MORE;
         journal.spare_files_max = usize::try_from(files).unwrap_or(usize::MAX);
+        // Batches that are not yet in segments cannot leave memory. Bulk waits there until its journal file is full, so
+        // a busy shard may exceed its share of the memory for recent records.
+        let unmoved_bytes = tail_bytes.max(self.tail_bytes.min(4 * self.journal_file_bytes));
         StorageConfig {
             tail_bytes_max: tail_bytes,
-            // Batches that are not yet in segments cannot leave memory,
-            // so they are limited to the memory for recent records.
-            unmoved_bytes_soft: tail_bytes / 2,
-            unmoved_bytes_max: tail_bytes.max(2 * u64::from(self.batch_bytes_max())),
+            unmoved_bytes_soft: unmoved_bytes / 2,
+            unmoved_bytes_max: unmoved_bytes.max(2 * u64::from(self.batch_bytes_max())),
             checkpoint_bytes,
             journal_bytes_max: self.journal_bytes_max_of_shard(shards),
             compaction_bytes_per_second: self.compaction_bytes_per_second_of_shard(shards),

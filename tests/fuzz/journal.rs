@@ -61,7 +61,7 @@ fn carry_out(files: &mut Files, op: DiskOp) -> DiskEvent {
             let list = files.iter().map(|(&no, bytes)| (no, bytes.len() as u64)).collect();
             DiskEvent::Listed { op, result: Ok(list) }
         }
-        DiskOp::Prepare { op, file, size } => {
+        DiskOp::Prepare { op, file, size } | DiskOp::Allocate { op, file, size } => {
             files.insert(file, vec![0; size as usize]);
             DiskEvent::Prepared { op, result: Ok(()) }
         }

@@ -194,12 +194,25 @@ fn bytes_in(folder: &Path) -> u64 {
 
 #[test]
 fn a_node_starts_without_a_free_byte_and_deleting_a_topic_makes_room() {
-    let home = Home::new("brimful").small_journal();
+    // Journal files are too large to be adopted as such segments.
+    delete_on_a_full_disk(Home::new("brimful").small_journal(), &[("segment.bytes", "4194304")]);
+}
+
+/// An adopted file frees its space once a checkpoint has released it from the journal.
+#[test]
+fn deleting_a_topic_of_adopted_files_makes_room_too() {
+    delete_on_a_full_disk(
+        Home::new("brimful-bulk").small_journal().set("storage.checkpoint_bytes", "16MiB"),
+        &[],
+    );
+}
+
+fn delete_on_a_full_disk(home: Home, settings: &[(&str, &str)]) {
     let Some(disk) = small_disk(&home, 192 << 20) else { return };
     let home = home.data_in(&disk.folder);
     let node = home.start();
     let mut conn = Conn::open(node.client).unwrap();
-    conn.create_topic("old", 1, &[]);
+    conn.create_topic("old", 1, settings);
     conn.create_topic("t", 1, &[]);
     // When it goes, there is room for the next journal file and for records that wait to be moved to segments.
     for n in 0..300 {

@@ -29,7 +29,7 @@ const LANES: i32 = 4;
 /// In runs of more than this many seconds, writers pause for [`PACE`] after each batch, so that the records
 /// of hours fit on the disk.
 const LONG: u64 = 60;
-const PACE: Duration = Duration::from_millis(5);
+const PACE: Duration = Duration::from_millis(80);
 
 fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -145,7 +145,8 @@ impl Writer {
         let pace = (seconds() > LONG).then_some(PACE);
         let mut conn: Option<Conn> = None;
         while !stop.load(Ordering::Relaxed) {
-            let count = 1 + mix(self.next) % 20;
+            // In long runs, batches are large enough for journal files to be adopted.
+            let count = 1 + mix(self.next) % if pace.is_some() { 200 } else { 20 };
             let bytes = self.bytes(count);
             let began = Instant::now();
             loop {
@@ -272,6 +273,13 @@ impl Cluster {
             Some(network) => partitions::homes(network, name),
             None => Fleet::new(name, 3).homes,
         };
+        let small = |home: Home| {
+            home.set("storage.journal_file_bytes", "2MiB")
+                .set("cluster.topic_defaults.batch_bytes_max", "1MiB")
+                .set("storage.checkpoint_bytes", "8MiB")
+                .set("storage.tail_bytes", "16MiB")
+        };
+        let homes = homes.into_iter().map(small).collect();
         let mut cluster = Self { nodes: vec![None, None, None], homes, network };
         (0..3).for_each(|which| cluster.spawn(which));
         wait_for_leader(&cluster.homes.iter().collect::<Vec<&Home>>());
@@ -323,6 +331,7 @@ fn under_load(cluster: &mut Cluster, faults: impl FnOnce(&mut Cluster)) {
     });
     let slowest = writers.iter().flat_map(|writer| &writer.times).max().copied().unwrap_or_default();
     println!("{} records acked, the slowest ack after {slowest:.2?}", acked.load(Ordering::Relaxed));
+    println!("{} adopted segments on the first node", crate::bulk::adopted_files(&cluster.homes[0]).len());
     wait_in_sync(clients[0], TOPIC, LANES);
     // Each node is killed in turn. One of the other two then leads, so that each replica is read.
     for away in 0..clients.len() {

@@ -295,6 +295,9 @@ impl Trace {
         match op {
             DiskOp::List { op } => self.word("disk list", &[op.0]),
             DiskOp::Prepare { op, file, size } => self.word("disk prepare", &[op.0, file.0, *size]),
+            DiskOp::Allocate { op, file, size } => self.word("disk allocate", &[op.0, file.0, *size]),
+            DiskOp::Link { op, file, segment } => self.word("disk link", &[op.0, file.0, segment.base.0]),
+            DiskOp::Return { op, segment, to, .. } => self.word("disk return", &[op.0, segment.base.0, to.0]),
             DiskOp::Recycle { op, from, to } => self.word("disk recycle", &[op.0, from.0, to.0]),
             DiskOp::Write { op, file, position, parts, sync } => {
                 self.word("disk write", &[op.0, file.0, *position, u64::from(*sync)]);

@@ -14,6 +14,8 @@
 //! partitions/<topic id>-<partition index>/<base offset>-<generation>.log
 //! partitions/<topic id>-<partition index>/<base offset>-<generation>.index
 //! ```
+//!
+//! An [adopted](super::adopted) segment is a hard link to a journal file. Its generation reads `j` and 8 hex digits.
 
 use std::fmt;
 
@@ -47,6 +49,9 @@ impl FileNo {
     }
 }
 
+/// The bit of a generation that marks an [adopted](super::adopted) segment. The other bits identify its journal file.
+pub const ADOPTED: u32 = 1 << 31;
+
 /// Identifies a segment by its partition, its base offset and how often it was compacted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SegmentName {
@@ -55,23 +60,39 @@ pub struct SegmentName {
     /// The segment's base offset: the segment holds no record before it.
     pub base: Offset,
     /// Compaction generation of the segment: 0 if it was never compacted, and higher after each compaction.
+    /// An adopted segment has the bit [`ADOPTED`] instead.
     pub generation: u32,
 }
 
 impl SegmentName {
+    /// Whether the segment is a journal file under a second name. Such a file is never written.
+    pub fn is_adopted(&self) -> bool {
+        self.generation >= ADOPTED
+    }
+
+    /// Returns how often the segment's records were compacted.
+    pub fn compactions(&self) -> u32 {
+        if self.is_adopted() { 0 } else { self.generation }
+    }
+
     /// Parses `stem`, a file name without its suffix, as [`fmt::Display`] formats it.
     pub fn parse(partition: PartitionId, stem: &str) -> Option<Self> {
         let (base, generation) = stem.split_once('-')?;
-        let is_number = |s: &str, digits: usize| s.len() == digits && s.bytes().all(|b| b.is_ascii_digit());
-        if !is_number(base, 20) || !is_number(generation, 6) {
-            return None;
-        }
-        Some(Self { partition, base: Offset(base.parse().ok()?), generation: generation.parse().ok()? })
+        let generation = match generation.strip_prefix('j') {
+            Some(origin) => u32::from_str_radix(origin, 16).ok()?,
+            None if generation.len() == 6 => generation.parse().ok()?,
+            None => return None,
+        };
+        let name = Self { partition, base: Offset(base.parse().ok()?), generation };
+        (name.to_string() == stem).then_some(name)
     }
 }
 
 impl fmt::Display for SegmentName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_adopted() {
+            return write!(f, "{:020}-j{:08x}", self.base.0, self.generation);
+        }
         write!(f, "{:020}-{:06}", self.base.0, self.generation)
     }
 }
@@ -150,9 +171,41 @@ pub enum DiskOp {
         /// Size of the new file, in bytes.
         size: u64,
     },
+    /// Like [`DiskOp::Prepare`], but allocates the blocks without writing them. The file is ready much sooner, and its
+    /// first small writes take longer.
+    Allocate {
+        /// Identifies the operation in its completion event.
+        op: OpNo,
+        /// The journal file to create.
+        file: FileNo,
+        /// Size of the new file, in bytes.
+        size: u64,
+    },
+    /// Gives a full journal file a second name in a partition's folder, which must exist. The file is never written
+    /// while it has that name. When [`DiskEvent::Done`] arrives, the name is not durable yet.
+    Link {
+        /// Identifies the operation in its completion event.
+        op: OpNo,
+        /// The journal file to adopt.
+        file: FileNo,
+        /// The new name, which is an adopted one.
+        segment: SegmentName,
+    },
+    /// Renames an adopted segment back into the journal's folder. Fails with [`DiskError::NotReusable`] if the file has
+    /// another name or another size. When [`DiskEvent::Done`] arrives, a crash may still leave either name, or both.
+    Return {
+        /// Identifies the operation in its completion event.
+        op: OpNo,
+        /// The segment that its log no longer needs.
+        segment: SegmentName,
+        /// The number that the file had in the journal. No file of this number may exist.
+        to: FileNo,
+        /// Size that the file must have, in bytes.
+        size: u64,
+    },
     /// Renames a journal file that is no longer needed, so that it can be reused under a new number. Its bytes
     /// stay as they are. When [`DiskEvent::Prepared`] arrives, the new name is durable. No file with the
-    /// number `to` may exist before.
+    /// number `to` may exist before. Fails with [`DiskError::NotReusable`] if the file has a second name.
     Recycle {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -292,7 +345,7 @@ pub enum DiskEvent {
         /// Each journal file with its size in bytes, in any order.
         result: Result<Vec<(FileNo, u64)>, DiskError>,
     },
-    /// The result of [`DiskOp::Prepare`] or [`DiskOp::Recycle`].
+    /// The result of [`DiskOp::Prepare`], [`DiskOp::Allocate`] or [`DiskOp::Recycle`].
     Prepared {
         /// The number of the completed operation.
         op: OpNo,
@@ -335,7 +388,7 @@ pub enum DiskEvent {
         /// The file's whole content, or `None` if the file does not exist.
         result: Result<Option<Bytes>, DiskError>,
     },
-    /// The result of [`DiskOp::Replace`], [`DiskOp::Cut`], [`DiskOp::Remove`] or [`DiskOp::RemoveFolder`].
+    /// The result of an operation that replaces, truncates, links, returns or removes a file, or removes a folder.
     Done {
         /// The number of the completed operation.
         op: OpNo,
@@ -387,6 +440,9 @@ pub enum DiskError {
     /// The file does not exist.
     #[error("there is no such file")]
     Missing,
+    /// The file cannot serve as a journal file again, and was left as it is.
+    #[error("the file has a second name or another size")]
+    NotReusable,
     /// Any other I/O error, with its `errno`.
     #[error("I/O error (errno {0})")]
     Io(i32),

@@ -3,6 +3,7 @@
 //! Floor 1; owned by its shard. Start reading at [`storage`], which the shard calls: it
 //! appends to the [`journal`], moves batches into the partitions' [`segment`] files,
 //! writes a [`checkpoint`], reads through [`reader`] and compacts with [`compaction`].
+//! Bulk is not moved: its journal files are [`adopted`] as segments.
 //!
 //! The table lists the versions of the on-disk formats. A release can read the files of every earlier release that
 //! contains the commit in the last column. A new format version needs a new line in this table and a migration.
@@ -11,8 +12,11 @@
 //! |---|---|---|
 //! | journal | 2 | 4281d30 |
 //! | checkpoint | 2 | 4281d30 |
+//! | checkpoint that names an adopted segment | 3 | ADOPTION |
 //! | segment | 1 | 4281d30 |
+//! | adopted segment and its layout | 1 | ADOPTION |
 
+pub mod adopted;
 pub mod checkpoint;
 pub mod compaction;
 pub mod disk;

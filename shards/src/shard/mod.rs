@@ -222,7 +222,8 @@ impl<F: Front> Shard<F> {
             }
             FromControl::Op { number, partition, op } => {
                 let to = ReplyTo { shard: self.config.shard, conn: CONTROL, token: Token(number) };
-                self.run(to, partition, op);
+                // The control core relies on the order of its appends and reads, so they never queue.
+                self.run_now(to, partition, op);
             }
             FromControl::Lease { until } => self.replicas.on_lease(until),
         }
@@ -243,6 +244,12 @@ impl<F: Front> Shard<F> {
 
     /// Executes an operation on a partition of this shard.
     fn run(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
+        if let Some(op) = self.replicas.admit(to, partition, op) {
+            self.run_now(to, partition, op);
+        }
+    }
+
+    fn run_now(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
         let (front, view) = (&self.front, &self.view);
         self.replicas.run(to, partition, op, &|partition| {
             view.as_ref().map_or(i64::MAX, |view| front.timestamp_ahead_ms_max(view, partition))
@@ -264,7 +271,8 @@ impl<F: Front> Shard<F> {
         self.replicas.on_timeout();
     }
 
-    /// Handles all events that the log has reported. Returns whether there were any.
+    /// Handles all events that the log has reported, and the appends that it now has room for.
+    /// Returns whether there were any.
     fn drain_storage(&mut self) -> bool {
         let mut is_any = false;
         while let Some(event) = self.replicas.storage.poll_event() {
@@ -284,7 +292,11 @@ impl<F: Front> Shard<F> {
                     let partitions = replicas.partitions.ids();
                     self.outputs.push_back(Output::Control(ToControl::Recovered { partitions }));
                 }
-                StorageEvent::Flushed { upto } => replicas.on_flushed(upto),
+                StorageEvent::Flushed { upto } => {
+                    replicas.on_flushed(upto);
+                    // Followers get their part of the new room before the queued appends do.
+                    self.replication.on_log_progress(replicas);
+                }
                 StorageEvent::BacklogCleared => replicas.release_held(),
                 StorageEvent::Room => tracing::info!(shard = %self.config.shard, "disk no longer full"),
                 StorageEvent::Started { slot, start } => replicas.on_started(slot, start),
@@ -299,6 +311,10 @@ impl<F: Front> Shard<F> {
                 StorageEvent::Stopped => self.on_storage_stopped(),
                 StorageEvent::Fatal(reason) => self.outputs.push_back(Output::Fatal(reason)),
             }
+        }
+        while let Some((to, partition, op)) = self.replicas.next_admitted() {
+            is_any = true;
+            self.run_now(to, partition, op);
         }
         is_any
     }

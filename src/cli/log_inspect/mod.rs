@@ -4,6 +4,7 @@
 //! so it may run while a node uses the files. Memory is bounded by one batch, one journal chunk, or one index or
 //! checkpoint file. A file's kind is detected from its magic bytes, or from its name if the magic is unknown.
 
+mod adopted;
 mod checkpoint;
 mod file;
 mod index;
@@ -69,6 +70,8 @@ enum Kind {
     Segment,
     Index,
     Checkpoint,
+    /// An adopted segment. Its index is inspected with it.
+    Adopted(SegmentName),
 }
 
 fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
@@ -98,6 +101,7 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
             match kind {
                 Kind::Segment => segment::inspect(path, &mut report, &mut known)?,
                 Kind::Index => index::inspect(path, &mut report)?,
+                Kind::Adopted(name) => adopted::inspect(path, *name, &mut report, &mut known)?,
                 Kind::Checkpoint | Kind::Journal => {}
             }
         }
@@ -109,6 +113,9 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
             Some(Kind::Checkpoint) => checkpoint::inspect(path, &mut report, &mut known)?,
             Some(Kind::Journal) => journal::inspect(std::slice::from_ref(path), &mut report, &mut known)?,
             Some(Kind::Segment) => segment::inspect(path, &mut report, &mut known)?,
+            Some(Kind::Adopted(name)) => {
+                adopted::inspect(&path.with_extension("log"), name, &mut report, &mut known)?
+            }
             Some(Kind::Index) => index::inspect(path, &mut report)?,
             None => {
                 let message = format!("{}: neither a journal, segment, index nor checkpoint", path.display());
@@ -123,7 +130,7 @@ fn order(kind: Kind) -> u8 {
     match kind {
         Kind::Checkpoint => 0,
         Kind::Journal => 1,
-        Kind::Segment | Kind::Index => 2,
+        Kind::Segment | Kind::Index | Kind::Adopted(_) => 2,
     }
 }
 
@@ -136,6 +143,7 @@ fn walk(folder: &Path, depth: usize, found: &mut Vec<(Kind, PathBuf)>) -> std::i
             walk(&path, depth - 1, found)?;
         } else if kind.is_file() {
             match kind_of(&path) {
+                Ok(Some(Kind::Adopted(_))) if segment_of(&path, ".index").is_some() => {}
                 Ok(Some(kind)) => found.push((kind, path)),
                 Ok(None) => {}
                 // A running node may delete files during the search.
@@ -149,6 +157,11 @@ fn walk(folder: &Path, depth: usize, found: &mut Vec<(Kind, PathBuf)>) -> std::i
 
 /// Returns the kind of a file, or `None` if it is not part of a log.
 fn kind_of(path: &Path) -> std::io::Result<Option<Kind>> {
+    if let Some(name) =
+        segment_of(path, ".log").or_else(|| segment_of(path, ".index")).filter(SegmentName::is_adopted)
+    {
+        return Ok(Some(Kind::Adopted(name)));
+    }
     let begin = Source::open(path)?.read(0, 4)?;
     let by_magic = match <[u8; 4]>::try_from(&begin[..]) {
         Ok(JOURNAL_MAGIC) => Some(Kind::Journal),

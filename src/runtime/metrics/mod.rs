@@ -239,7 +239,7 @@ const LOOP_LATENCIES: [Latency<LoopStats>; 2] = [
     ),
 ];
 
-const SHARD: [Family<ShardStats>; 36] = [
+const SHARD: [Family<ShardStats>; 38] = [
     gauge("connections", "Open client connections.", |s| s.connections),
     counter("connections_opened_total", "Client connections accepted.", |s| s.connections_opened),
     counter("frames_total", "Requests received from clients.", |s| s.frames),
@@ -249,6 +249,9 @@ const SHARD: [Family<ShardStats>; 36] = [
     counter("appended_bytes_total", "Bytes of record batches appended.", |s| s.bytes_appended),
     counter("appended_batches_total", "Record batches appended.", |s| s.batches_appended),
     counter("appends_refused_total", "Appends that were refused.", |s| s.appends_refused),
+    counter("appends_overloaded_total", "Appends that were refused because the disk was too slow.", |s| {
+        s.appends_overloaded
+    }),
     counter("appends_throttled_total", "Appends whose producer was asked to pause.", |s| s.appends_throttled),
     counter("reads_total", "Reads of partitions.", |s| s.reads),
     counter("read_bytes_total", "Bytes of record batches read.", |s| s.bytes_read),
@@ -277,6 +280,9 @@ const SHARD: [Family<ShardStats>; 36] = [
     gauge("segments", "Segments of the shard's partitions.", |s| s.storage.segments),
     gauge("segment_bytes", "Bytes of the segments of the shard's partitions.", |s| s.storage.segment_bytes),
     counter("checkpoints_total", "Checkpoints of the journal.", |s| s.storage.checkpoints),
+    counter("adopted_bytes_total", "Bytes that reached a segment without being written again.", |s| {
+        s.storage.adopted_bytes
+    }),
     counter("segments_deleted_total", "Segments deleted by retention or by clients.", |s| {
         s.storage.segments_deleted
     }),

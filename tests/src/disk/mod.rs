@@ -5,7 +5,7 @@
 //! File lengths and names that are not synced may be lost too. After a failed sync the pages are
 //! clean but not durable, as on Linux. The model follows TigerBeetle's simulated storage.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
@@ -13,12 +13,13 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use highwater_shards::ids::PartitionId;
 use highwater_shards::log::disk::{
-    DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, PUT_PARTS_MAX, SECTOR,
+    DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, PUT_PARTS_MAX, SECTOR, SegmentName,
 };
 
 use crate::rng::Rng;
 
 mod folders;
+mod links;
 mod mood;
 mod pages;
 mod sectors;
@@ -27,7 +28,7 @@ mod tests;
 
 use folders::{Folders, Inode, partition_of};
 use mood::Mood;
-use sectors::{SectorFile, sector};
+use sectors::{SectorFile, Shared, sector};
 
 /// How long the disk's operations usually take in one run.
 #[derive(Clone, Debug)]
@@ -84,6 +85,15 @@ enum InFlight {
         from: FileNo,
         to: FileNo,
         asked: u64,
+    },
+    Link {
+        file: FileNo,
+        segment: SegmentName,
+    },
+    Return {
+        segment: SegmentName,
+        to: FileNo,
+        size: u64,
     },
     Write {
         file: FileNo,
@@ -149,10 +159,14 @@ enum InFlight {
 pub struct SimDisk {
     config: DiskConfig,
     pub faults: DiskFaults,
-    journals: BTreeMap<FileNo, SectorFile>,
+    journals: BTreeMap<FileNo, Shared>,
+    /// Journal files that the running process has linked and not taken back.
+    adopted: BTreeSet<FileNo>,
+    /// Whether a bit of the journal has flipped. Recovery may then continue in the unused end of an adopted file.
+    is_rotten: bool,
     /// Removed journal files, each with the number of the change that removed
     /// it. Until their folder is synced, a power loss may restore them.
-    removed: BTreeMap<FileNo, (u64, SectorFile)>,
+    removed: BTreeMap<FileNo, (u64, Shared)>,
     checkpoint: Option<Bytes>,
     folders: Folders,
     in_flight: BTreeMap<OpNo, InFlight>,
@@ -167,6 +181,8 @@ impl SimDisk {
             config,
             faults: DiskFaults::default(),
             journals: BTreeMap::new(),
+            adopted: BTreeSet::new(),
+            is_rotten: false,
             removed: BTreeMap::new(),
             checkpoint: None,
             folders: Folders::default(),
@@ -190,6 +206,9 @@ impl SimDisk {
             | DiskOp::Sync { op, .. }
             | DiskOp::SyncFolder { op, .. }
             | DiskOp::Recycle { op, .. }
+            | DiskOp::Allocate { op, .. }
+            | DiskOp::Link { op, .. }
+            | DiskOp::Return { op, .. }
             | DiskOp::Replace { op, .. }
             | DiskOp::Cut { op, .. }
             | DiskOp::Remove { op, .. }
@@ -206,7 +225,21 @@ impl SimDisk {
         }
         let flying = match op {
             DiskOp::List { .. } => InFlight::List,
-            DiskOp::Prepare { file, size, .. } => {
+            DiskOp::Link { file, segment, .. } => {
+                self.check_link(file, segment)?;
+                InFlight::Link { file, segment }
+            }
+            DiskOp::Return { to, .. } if self.journals.contains_key(&to) => {
+                return Err(format!("a file returns as {to}, which exists"));
+            }
+            DiskOp::Return { segment, to, size, .. } => InFlight::Return { segment, to, size },
+            DiskOp::Put { file: FileName::Segment(name), .. }
+            | DiskOp::Cut { file: FileName::Segment(name), .. }
+                if name.is_adopted() =>
+            {
+                return Err(format!("the adopted segment {name} is written"));
+            }
+            DiskOp::Prepare { file, size, .. } | DiskOp::Allocate { file, size, .. } => {
                 if size == 0 || !size.is_multiple_of(SECTOR as u64) {
                     return Err(format!("{file} is prepared with {size} bytes, no whole sectors"));
                 }
@@ -217,6 +250,7 @@ impl SimDisk {
                 InFlight::Recycle { from, to, asked }
             }
             DiskOp::Write { file, position, parts, sync, .. } => {
+                self.check_not_adopted(file)?;
                 let data = self.check_write(file, position, &parts)?;
                 InFlight::Write { file, first: sector(position), data, parts, sync }
             }
@@ -274,12 +308,15 @@ impl SimDisk {
         Ok((no, self.rng.tailed(&usual) * factor))
     }
 
-    fn journal(&self, file: FileNo) -> Result<&SectorFile, String> {
+    fn journal(&self, file: FileNo) -> Result<&Shared, String> {
         self.journals.get(&file).ok_or_else(|| format!("{file} does not exist"))
     }
 
     fn check_recycle(&self, from: FileNo, to: FileNo) -> Result<(), String> {
         self.journal(from)?;
+        if self.adopted.contains(&from) {
+            return Err(format!("{from} is recycled although it was adopted"));
+        }
         let makes_to = |f: &InFlight| match f {
             InFlight::Prepare { file, .. } => *file == to,
             InFlight::Recycle { to: other, .. } => *other == to,
@@ -307,7 +344,7 @@ impl SimDisk {
         if !position.is_multiple_of(SECTOR as u64) || !len.is_multiple_of(SECTOR) || len == 0 {
             return Err(format!("{file}: a write of {len} bytes at {position} is not in whole sectors"));
         }
-        if sector(position) + len / SECTOR > self.journal(file)?.sectors() {
+        if sector(position) + len / SECTOR > self.journal(file)?.borrow().sectors() {
             return Err(format!("{file}: a write of {len} bytes at {position} passes the end of the file"));
         }
         let address = parts.iter().find(|p| !p.is_empty()).map_or(0, |p| p.as_ptr().addr());
@@ -391,12 +428,21 @@ impl SimDisk {
         let flying = self.in_flight.remove(&op).expect("the world completes each operation once");
         match flying {
             InFlight::List => {
-                let list = self.journals.iter().map(|(&no, f)| (no, f.len())).collect();
+                let list = self.journals.iter().map(|(&no, f)| (no, f.borrow().len())).collect();
                 DiskEvent::Listed { op, result: Ok(list) }
             }
             InFlight::Prepare { file, size, asked } => {
                 let result = self.room().map(|()| self.create(file, size, asked));
                 DiskEvent::Prepared { op, result }
+            }
+            InFlight::Link { file, segment } => {
+                DiskEvent::Done { op, result: self.write_works().and_then(|()| self.link(file, segment)) }
+            }
+            InFlight::Return { segment, to, size } => {
+                DiskEvent::Done { op, result: self.give_back(segment, to, size) }
+            }
+            InFlight::Recycle { from, .. } if self.is_linked(from) => {
+                DiskEvent::Prepared { op, result: Err(DiskError::NotReusable) }
             }
             InFlight::Recycle { from, to, asked } => {
                 self.rename(from, to, asked);
@@ -419,13 +465,13 @@ impl SimDisk {
                 if result.is_ok()
                     && let Some(f) = self.journals.get_mut(&file)
                 {
-                    f.sync(asked);
+                    f.borrow_mut().sync(asked);
                 }
                 DiskEvent::Synced { op, result }
             }
             InFlight::ReadJournal { file, position, len } => {
                 let result = self.read_works().and_then(|()| match self.journals.get(&file) {
-                    Some(f) => Ok(f.read(position, len)),
+                    Some(f) => Ok(f.borrow().read(position, len)),
                     None => Err(DiskError::Missing),
                 });
                 DiskEvent::Read { op, result }
@@ -515,7 +561,7 @@ impl SimDisk {
     }
 
     fn create(&mut self, file: FileNo, size: u64, asked: u64) {
-        self.journals.insert(file, SectorFile::zeros(size));
+        self.journals.insert(file, Rc::new(SectorFile::zeros(size).into()));
         self.sync_journals(file, asked);
     }
 
@@ -548,7 +594,7 @@ impl SimDisk {
     }
 
     fn write(&mut self, file: FileNo, first: usize, data: &Bytes, durable: bool, torn: bool) {
-        let Some(f) = self.journals.get_mut(&file) else { return };
+        let Some(mut f) = self.journals.get(&file).map(|f| f.borrow_mut()) else { return };
         for i in 0..data.len() / SECTOR {
             let new = data.slice(i * SECTOR..(i + 1) * SECTOR);
             self.changes += 1;
@@ -568,14 +614,15 @@ impl SimDisk {
         for flying in std::mem::take(&mut self.in_flight).into_values() {
             self.half_do(mood, flying);
         }
+        self.adopted.clear();
         if crash == Crash::Power {
             for f in self.journals.values_mut() {
-                f.lose_power(mood, &mut self.rng);
+                f.borrow_mut().lose_power(mood, &mut self.rng);
             }
-            for (no, (_, mut f)) in std::mem::take(&mut self.removed) {
+            for (no, (_, f)) in std::mem::take(&mut self.removed) {
                 // If the file number was used again, it belongs to the newer file.
                 if !mood.keeps(&mut self.rng) && !self.journals.contains_key(&no) {
-                    f.lose_power(mood, &mut self.rng);
+                    f.borrow_mut().lose_power(mood, &mut self.rng);
                     self.journals.insert(no, f);
                 }
             }
@@ -613,7 +660,11 @@ impl SimDisk {
             InFlight::Prepare { file, size, asked } if mood.keeps(&mut self.rng) => {
                 self.create(file, size, asked);
             }
-            InFlight::Recycle { from, to, asked } if mood.keeps(&mut self.rng) => {
+            InFlight::Link { file, segment } if mood.keeps(&mut self.rng) => _ = self.link(file, segment),
+            InFlight::Return { segment, to, size } if mood.keeps(&mut self.rng) => {
+                _ = self.give_back(segment, to, size)
+            }
+            InFlight::Recycle { from, to, asked } if !self.is_linked(from) && mood.keeps(&mut self.rng) => {
                 self.rename(from, to, asked);
             }
             InFlight::Replace { content, asked } if mood.keeps(&mut self.rng) => {
@@ -642,14 +693,18 @@ impl SimDisk {
 
     /// Flips one bit in a sector of the journal. Returns false if no sector was ever written.
     pub fn rot(&mut self) -> bool {
-        let written = self.journals.iter().flat_map(|(&no, f)| f.written().map(move |at| (no, at)));
+        let written = self
+            .journals
+            .iter()
+            .flat_map(|(&no, f)| f.borrow().written().map(|at| (no, at)).collect::<Vec<_>>());
         let written: Vec<_> = written.collect();
         if written.is_empty() {
             return false;
         }
         let (file, at) = *self.rng.pick(&written);
         let bit = self.rng.index(SECTOR * 8);
-        self.journals.get_mut(&file).expect("listed").flip(at, bit);
+        self.journals.get_mut(&file).expect("listed").borrow_mut().flip(at, bit);
+        self.is_rotten = true;
         true
     }
 
@@ -664,6 +719,7 @@ impl SimDisk {
         let file = *self.rng.pick(&files);
         let mut inode = self.folders.find(file).expect("listed").borrow_mut();
         let at = self.rng.index(inode.len());
+        self.is_rotten |= inode.link.is_some();
         inode.flip(at, self.rng.index(8));
         Some((file, at as u64))
     }
@@ -680,7 +736,7 @@ impl SimDisk {
 
     /// Returns the total size of the journal files, and that of the segments with their indexes, in bytes.
     pub fn usage(&self) -> (u64, u64) {
-        let journal = self.journals.values().map(SectorFile::len).sum();
+        let journal = self.journals.values().map(|f| f.borrow().len()).sum();
         (journal, self.folders.files().map(|(_, inode)| inode.borrow().len() as u64).sum())
     }
 

@@ -7,8 +7,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use highwater_shards::log::disk::{FileNo, SECTOR};
 
 use super::mood::{Mood, tear};
+use super::sectors::Shared;
 use crate::rng::Rng;
 
 /// Size of a page in bytes. A power loss keeps, loses or tears each page independently.
@@ -23,6 +25,8 @@ pub(super) struct PageFile {
     lens: Vec<(u64, usize)>,
     /// The latest requested sync covers all changes up to the one with this number.
     barrier: u64,
+    /// The journal file that holds the content instead, with the number that it had when it was adopted.
+    pub(super) link: Option<(FileNo, Shared)>,
 }
 
 /// A page whose visible content is not durable.
@@ -39,10 +43,13 @@ struct Dirty {
 
 impl PageFile {
     pub(super) fn len(&self) -> usize {
-        self.data.len()
+        self.link.as_ref().map_or(self.data.len(), |(_, file)| file.borrow().sectors() * SECTOR)
     }
 
     pub(super) fn read(&self, position: u64, len: u32) -> Bytes {
+        if let Some((_, file)) = &self.link {
+            return file.borrow().read(position, len);
+        }
         let start = usize::try_from(position).unwrap_or(usize::MAX).min(self.data.len());
         let end = start.saturating_add(len as usize).min(self.data.len());
         Bytes::copy_from_slice(&self.data[start..end])
@@ -108,6 +115,9 @@ impl PageFile {
     }
 
     pub(super) fn lose_power(&mut self, mood: Mood, rng: &mut Rng) {
+        if let Some((_, file)) = &self.link {
+            file.borrow_mut().lose_power(mood, rng);
+        }
         let seen = self.data.len();
         let lens = std::mem::take(&mut self.lens);
         if let Some(&(_, durable)) = lens.first()
@@ -145,7 +155,10 @@ impl PageFile {
     }
 
     pub(super) fn flip(&mut self, at: usize, bit: usize) {
-        self.data[at] ^= 1 << bit;
+        match &self.link {
+            Some((_, file)) => file.borrow_mut().flip(at / SECTOR, at % SECTOR * 8 + bit),
+            None => self.data[at] ^= 1 << bit,
+        }
     }
 }
 

@@ -1,7 +1,9 @@
 //! A journal file of the simulated disk. It consists of sectors, each
 //! with its durable content and newer versions that are not durable.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use bytes::{Bytes, BytesMut};
 use highwater_shards::log::disk::SECTOR;
@@ -15,6 +17,9 @@ struct Version {
     number: u64,
     data: Bytes,
 }
+
+/// A journal file as its names share it.
+pub(super) type Shared = Rc<RefCell<SectorFile>>;
 
 /// The sectors of a journal file. An empty [`Bytes`] stands for a sector of zeros.
 #[derive(Debug)]
@@ -105,6 +110,7 @@ impl SectorFile {
     /// Flips a bit of a durable sector.
     pub(super) fn flip(&mut self, at: usize, bit: usize) {
         let mut bytes = BytesMut::from(&self.durable[at][..]);
+        bytes.resize(SECTOR, 0);
         bytes[bit / 8] ^= 1 << (bit % 8);
         self.durable[at] = bytes.freeze();
     }

@@ -124,7 +124,8 @@ impl World {
         let p = &mut self.partitions[i];
         let is_tiny = self.sizes == Sizes::Tiny;
         let count = if is_tiny { 1 } else { *r.pick(&[1, 1, 2, 5]) };
-        let is_large = self.sizes == Sizes::Large || !is_tiny && r.chance(30);
+        let is_large =
+            self.sizes == Sizes::Large || !is_tiny && r.chance(if self.config.is_bulk { 950 } else { 30 });
         let least = 61 + 40 * count;
         let value_max = if is_tiny {
             8
@@ -143,7 +144,7 @@ impl World {
                 timestamp_ms: at_ms + i64::try_from(r.below(3)).expect("small"),
                 key: (!r.chance(50))
                     .then(|| u32::try_from(r.below(u64::from(self.config.keys))).expect("small")),
-                value_len: (!r.chance(150)).then(|| {
+                value_len: (!r.chance(if self.config.is_bulk { 20 } else { 150 })).then(|| {
                     if is_large {
                         value_max
                     } else {
@@ -324,7 +325,8 @@ impl World {
         let p = &self.partitions[i];
         let Some(slot) = p.slot.filter(|_| !p.is_start_behind) else { return Ok(()) };
         let state = &p.history.now;
-        let least = p.high_watermark.max(state.start);
+        let is_unclean = self.config.is_bulk && !p.rules.compacted && self.dice.act.chance(300);
+        let least = if is_unclean { state.start } else { p.high_watermark.max(state.start) };
         if least > state.end {
             return Ok(());
         }
@@ -348,6 +350,7 @@ impl World {
         let p = &mut self.partitions[i];
         p.lose(0, end);
         p.history.push(marker, What::Truncated { end });
+        p.high_watermark = p.high_watermark.min(end);
         p.epoch += 1;
         p.cursor = p.cursor.min(end);
         Ok(())

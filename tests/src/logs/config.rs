@@ -76,6 +76,9 @@ pub struct Config {
     /// Whether many small batches are appended near the end of the
     /// run. They need twice the space that the journal may use.
     pub fills: bool,
+    /// Whether most batches are large and go to few logs with the same settings, so that journal files are adopted.
+    /// Such runs also truncate committed records, as after an unclean election.
+    pub is_bulk: bool,
     /// What the monotonic clock reads when the run begins: how long the host has been up.
     pub uptime: Duration,
     /// The wall clock when the run begins, in ms since the epoch.
@@ -90,8 +93,10 @@ impl Config {
         let speed = *r.pick(&[1, 1, 1, 10]);
         let times = |r: &mut Rng, usual: u32| usual * r.pick(&[0, 1, 1, 1, 3]);
         let few = |r: &mut Rng, per_mille: u32| if r.chance(300) { per_mille } else { 0 };
-        Self {
+        let is_bulk = Rng::new(seed, "bulk", 0).chance(300);
+        let config = Self {
             seed,
+            is_bulk,
             partitions: *r.pick(&[1, 1, 2, 3, 5, 8, 12]),
             lives: small(&mut r, 2..6),
             actions: r.range(20..140),
@@ -128,6 +133,16 @@ impl Config {
             fills: r.chance(100),
             uptime: clocks::uptime(seed, 0, 0),
             wall_ms: clocks::date_ms(seed),
+        };
+        if !is_bulk {
+            return config;
+        }
+        // One batch nearly fills a sector.
+        Self {
+            partitions: config.partitions.min(3),
+            batch_bytes_max: 3950,
+            compacted: config.compacted / 5,
+            ..config
         }
     }
 
@@ -152,11 +167,17 @@ impl Config {
         let mut config = StorageConfig::new(journal);
         config.tail_bytes_max = *r.pick(&[0, 4, 16, 64]) * KIB;
         config.unmoved_bytes_soft = *r.pick(&[8, 16, 64]) * KIB;
+        if self.is_bulk {
+            config.unmoved_bytes_soft += file_bytes;
+        }
         // Below the soft limit nothing has to be moved to segments, so
         // the largest batch must fit between the two limits.
         config.unmoved_bytes_max = config.unmoved_bytes_soft * *r.pick(&[2, 4]) + batch;
         config.checkpoint_bytes = file_bytes * *r.pick(&[1, 2, 5]);
         config.journal_bytes_max = config.checkpoint_bytes * *r.pick(&[2, 4]) + file_bytes * 4;
+        if self.is_bulk {
+            config.journal_bytes_max += file_bytes * 4;
+        }
         config.move_bytes = *r.pick(&[1, 2 * KIB, 8 * KIB]);
         config.moves_in_flight_max = *r.pick(&[1, 2, 8]);
         config.syncs_in_flight_max = *r.pick(&[1, 2, 8]);
@@ -178,7 +199,7 @@ impl Config {
         };
         let segment_bytes =
             u32::try_from(*r.pick(&[700_u64, 1500, 4000, 4000, 16_000, 400_000])).expect("small");
-        LogConfig {
+        let drawn = LogConfig {
             segment_bytes,
             segment_ms: if r.flip() { ms(r) } else { i64::MAX / 4 },
             delete: !compact || r.chance(300),
@@ -188,6 +209,17 @@ impl Config {
             compaction_lag_ms: if r.flip() { 0 } else { ms(r) },
             tombstone_ms: if r.flip() { 0 } else { ms(r) },
             dirty_permille: *r.pick(&[0, 100, 500]),
+        };
+        if !self.is_bulk || compact || r.chance(100) {
+            return drawn;
+        }
+        let mut common = Rng::new(self.seed, "bulk retention", 0);
+        LogConfig {
+            segment_bytes: 400_000,
+            segment_ms: i64::MAX / 4,
+            retention_ms: common.chance(300).then(|| ms(&mut common)),
+            retention_bytes: common.chance(700).then(|| common.below(200_000)),
+            ..drawn
         }
     }
 }

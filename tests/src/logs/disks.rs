@@ -54,12 +54,18 @@ pub fn count(op: &DiskOp, counts: &mut Counts) {
             counts.moves += 1;
             counts.segments_begun += u64::from(*position == 0 && name.generation == 0);
         }
+        DiskOp::Link { .. } => counts.files_adopted += 1,
+        DiskOp::Return { .. } => counts.files_returned += 1,
+        DiskOp::Read { file: FileName::Segment(name), position: 1.., .. } if name.is_adopted() => {
+            counts.adopted_reads += 1
+        }
+        DiskOp::Put { parts, .. } if parts.is_empty() => counts.adopted_cuts += 1,
         DiskOp::Put { file: FileName::Index(_), .. } => counts.indexes_written += 1,
         DiskOp::Remove { file: FileName::Segment(_), .. } => counts.segments_removed += 1,
         DiskOp::Remove { file: FileName::Journal(_), .. } => counts.files_removed += 1,
         DiskOp::Cut { file: FileName::Segment(_), .. } => counts.cuts += 1,
         DiskOp::RemoveFolder { .. } => counts.folders_removed += 1,
-        DiskOp::Prepare { .. } => counts.files_prepared += 1,
+        DiskOp::Prepare { .. } | DiskOp::Allocate { .. } => counts.files_prepared += 1,
         DiskOp::Recycle { .. } => counts.files_recycled += 1,
         DiskOp::Replace { .. } => counts.checkpoints += 1,
         _ => {}

@@ -65,6 +65,9 @@ use crate::log::segment::SegmentMeta;
 /// The first bytes of a checkpoint file.
 pub const CHECKPOINT_MAGIC: [u8; 4] = *b"HWCP";
 const VERSION: u32 = 2;
+/// The version of a checkpoint that names an adopted segment. The fields are the same. Releases that would delete such
+/// a segment as an unknown file refuse this version.
+const VERSION_ADOPTED: u32 = 3;
 const HEADER_BYTES: usize = 32;
 /// Length of the part of a record before its varints, in bytes.
 const RECORD_HEADER_BYTES: usize = 24;
@@ -84,6 +87,7 @@ pub struct Encoder {
     bytes: usize,
     crc: u32,
     records: u32,
+    names_adopted: bool,
 }
 
 impl Encoder {
@@ -95,28 +99,44 @@ impl Encoder {
         header[12..16].copy_from_slice(&u32::from(shard.0).to_be_bytes());
         header[16..24].copy_from_slice(&journal.to_be_bytes());
         header[24..].copy_from_slice(&incarnation.to_be_bytes());
-        let crc = crc_fast::crc32_iscsi(&header);
-        header[4..8].copy_from_slice(&crc.to_be_bytes());
+        let crc = seal(&mut header, 4, 0);
         let part = BytesMut::from(&header[..]);
-        Self { full: Vec::new(), part, bytes: HEADER_BYTES, crc, records: 0 }
+        Self { full: Vec::new(), part, bytes: HEADER_BYTES, crc, records: 0, names_adopted: false }
     }
 
     /// Adds the state of one log. Each log is added once, in any order.
     pub fn log(&mut self, log: &LogState) {
+        if !self.names_adopted && log.segments.iter().any(SegmentMeta::is_adopted) {
+            self.raise_version();
+        }
         let start = self.part.len();
-        self.part.put_u32(self.crc);
-        self.part.put_u32(0);
+        self.part.put_bytes(0, RECORD_PREFIX_BYTES);
         put_log(&mut self.part, log);
         let record = &mut self.part[start..];
         let len = u32::try_from(record.len() - RECORD_PREFIX_BYTES).expect("the state of one log is small");
         record[4..8].copy_from_slice(&len.to_be_bytes());
-        self.crc = crc_fast::crc32_iscsi(record);
-        record[..4].copy_from_slice(&self.crc.to_be_bytes());
+        self.crc = seal(record, 0, self.crc);
         self.bytes += record.len();
         self.records += 1;
         if self.part.len() >= PART_BYTES {
             self.full.push(self.part.split().freeze());
         }
+    }
+
+    /// Changes the version to [`VERSION_ADOPTED`], and with it the chain of CRCs.
+    fn raise_version(&mut self) {
+        self.names_adopted = true;
+        self.full.push(self.part.split().freeze());
+        let mut all = std::mem::take(&mut self.full).concat();
+        let (header, mut left) = all.split_at_mut(HEADER_BYTES);
+        header[8..12].copy_from_slice(&VERSION_ADOPTED.to_be_bytes());
+        self.crc = seal(header, 4, 0);
+        while !left.is_empty() {
+            let (record, rest) = left.split_at_mut(RECORD_PREFIX_BYTES + u32_at(left, 4) as usize);
+            self.crc = seal(record, 0, self.crc);
+            left = rest;
+        }
+        self.full.push(all.into());
     }
 
     /// Returns the number of bytes encoded so far.
@@ -131,18 +151,24 @@ impl Encoder {
             Resume::Clean { end, sequence } => (CLEAN, end.file, end.position, sequence),
         };
         let mut t = [0; TRAILER_BYTES];
-        t[..4].copy_from_slice(&self.crc.to_be_bytes());
         t[4..8].copy_from_slice(&self.records.to_be_bytes());
         t[8..12].copy_from_slice(&kind.to_be_bytes());
         t[12..20].copy_from_slice(&file.0.to_be_bytes());
         t[20..28].copy_from_slice(&position.to_be_bytes());
         t[28..].copy_from_slice(&sequence.to_be_bytes());
-        let crc = crc_fast::crc32_iscsi(&t);
-        t[..4].copy_from_slice(&crc.to_be_bytes());
+        seal(&mut t, 0, self.crc);
         self.part.put_slice(&t);
         self.full.push(self.part.freeze());
         self.full
     }
+}
+
+/// Computes the CRC that [`check`] verifies, stores it at `at` and returns it.
+fn seal(bytes: &mut [u8], at: usize, before: u32) -> u32 {
+    bytes[at..at + 4].copy_from_slice(&before.to_be_bytes());
+    let crc = crc_fast::crc32_iscsi(bytes);
+    bytes[at..at + 4].copy_from_slice(&crc.to_be_bytes());
+    crc
 }
 
 fn put_log(out: &mut BytesMut, log: &LogState) {
@@ -270,7 +296,7 @@ impl Checkpoint {
         let (header, mut left) = before.split_at(HEADER_BYTES);
         let mut crc = check(header, 4, 0).ok_or(BadCheckpoint::Crc(0))?;
         let version = u32_at(header, 8);
-        if version != VERSION {
+        if version != VERSION && version != VERSION_ADOPTED {
             return Err(BadCheckpoint::Version(version));
         }
         let mut logs = Vec::new();
@@ -290,6 +316,11 @@ impl Checkpoint {
         let value = |what| BadCheckpoint::Value { position, what };
         if u32_at(trailer, 4) as usize != logs.len() {
             return Err(value("the number of logs does not match the count at the end of the file"));
+        }
+        if logs.iter().flat_map(|log| &log.segments).any(SegmentMeta::is_adopted)
+            != (version == VERSION_ADOPTED)
+        {
+            return Err(value("the version does not match the kinds of segments"));
         }
         logs.sort_unstable_by_key(|log| log.partition);
         if logs.windows(2).any(|pair| pair[0].partition == pair[1].partition) {

@@ -122,7 +122,7 @@ impl Cleaning {
     pub fn new(job: Job) -> Self {
         let Job { partition, mut segments, dirty_from, upto, limits, .. } = job;
         assert!(segments.is_sorted_by(|a, b| a.end <= b.base), "the segments come in order");
-        let is_free = |s: &&SegmentMeta| s.end <= upto && s.generation < GENERATION_MAX;
+        let is_free = |s: &&SegmentMeta| s.end <= upto && s.compactions() < GENERATION_MAX;
         segments.truncate(segments.iter().take_while(is_free).count());
         let first = segments.iter().position(|s| s.end > dirty_from);
         let dirty_bytes: u64 = segments[first.unwrap_or(segments.len())..].iter().map(|s| s.bytes).sum();
@@ -477,7 +477,7 @@ impl Cleaning {
         self.done.records_out += u64::from(records);
         let output = self.output.get_or_insert_with(|| {
             let segments = &self.segments[group];
-            let newest = segments.iter().map(|s| s.generation).max().expect("a group has a segment");
+            let newest = segments.iter().map(SegmentMeta::compactions).max().expect("a group has a segment");
             let name =
                 SegmentName { partition: self.partition, base: segments[0].base, generation: newest + 1 };
             self.made.push(name);

@@ -175,7 +175,7 @@ impl FileHeader {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct ChunkHeader {
+pub(in crate::log) struct ChunkHeader {
     pub payload_len: u32,
     pub entries: u32,
     pub last_crc: u32,
@@ -284,13 +284,13 @@ fn close_entry(entry: &mut [u8], covered: usize) -> u32 {
 
 /// An entry that was read from a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Entry {
+pub(in crate::log) struct Entry {
     pub partition: PartitionId,
     pub body: Body,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Body {
+pub(in crate::log) enum Body {
     Batch {
         header: BatchHeader,
         /// Position in the chunk at which the batch begins, in bytes.
@@ -301,7 +301,7 @@ pub(super) enum Body {
 
 /// Reads all entries of `chunk`, which is a whole chunk including its `header`,
 /// into `entries`. Returns `true` if no entry is missing, incomplete or damaged.
-pub(super) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
+pub(in crate::log) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
     entries.clear();
     let payload_len = header.payload_len as usize;
     let Some(payload) = chunk.get(CHUNK_HEADER_BYTES..CHUNK_HEADER_BYTES + payload_len) else {

@@ -6,6 +6,10 @@
 //! - *begun*: it holds a chunk.
 //! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.
 //!
+//! A file that a log has adopted is removed instead of recycled, which leaves it to its other names. Retention may
+//! return it later, as a spare under its old number. Adoptions of earlier incarnations are not known here, so the
+//! driver also refuses to recycle a file with a second name.
+//!
 //! Each file header records the oldest file that was needed when the header was written. Recovery without a checkpoint
 //! starts at that oldest file. So a spare is recycled or removed only once a durable header points past it. Otherwise
 //! recovery after a crash would report the spare as lost. A removed file that reappears after a crash is a spare again.
@@ -20,6 +24,10 @@ use crate::time::Instant;
 
 /// Delay after a failure before the next attempt to create a journal file.
 const MAKE_RETRY: Duration = Duration::from_secs(1);
+
+/// The size that is recorded for a file that must not be written again. Like any file of a wrong size,
+/// it is removed or replaced.
+pub(super) const UNUSABLE: u64 = 0;
 
 /// A journal file that holds at least one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,6 +55,10 @@ pub(super) struct FoundFiles {
 pub(super) struct Files {
     bytes: u64,
     spares_max: usize,
+    /// Whether logs are adopting files.
+    pub is_adopting: bool,
+    /// Whether chunks had to wait for the last new file. The next one is then not zeroed.
+    pub was_late: bool,
     /// The fully allocated files that are not spares, with their sizes in bytes. They include the files in `begun`.
     ready: BTreeMap<FileNo, u64>,
     /// The files that hold chunks, ordered by number, with their sizes in bytes.
@@ -76,7 +88,7 @@ pub(super) struct Files {
 struct Making {
     op: OpNo,
     file: FileNo,
-    is_recycled: bool,
+    way: Way,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -94,13 +106,15 @@ impl Files {
         // longer accepts. Files of another size than the configured one are created again.
         let misfits: BTreeSet<_> = ready
             .iter()
-            .filter(|&(&file, &bytes)| file > end.file && bytes != config.file_bytes)
+            .filter(|&(&file, &bytes)| (file > end.file && bytes != config.file_bytes) || bytes == UNUSABLE)
             .map(|(&file, _)| file)
             .collect();
         ready.retain(|file, _| !misfits.contains(file));
         let mut files = Self {
             bytes: config.file_bytes,
             spares_max: config.spare_files_max,
+            is_adopting: false,
+            was_late: false,
             ready,
             begun: VecDeque::new(),
             full_bytes: 0,
@@ -136,6 +150,33 @@ impl Files {
     /// Returns the number of journal files, including spares and files after the log's end.
     pub fn count(&self) -> u64 {
         (self.ready.len() + self.spares.len()) as u64
+    }
+
+    /// Returns how many files are kept ready after the current one. Bulk fills a file faster than a busy disk creates one.
+    pub fn ahead(&self) -> u64 {
+        // A failed attempt is repeated even if adoption has ended since.
+        if self.is_adopting || self.cannot_be_made() { 2 } else { 1 }
+    }
+
+    pub fn mark_adopted(&mut self, file: FileNo) {
+        assert!(self.begun.back().is_some_and(|(last, _)| file < last.file), "only a full file is adopted");
+        *self.ready.get_mut(&file).expect("a file is adopted before it is released") = UNUSABLE;
+    }
+
+    /// Whether there is room for another spare, and the number `file` is free.
+    pub fn wants_back(&self, file: FileNo) -> bool {
+        let is_taken = self.spares.contains_key(&file)
+            || self.removing.is_some_and(|(_, removing)| removing == file)
+            || matches!(self.making, Some(Making { way: Way::Recycle(from), .. }) if from == file);
+        file < self.free_below && !is_taken && self.usable_spares() < self.spares_max
+    }
+
+    pub fn take_back(&mut self, file: FileNo) {
+        self.spares.insert(file, self.bytes);
+    }
+
+    fn usable_spares(&self) -> usize {
+        self.spares.values().filter(|&&bytes| bytes != UNUSABLE).count()
     }
 
     /// Records that chunk `sequence` is the first chunk of `file`.
@@ -203,12 +244,14 @@ impl Files {
             && let Some(way) = self.way_to_make(file)
         {
             let op = ops.next();
-            let is_recycled = matches!(way, Way::Recycle(_));
-            self.making = Some(Making { op, file, is_recycled });
+            self.making = Some(Making { op, file, way });
             return Some(match way {
                 Way::Recycle(from) => {
                     self.spares.remove(&from);
                     DiskOp::Recycle { op, from, to: file }
+                }
+                Way::Prepare if self.is_adopting || self.was_late => {
+                    DiskOp::Allocate { op, file, size: self.bytes }
                 }
                 Way::Prepare => DiskOp::Prepare { op, file, size: self.bytes },
             });
@@ -232,6 +275,8 @@ impl Files {
         }
         match self.free_spare(|bytes, full| bytes == full) {
             Some(from) => Some(Way::Recycle(from)),
+            // New files must not outrun the removal of adopted ones.
+            None if self.removing.is_some() && self.surplus().is_some() => None,
             None => (!self.frees_soon(file)).then_some(Way::Prepare),
         }
     }
@@ -245,7 +290,7 @@ impl Files {
     /// Returns a spare to remove: one of the wrong size, or the oldest if there are too many.
     fn surplus(&self) -> Option<FileNo> {
         let misfit = self.free_spare(|bytes, full| bytes != full);
-        let is_too_many = self.spares.len() > self.spares_max;
+        let is_too_many = self.usable_spares() > self.spares_max;
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 
@@ -269,19 +314,22 @@ impl Files {
 
     /// Handles the result of creating or recycling a file.
     pub fn on_made(&mut self, now: Instant, op: OpNo, result: Result<(), DiskError>) {
-        let Making { op: making, file, is_recycled } =
+        let Making { op: making, file, way } =
             self.making.take().expect("each file is made once and answered once");
         assert_eq!(making, op, "one file at a time is made");
-        match result {
-            Ok(()) => {
+        match (result, way) {
+            (Err(DiskError::NotReusable), Way::Recycle(from)) => {
+                self.spares.insert(from, UNUSABLE);
+            }
+            (Ok(()), _) => {
                 self.misfits.remove(&file);
                 self.ready.insert(file, self.bytes);
                 self.again_at = None;
             }
-            Err(error) => {
+            (Err(error), _) => {
                 tracing::error!(%file, %error, "cannot create journal file; retrying every second");
                 // After a failed rename, the file may have its old name or the new one.
-                if is_recycled {
+                if matches!(way, Way::Recycle(_)) {
                     self.misfits.insert(file);
                 }
                 self.again_at = Some(now + MAKE_RETRY);

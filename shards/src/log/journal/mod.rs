@@ -15,6 +15,7 @@ mod block;
 pub(super) mod chunk;
 mod config;
 mod files;
+mod filled;
 pub mod inspect;
 mod io;
 mod position;
@@ -26,6 +27,7 @@ mod writer;
 use std::collections::VecDeque;
 
 pub use config::{JournalConfig, OVERLOAD_FACTOR, OnDamage};
+pub(super) use filled::FilledFile;
 pub use io::{
     AppendRefused, Cut, CutReason, JournalEvent, JournalStart, Noted, OPS_FROM, Placed, RecoveryReport,
     Urgency,
@@ -35,7 +37,7 @@ pub use position::{LogPosition, Marker, Resume};
 use recovery::{Recovery, Step};
 use writer::Writer;
 
-use super::disk::{DiskEvent, DiskOp};
+use super::disk::{DiskEvent, DiskOp, FileNo};
 use super::{FatalReason, Lsn, Note};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::stats::JournalStats;
@@ -280,9 +282,44 @@ impl Journal {
         }
     }
 
+    /// Whether a batch of `len` bytes would be refused because too many bytes are not durable.
+    pub(super) fn is_overloaded(&self, len: usize) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.is_overloaded(chunk::ENTRY_HEADER_BYTES + len))
+    }
+
     /// Whether the last file creation failed. If so, the journal is refusing entries or soon will.
     pub fn cannot_grow(&self) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())
+    }
+
+    /// Returns the next file that has become full. Only files that this incarnation has begun are returned.
+    pub(super) fn poll_full_file(&mut self) -> Option<FilledFile> {
+        self.running()?.take_full_file()
+    }
+
+    /// Says whether logs are adopting files. The journal then needs new ones all the time, and does not zero them.
+    pub(super) fn set_adopting(&mut self, is_adopting: bool) {
+        if let Some(writer) = self.running() {
+            writer.files.is_adopting = is_adopting;
+        }
+    }
+
+    /// Marks a full file before it gets a second name. The journal removes its own name later, and does not reuse the file.
+    pub(super) fn mark_adopted(&mut self, file: FileNo) {
+        self.writer.as_mut().expect("a full file has a writer").files.mark_adopted(file);
+    }
+
+    /// Returns the number under which the journal would take back the adopted file that begins with `sector`.
+    pub(super) fn wants_back(&mut self, sector: &[u8]) -> Option<FileNo> {
+        let (header, writer) = (chunk::FileHeader::parse(sector).ok()?, self.running()?);
+        (header.journal == writer.journal_id() && writer.files.wants_back(header.file)).then_some(header.file)
+    }
+
+    /// Adds a file that was adopted to the spares.
+    pub(super) fn take_back(&mut self, file: FileNo) {
+        if let Some(writer) = self.running() {
+            writer.files.take_back(file);
+        }
     }
 
     /// Stops accepting entries and makes the appended ones durable. [`JournalEvent::Stopped`]

@@ -64,7 +64,7 @@ use bytes::Bytes;
 
 use super::Resume;
 use super::chunk::{BadFileHeader, Body, CHUNK_BYTES_MAX, ChunkHeader, Entry, FileHeader, read_entries};
-use super::files::{Begun, FoundFiles};
+use super::files::{Begun, FoundFiles, UNUSABLE};
 use super::{
     CUT_SHORT, Cut, CutReason, JournalConfig, JournalEvent, JournalStart, LogPosition, OnDamage, OpCounter,
     RecoveryReport,
@@ -738,6 +738,16 @@ impl Recovery {
         // again with the first chunk.
         if at.position == SECTOR as u64 {
             at.position = 0;
+        }
+        // Logs may have adopted the damaged file and later ones, so the journal continues in new files.
+        if self.damaged {
+            if at.position > 0 {
+                at = LogPosition { file: FileNo(at.file.0 + 1), position: 0 };
+            }
+            self.files
+                .iter_mut()
+                .filter(|(file, _)| *file >= at.file)
+                .for_each(|(_, bytes)| *bytes = UNUSABLE);
         }
         let is_new = self.start == JournalStart::Begin && self.report.files == 0;
         let begun = std::mem::take(&mut self.begun);

@@ -1,5 +1,5 @@
 //! The writer of a running journal: packs entries into chunks, commits chunks in groups, and keeps
-//! one file ready ahead.
+//! files ready ahead.
 //!
 //! Floor 1. A chunk goes open -> sealed -> writing -> written -> syncing -> durable; a write with sync goes from
 //! writing straight to durable. Chunks become durable in any order, but are reported in the order of their sequence.
@@ -19,7 +19,8 @@
 //! disk, as after a crash. That is safe, because neither this chunk nor any later one was reported flushed.
 //!
 //! Entries with [`Urgency::Lazy`] are written without sync once they add up to [`LAZY_WRITE_BYTES`]. They must become
-//! durable when the oldest has waited for `flush_interval`, or when the backlog exceeds its limit.
+//! durable when the oldest has waited for `flush_interval`, when they fill a group, or when the backlog exceeds
+//! its limit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,6 +34,7 @@ use super::chunk::{
     put_batch_header, put_note, sectors,
 };
 use super::files::Files;
+use super::filled::{FilledFile, Filling};
 use super::recovery::Recovered;
 use super::{
     AppendRefused, JournalConfig, JournalEvent, LogPosition, Marker, Noted, OVERLOAD_FACTOR, OpCounter,
@@ -47,6 +49,9 @@ use crate::time::Instant;
 
 /// Once the entries with [`Urgency::Lazy`] add up to this many bytes, they are written without waiting for their flush.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
+/// A group commit covers about this many full chunks at most, and one more group is written meanwhile. The time of a
+/// flush grows with its bytes, so larger groups gain nothing and make producers wait in long bursts.
+const GROUP_CHUNKS: usize = 8;
 /// Bytes reserved for notes at the end of the last journal file while no new file can be created. Topic deletion and
 /// retention must write a note before they can free space for the next file.
 const KEPT_FOR_NOTES: u64 = 256 * 1024;
@@ -58,7 +63,8 @@ pub(super) struct Writer {
     config: JournalConfig,
     journal: u64,
     incarnation: u64,
-    files: Files,
+    pub files: Files,
+    filling: Filling,
     /// Position and sequence of the chunk at which recovery must start while no file in use has a durable chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
@@ -159,6 +165,7 @@ impl Writer {
             journal: recovered.journal,
             incarnation: recovered.incarnation,
             files: Files::new(&config, recovered.files, recovered.end, flushed),
+            filling: Filling::default(),
             begins: (recovered.end, recovered.next_sequence),
             next: recovered.end,
             sequence: recovered.next_sequence,
@@ -227,8 +234,7 @@ impl Writer {
         if self.stop != Stop::No {
             return Err(AppendRefused::NotReady);
         }
-        let bytes_max = self.config.backlog_bytes_max.saturating_mul(OVERLOAD_FACTOR);
-        if self.unflushed_bytes > 0 && self.unflushed_bytes + need > bytes_max {
+        if self.is_overloaded(need) {
             return Err(AppendRefused::Overloaded);
         }
         self.make_room(now, need, kept)?;
@@ -246,7 +252,7 @@ impl Writer {
         open.entries += 1;
         self.unflushed_bytes += need;
         self.over_backlog |= self.unflushed_bytes > self.config.backlog_bytes_max;
-        if urgency == Urgency::Sync || self.over_backlog {
+        if urgency == Urgency::Sync || self.over_backlog || self.unflushed_bytes > self.group_bytes() {
             self.wanted = lsn.chunk;
         }
         lsn
@@ -372,6 +378,7 @@ impl Writer {
         }
         let lead = if header_part > 0 { SECTOR } else { 0 };
         self.next = LogPosition { file: open.at.file, position: open.at.position + sectors(open.len) as u64 };
+        self.filling.on_sealed(open.sequence, open.at, self.next.position);
         self.chunks.push_back(Chunk {
             sequence: open.sequence,
             file: open.at.file,
@@ -394,12 +401,30 @@ impl Writer {
             .or_else(|| self.files.next_op(now, self.missing_file(), ops))
     }
 
+    fn group_bytes(&self) -> usize {
+        GROUP_CHUNKS * self.config.chunk_bytes_max
+    }
+
+    /// Returns the sequence of the last chunk that begins within `bytes` of the durable end of the journal.
+    fn last_within(&self, bytes: usize) -> u64 {
+        let mut sum = 0;
+        let last = self.chunks.iter().find(|chunk| {
+            sum += chunk.bytes;
+            sum >= bytes
+        });
+        last.map_or(u64::MAX, |chunk| chunk.sequence)
+    }
+
     fn form_group(&mut self) {
         if self.group.is_some() || self.wanted <= self.flushed {
             return;
         }
         // Chunks that the barrier holds back cannot be in one group with it.
-        let group = if self.flushed < self.barrier { self.barrier } else { self.wanted };
+        let group = if self.flushed < self.barrier {
+            self.barrier
+        } else {
+            self.wanted.min(self.last_within(self.group_bytes()))
+        };
         if self.open.as_ref().is_some_and(|open| open.sequence <= group) {
             self.seal();
         }
@@ -435,7 +460,10 @@ impl Writer {
         while self.chunks.get(self.issued).is_some_and(is_given) {
             self.issued += 1;
         }
-        let chunk = self.chunks.get_mut(self.issued)?;
+        if self.chunks.get(self.issued)?.sequence > self.last_within(2 * self.group_bytes()) {
+            return None;
+        }
+        let chunk = &mut self.chunks[self.issued];
         let is_held = chunk.sequence > self.barrier && self.flushed < self.barrier;
         if is_held || !self.files.is_ready(chunk.file) {
             return None;
@@ -479,12 +507,12 @@ impl Writer {
     }
 
     /// Returns the first needed file that is not ready. The writer needs the files of unwritten chunks, the current
-    /// file and the next file.
+    /// file and those that are kept ready ahead.
     fn missing_file(&self) -> Option<FileNo> {
         let waiting = self.chunks.get(self.issued).map(|c| c.file);
         let first = waiting.unwrap_or(self.next.file).0;
         let last = match self.stop {
-            Stop::No => self.next.file.0 + 1,
+            Stop::No => self.next.file.0 + self.files.ahead(),
             // While stopping, only files that appended chunks need are created.
             _ => waiting?.0,
         };
@@ -600,8 +628,9 @@ impl Writer {
         self.files.on_flushed(self.flushed);
         events.push_back(JournalEvent::Flushed { upto: Marker(self.flushed) });
         self.group = self.group.filter(|&group| group > self.flushed);
-        // The backlog ends at half the limit, so that answers do not alternate quickly between being held and released.
-        if self.over_backlog && self.unflushed_bytes <= self.config.backlog_bytes_max / 2 {
+        // The backlog ends well below the limit, so that answers do not alternate quickly between being held and released.
+        let limit = self.config.backlog_bytes_max;
+        if self.over_backlog && self.unflushed_bytes <= limit - self.group_bytes().min(limit / 2) {
             self.over_backlog = false;
         }
         self.go_on_stopping();
@@ -615,6 +644,7 @@ impl Writer {
         events: &mut VecDeque<JournalEvent>,
     ) {
         let made = result.is_ok();
+        self.files.was_late = self.waits_for_file();
         self.files.on_made(now, op, result);
         if made && self.room_at.is_none() {
             self.tell_room(events);
@@ -713,6 +743,11 @@ impl Writer {
         let first = self.chunks.front().map_or(self.next.file, |chunk| chunk.file);
         assert!(file <= first, "{file} is released, {first} is not durable");
         self.files.release(file);
+        self.filling.release(file);
+    }
+
+    pub fn take_full_file(&mut self) -> Option<FilledFile> {
+        self.filling.take_full(self.flushed)
     }
 
     pub fn live_bytes(&self) -> u64 {
@@ -745,6 +780,11 @@ impl Writer {
 
     pub fn over_backlog(&self) -> bool {
         self.over_backlog || self.room_at.is_some() || self.waits_for_file()
+    }
+
+    pub fn is_overloaded(&self, need: usize) -> bool {
+        let bytes_max = self.config.backlog_bytes_max.saturating_mul(OVERLOAD_FACTOR);
+        self.unflushed_bytes > 0 && self.unflushed_bytes + need > bytes_max
     }
 
     pub fn cannot_grow(&self) -> bool {

@@ -209,7 +209,7 @@ impl Job {
                 return self.done(known);
             }
             if position >= segment.bytes {
-                if segment.generation == 0 && self.end_before.is_some_and(|end| end != segment.end) {
+                if segment.compactions() == 0 && self.end_before.is_some_and(|end| end != segment.end) {
                     return self.damaged(known, &segment, position, BadFrame::CutShort);
                 }
                 if !self.batches.is_empty() && self.at + 1 == self.segments.len() {
@@ -422,7 +422,7 @@ impl Job {
                 self.hint = None;
             }
             if let Some(expected) = self.end_before
-                && (frame.base < expected || (frame.base > expected && segment.generation == 0))
+                && (frame.base < expected || (frame.base > expected && segment.compactions() == 0))
             {
                 return Next::Damaged(position, BadFrame::Offset { expected, found: frame.base });
             }

@@ -164,7 +164,7 @@ fn unsealed(magic: [u8; 4], name: &SegmentName, begun_ms: i64) -> [u8; SEGMENT_H
     h
 }
 
-pub(super) fn put(magic: [u8; 4], name: &SegmentName, begun_ms: i64) -> [u8; SEGMENT_HEADER_BYTES] {
+pub(in crate::log) fn put(magic: [u8; 4], name: &SegmentName, begun_ms: i64) -> [u8; SEGMENT_HEADER_BYTES] {
     let mut h = unsealed(magic, name, begun_ms);
     let crc = crc_fast::crc32_iscsi(&h);
     h[4..8].copy_from_slice(&crc.to_be_bytes());
@@ -172,7 +172,7 @@ pub(super) fn put(magic: [u8; 4], name: &SegmentName, begun_ms: i64) -> [u8; SEG
 }
 
 /// Parses a header and returns the segment's name and `begun_ms`.
-pub(super) fn parse(magic: [u8; 4], bytes: &[u8]) -> Result<(SegmentName, i64), BadHeader> {
+pub(in crate::log) fn parse(magic: [u8; 4], bytes: &[u8]) -> Result<(SegmentName, i64), BadHeader> {
     let mut h: [u8; SEGMENT_HEADER_BYTES] = *bytes.first_chunk().ok_or(BadHeader::Short)?;
     if h[..4] != magic {
         return Err(BadHeader::Magic);

@@ -27,3 +27,15 @@ pub struct SegmentMeta {
     /// When the segment's first batch was appended, in ms since the Unix epoch.
     pub begun_ms: i64,
 }
+
+impl SegmentMeta {
+    /// Whether the segment is a journal file under a second name; see [`super::adopted`].
+    pub fn is_adopted(&self) -> bool {
+        self.generation >= super::disk::ADOPTED
+    }
+
+    /// Returns how often the segment's records were compacted. Only compaction leaves gaps between offsets.
+    pub fn compactions(&self) -> u32 {
+        if self.is_adopted() { 0 } else { self.generation }
+    }
+}

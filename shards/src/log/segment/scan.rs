@@ -228,7 +228,7 @@ pub struct Order {
 impl Order {
     /// Creates a checker that starts at the segment's base offset and allows gaps only in a compacted segment.
     pub fn new(name: &SegmentName) -> Self {
-        Self { gaps: name.generation > 0, end: name.base, epoch: LeaderEpoch(0) }
+        Self { gaps: name.compactions() > 0, end: name.base, epoch: LeaderEpoch(0) }
     }
 
     /// Checks that `frame` correctly follows the frames checked so far.

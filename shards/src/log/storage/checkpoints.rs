@@ -1,7 +1,8 @@
 //! Makes the checkpoints of one shard. Each checkpoint ends with the release of journal files. Floor 1.
 //!
 //! 1. *Moving*: all entries up to the target are applied to the segments. The
-//!    target is the last entry that was flushed when the checkpoint began.
+//!    target is the last entry that was flushed when the checkpoint began. While logs adopt files, it is the
+//!    end of the last full file.
 //! 2. *Syncing*: for each log, the changed segments and the folder are synced. Then the state that the
 //!    log had before these syncs is encoded. Batches continue to be written to segments meanwhile.
 //! 3. *Flushing*: the journal is flushed up to the latest entry that an encoded log includes.
@@ -217,7 +218,9 @@ impl Storage {
 
     fn begin_checkpoint(&mut self) {
         let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
-        let bytes = self.config.checkpoint_bytes;
+        // Adopted files need no sync, so checkpoints cost little and come twice as often.
+        let waits_after = self.adoptions.waits_after();
+        let bytes = self.config.checkpoint_bytes / if waits_after.is_some() { 2 } else { 1 };
         // Only whole journal files are released. If the journal exceeds
         // the limit by less than a file, there may be none to release.
         let releasable = bytes + self.config.journal.file_bytes;
@@ -243,7 +246,7 @@ impl Storage {
         // The clean checkpoint includes every entry. The stop has flushed them all.
         let target = match is_last {
             true => Lsn { chunk: u64::MAX, entry: u32::MAX },
-            false => Lsn { chunk: self.flushed, entry: u32::MAX },
+            false => Lsn { chunk: waits_after.unwrap_or(self.flushed), entry: u32::MAX },
         };
         self.checkpoints.is_last = is_last;
         self.checkpoints.flushed_then = self.flushed;
@@ -358,7 +361,13 @@ impl Storage {
         let state = state_of(log);
         let mut left = 0;
         if let Some(from) = log.unsynced_from.take() {
-            for segment in log.segments.iter().rev().take_while(|segment| segment.base >= from) {
+            for segment in log
+                .segments
+                .iter()
+                .rev()
+                .take_while(|segment| segment.base >= from)
+                .filter(|s| !s.is_adopted())
+            {
                 syncing.todo.push_back(UnderWay::SyncFile(slot, FileName::Segment(log.name(segment))));
                 left += 1;
             }

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::log::disk::{FileName, SegmentName};
+use crate::log::disk::{DiskOp, FileName, OpNo, SegmentName};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::index::{
     INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, Index, IndexBuilder, IndexEntry, IndexSeed, index_header,
@@ -31,6 +31,12 @@ pub(super) struct Put {
     pub file: FileName,
     pub position: u64,
     pub parts: Vec<Bytes>,
+}
+
+impl Put {
+    pub fn into_op(self, op: OpNo) -> DiskOp {
+        DiskOp::Put { op, file: self.file, position: self.position, parts: self.parts }
+    }
 }
 
 /// Takes the pending index entries, and returns the write that

@@ -29,6 +29,8 @@ pub(super) struct Log {
     /// Position of the log's last journal entry. If the log has none, this
     /// is the last entry that the journal had when the log was created.
     pub last: Lsn,
+    /// Position of the last journal entry that truncated the log or moved its start past its end.
+    pub cut: Lsn,
     /// The newest batches, which are in memory and reach up to `end` without
     /// a gap. They include every batch that is not yet written to a segment.
     pub tail: VecDeque<TailBatch>,
@@ -105,7 +107,8 @@ pub(super) struct PendingNote {
     pub note: Note,
 }
 
-/// The state of a log's segments. Every journal entry up to `lsn` is applied to them, and none after it.
+/// The state of a log's segments. Every journal entry up to `lsn` is applied to them. No later entry is,
+/// except for an [early start](Log::early_start), which does no harm when it is replayed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moved {
     pub lsn: Lsn,
@@ -135,6 +138,7 @@ impl Log {
             start: Offset::ZERO,
             end: Offset::ZERO,
             last,
+            cut: Lsn::ZERO,
             tail: VecDeque::new(),
             tail_moved: 0,
             notes: VecDeque::new(),
@@ -199,6 +203,14 @@ impl Log {
         self.notes.front().is_some_and(|note| batch.is_none_or(|batch| note.lsn < batch))
     }
 
+    /// Returns the first pending note if it lies in a chunk up to `flushed` and only deletes records that are in
+    /// segments. Such a note can be applied ahead of earlier batches, so retention does not force bulk to be copied,
+    /// and frees a disk that has no room for these batches.
+    pub fn early_start(&self, flushed: u64) -> Option<PendingNote> {
+        let first = self.notes.front().filter(|first| first.lsn.chunk <= flushed)?;
+        matches!(first.note, Note::Started { start } if start <= self.moved.end).then_some(*first)
+    }
+
     /// Returns the offset at which the batches in memory begin. Segments are read
     /// only below this offset, because their later records may have been truncated.
     pub fn tail_base(&self) -> Offset {
@@ -248,6 +260,7 @@ impl Log {
 
     /// Truncates the log in memory to `end`. Batches that end after it are removed.
     fn cut_tail(&mut self, end: Offset) {
+        self.cut = self.last;
         let kept = self.tail.partition_point(|batch| batch.next <= end);
         for batch in self.tail.drain(kept..).skip(self.tail_moved.saturating_sub(kept)) {
             self.unmoved_bytes -= batch.bytes.len() as u64;

@@ -12,6 +12,7 @@
 //! 1. It is appended to the journal, kept in memory (`log.rs`, `memory.rs`) and flushed.
 //! 2. It is *moved*: written to the last segment of its log (`moves.rs`, `work.rs`). Only then
 //!    may it be evicted from memory. Reads take it from the segment afterwards (`reads.rs`).
+//!    Bulk is not written again: its whole journal file becomes a segment (`adoption.rs`, `returns.rs`).
 //! 3. A *checkpoint* makes the segment durable (`checkpoints.rs`). After that the journal no longer needs the batch.
 //!
 //! A *note* is a journal entry that holds no batch, but truncates a log, advances its start, or drops it.
@@ -23,6 +24,7 @@
 //! note flushed -> files truncated or removed -> later batches written
 //! ```
 
+mod adoption;
 mod api;
 mod checkpoints;
 mod compaction;
@@ -34,6 +36,7 @@ mod reads;
 mod rebuild;
 mod recovery;
 mod retention;
+mod returns;
 mod running;
 mod settle;
 #[cfg(test)]
@@ -62,12 +65,15 @@ use crate::mail::LogConfig;
 use crate::stats::{JournalStats, StorageStats};
 use crate::time::Instant;
 
+use super::adopted::{Progress, Views};
+use adoption::Adoptions;
 use checkpoints::Checkpoints;
 use compaction::Compactions;
 use log::{Log, TailBatch};
 use memory::Memory;
 use reads::Reads;
 use recovery::Recovery;
+use returns::ReturnStep;
 use work::Work;
 
 /// The log of one shard, which stores the batches of all its partitions; see the module's documentation.
@@ -119,6 +125,12 @@ pub struct Storage {
     events: VecDeque<StorageEvent>,
     checkpoints: Checkpoints,
     compactions: Compactions,
+    adoptions: Adoptions,
+    /// Adopted segments that are being deleted. Only the first has a disk operation in flight.
+    returns: VecDeque<(Slot, SegmentName)>,
+    views: Views,
+    /// Disk reads with which `views` continues.
+    view_reads: VecDeque<DiskOp>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
     expiries: BTreeSet<(i64, Slot)>,
     /// Logs to check against their retention limits.
@@ -164,13 +176,14 @@ struct Removing {
 /// The purpose of a disk operation in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum UnderWay {
-    /// Writes batches to a segment.
+    /// Writes batches to a segment, or links their journal file.
     Put(Slot),
     /// Writes entries to the index file of a segment. If they are lost, reads are slower but correct.
     PutIndex(Slot),
     List(Slot),
     Read(Slot),
     Amend(Slot, FileName),
+    Return(ReturnStep),
     RemoveFolder(Slot),
     /// Makes the removal of the log's folder durable.
     SyncGone(Slot),
@@ -230,6 +243,10 @@ impl Storage {
             events: VecDeque::new(),
             checkpoints: Checkpoints::default(),
             compactions: Compactions::new(config.compaction_bytes_per_second),
+            adoptions: Adoptions::default(),
+            returns: VecDeque::new(),
+            views: Views::new(config.reader.read_bytes, config.reader.ahead_bytes_max / 4),
+            view_reads: VecDeque::new(),
             expiries: BTreeSet::new(),
             oversized: VecDeque::new(),
             reader: Reader::new(config.reader),
@@ -338,6 +355,7 @@ impl Storage {
             lsn: placed.lsn,
             bytes: placed.bytes,
         };
+        self.adoptions.on_appended(slot, batch.lsn, len);
         self.keep(slot, batch);
         Ok(placed.marker)
     }
@@ -364,6 +382,17 @@ impl Storage {
         self.memory.push(slot, lsn, len);
         self.unmoved_bytes += len as u64;
         self.evict();
+    }
+
+    /// Whether an append of `len` bytes has to wait until the disk has caught up. If so, the log hurries to make room.
+    pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
+        self.check_debt(len as u64) == Err(AppendRefused::Overloaded)
+            || self.journal.as_ref().is_some_and(|journal| journal.is_overloaded(len))
+    }
+
+    /// Returns the marker whose flush makes everything durable that was appended so far.
+    pub(crate) fn last_marker(&self) -> Marker {
+        Marker(self.journal.as_ref().map_or(0, |journal| journal.last_lsn().chunk))
     }
 
     /// Refuses an append of `len` bytes if too many bytes are not yet
@@ -494,7 +523,13 @@ impl Storage {
         let (soft, max) = (self.config.unmoved_bytes_soft, self.config.unmoved_bytes_max);
         // Above the soft limit, batches are written to segments faster, and catch-up
         // replication is held back. Producers are throttled only if that is not enough.
-        let unmoved = share(self.unmoved_bytes, soft + (max - soft) / 4, max);
+        // Batches that wait to be adopted will cost the disk nothing.
+        let unmoved_bytes = if self.adoptions.waits_after().is_some() {
+            self.unmoved_bytes.saturating_sub(self.config.journal.file_bytes)
+        } else {
+            self.unmoved_bytes
+        };
+        let unmoved = share(unmoved_bytes, soft + (max - soft) / 4, max);
         let journal = share(live, self.config.journal_bytes_max / 2, self.config.journal_bytes_max);
         THROTTLE_MAX.mul_f64(unmoved.max(journal).min(1.0))
     }
@@ -591,6 +626,10 @@ impl Storage {
         if self.is_over() {
             return;
         }
+        let event = match self.views.handle(event, self.wall_ms()) {
+            Progress::Disk(op) => return self.view_reads.push_back(op),
+            Progress::Done(event) => event,
+        };
         if !matches!(event, DiskEvent::Read { .. }) {
             self.reader.on_written(now);
         }

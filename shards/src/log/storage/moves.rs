@@ -9,11 +9,12 @@
 
 use std::collections::VecDeque;
 
+use super::adoption::Route;
 use super::index::{GrowingIndex, IndexState};
 use super::log::{Log, PendingNote, Tidy};
 use super::work::{Amend, Amendment, Growth, Seek, Then, Work};
 use super::writes::{Limits, prepare_move};
-use super::{Phase, Stop, Storage, UnderWay};
+use super::{Noted, Phase, Stop, Storage, UnderWay};
 use crate::ids::Offset;
 use crate::log::disk::{DiskOp, FileName};
 use crate::log::segment::SegmentMeta;
@@ -60,13 +61,13 @@ impl Storage {
     }
 
     /// Begins work on the files of as many logs as the limits allow.
-    pub(super) fn begin_works(&mut self) {
+    pub(super) fn begin_works(&mut self, noted: &dyn Noted) {
         if self.no_space_until.is_some() || !self.can_move() {
             return;
         }
         while self.works < self.works_max() && !matches!(self.phase, Phase::Failed) {
             let Some(slot) = self.next_to_work_on() else { return };
-            self.begin(slot);
+            self.begin(slot, noted);
         }
     }
 
@@ -78,10 +79,10 @@ impl Storage {
     /// Whether work must speed up, because segments are far behind the
     /// journal, too much is in memory, or a stop waits for the work.
     fn is_behind(&self) -> bool {
-        self.is_pressed
-            || self.unmoved_bytes > self.config.unmoved_bytes_soft
-            || self.memory.bytes() > self.config.tail_bytes_max
-            || self.stop == Stop::Settling
+        let is_memory_short = self.unmoved_bytes > self.config.unmoved_bytes_soft
+            || self.memory.bytes() > self.config.tail_bytes_max;
+        // Batches that wait to be adopted keep all later ones in memory, so moving those would free nothing.
+        self.is_pressed || (is_memory_short && !self.adoptions.is_waiting()) || self.stop == Stop::Settling
     }
 
     fn next_to_work_on(&mut self) -> Option<Slot> {
@@ -121,16 +122,15 @@ impl Storage {
     }
 
     /// Begins the next piece of work on a log that has none in progress.
-    fn begin(&mut self, slot: Slot) {
-        while self.begin_one(slot) {}
+    fn begin(&mut self, slot: Slot, noted: &dyn Noted) {
+        while self.begin_one(slot, noted) {}
         self.rekey(slot);
     }
 
     /// Begins one piece of work on a log. Returns `true` if it was
     /// done without a disk operation, so that the next one may begin.
-    fn begin_one(&mut self, slot: Slot) -> bool {
+    fn begin_one(&mut self, slot: Slot, noted: &dyn Noted) -> bool {
         let flushed = self.flushed;
-        let limits = Limits { flushed, wall_ms: self.wall_ms() };
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;
         // The replay may still show that the log is damaged, and truncated or removed
@@ -179,10 +179,24 @@ impl Storage {
             self.park(slot);
             return false;
         }
+        if let Some(noticed) = log.early_start(flushed).filter(|_| self.is_running()) {
+            return self.begin_note(slot, noticed);
+        }
+        let upto = match self.route(slot, noted) {
+            Route::Copy(upto) => upto,
+            Route::Wait => {
+                self.wait_to_adopt(slot);
+                return false;
+            }
+            Route::Adopt(offer) => {
+                self.begin_adoption(slot, offer);
+                return false;
+            }
+        };
         if log.is_growing && matches!(log.index, IndexState::Unknown) {
             return self.begin_load_index(slot);
         }
-        self.begin_move(slot, limits);
+        self.begin_move(slot, Limits { flushed: upto, wall_ms: self.wall_ms() });
         false
     }
 
@@ -195,7 +209,7 @@ impl Storage {
             && self.journal.as_ref().is_some_and(|journal| journal.cannot_grow())
     }
 
-    fn set_work(&mut self, slot: Slot, work: Work) {
+    pub(super) fn set_work(&mut self, slot: Slot, work: Work) {
         let log = self.log_mut(slot).expect("the caller found it");
         assert!(log.work.is_none(), "one piece of work of a log at a time");
         log.work = Some(Box::new(work));
@@ -208,20 +222,9 @@ impl Storage {
         let now = self.now;
         self.log_mut(slot).expect("it was just found").grown = Some(now);
         self.set_work(slot, Work::Move(work));
-        let data = puts.data;
-        self.ask(UnderWay::Put(slot), |op| DiskOp::Put {
-            op,
-            file: data.file,
-            position: data.position,
-            parts: data.parts,
-        });
+        self.ask(UnderWay::Put(slot), |op| puts.data.into_op(op));
         for put in puts.indexes {
-            self.ask(UnderWay::PutIndex(slot), |op| DiskOp::Put {
-                op,
-                file: put.file,
-                position: put.position,
-                parts: put.parts,
-            });
+            self.ask(UnderWay::PutIndex(slot), |op| put.into_op(op));
         }
     }
 
@@ -292,7 +295,8 @@ impl Storage {
         let log = self.logs[slot.0 as usize].as_deref().expect("the caller found it");
         for name in removed.iter().map(|segment| log.name(segment)) {
             self.reader.forget(name);
-            todo.push_back(Amendment::Remove(FileName::Segment(name)));
+            let file = FileName::Segment(name);
+            todo.push_back(if name.is_adopted() { Amendment::Return(name) } else { Amendment::Remove(file) });
             todo.push_back(Amendment::Remove(FileName::Index(name)));
         }
         if let &Then::Noted { end, .. } = &then {
@@ -326,6 +330,16 @@ impl Storage {
             match next {
                 Amendment::Remove(file) => {
                     self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Remove { op, file });
+                }
+                Amendment::Return(segment) => self.queue_return(slot, segment),
+                Amendment::MarkEnd(mark) => {
+                    let file = FileName::Index(mark);
+                    self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Put {
+                        op,
+                        file,
+                        position: 0,
+                        parts: Vec::new(),
+                    });
                 }
                 Amendment::Cut(file, len) => {
                     self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Cut { op, file, len });

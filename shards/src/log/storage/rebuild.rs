@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::moves::SEEK_BYTES;
+use super::work::end_mark;
 use super::{Storage, UnderWay};
 use crate::batch::{BatchHeader, max_timestamp_ms};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId};
@@ -52,6 +53,8 @@ struct Rebuilding {
     /// Segments that are still to be read, with their sizes. They are ordered by base offset, with
     /// the latest generation first.
     files: VecDeque<(SegmentName, u64)>,
+    /// The marks at which adopted segments were truncated.
+    end_marks: Vec<SegmentName>,
     segment: Option<Segment>,
     holes: Vec<Hole>,
 }
@@ -63,13 +66,14 @@ struct Segment {
     file_bytes: u64,
     meta: SegmentMeta,
     order: Order,
-    /// Upper bound on this segment's end offset: the base offset of the next uncompacted segment.
+    /// Upper bound on this segment's end offset: its end mark, or the base of the next uncompacted segment.
     limit: Option<Offset>,
     need: usize,
 }
 
 impl Rebuilding {
     fn new(partition: PartitionId, files: Vec<(FileName, u64)>) -> Self {
+        let end_marks = files.iter().filter_map(|&(file, bytes)| end_mark(file, bytes)).collect();
         let mut segments: Vec<(SegmentName, u64)> = files
             .into_iter()
             .filter_map(|(file, bytes)| match file {
@@ -77,7 +81,7 @@ impl Rebuilding {
                 _ => None,
             })
             .collect();
-        segments.sort_unstable_by_key(|(name, _)| (name.base, u32::MAX - name.generation));
+        segments.sort_unstable_by_key(|(name, _)| (name.base, u32::MAX - name.compactions()));
         let state = LogState {
             partition,
             moved: Lsn::ZERO,
@@ -91,7 +95,14 @@ impl Rebuilding {
             producers: Vec::new(),
             superseded: Vec::new(),
         };
-        Self { state, producers: BTreeMap::new(), files: segments.into(), segment: None, holes: Vec::new() }
+        Self {
+            state,
+            producers: BTreeMap::new(),
+            files: segments.into(),
+            end_marks,
+            segment: None,
+            holes: Vec::new(),
+        }
     }
 
     /// Goes on to the next segment that does not overlap the one before. Returns
@@ -109,8 +120,13 @@ impl Rebuilding {
                 max_timestamp_ms: NO_TIMESTAMP,
                 begun_ms: 0,
             };
-            let next = self.files.iter().find(|(next, _)| next.generation == 0 && next.base > name.base);
-            let limit = next.map(|(next, _)| next.base).filter(|_| name.generation == 0);
+            let next = self.files.iter().find(|(next, _)| next.compactions() == 0 && next.base > name.base);
+            let limit = next.map(|(next, _)| next.base).filter(|_| name.compactions() == 0);
+            let marks = self
+                .end_marks
+                .iter()
+                .filter(|mark| mark.generation == name.generation && mark.base > name.base);
+            let limit = marks.map(|mark| mark.base).chain(limit).min();
             let order = Order::new(&name);
             self.segment = Some(Segment { name, file_bytes, meta, order, limit, need: 0 });
             return Some((FileName::Segment(name), 0));
@@ -202,7 +218,7 @@ impl Rebuilding {
         }
         if segment.meta.end > segment.meta.base {
             if let Some(last) = self.state.segments.last() {
-                let is_compacted = segment.name.generation > 0 || last.generation > 0;
+                let is_compacted = segment.name.compactions() > 0 || last.compactions() > 0;
                 if !is_compacted && last.end < segment.meta.base {
                     self.holes.push(Hole { end: last.end, next: segment.meta.base });
                 }

@@ -258,7 +258,7 @@ impl Storage {
         let is_unknown = is_first && log.segments.is_empty() && log.end == Offset::ZERO;
         // After a compacted segment a gap is no damage. An earlier rebuild may have
         // truncated the segment at an offset whose batches compaction had removed.
-        let is_gap = is_first && log.segments.last().is_some_and(|last| last.generation > 0);
+        let is_gap = is_first && log.segments.last().is_some_and(|last| last.compactions() > 0);
         let recovery = self.recovery().expect("entries are replayed in recovery");
         let is_noted = recovery.noted.get(slot.0 as usize).is_some_and(|&noted| lsn <= noted);
         if base < end {

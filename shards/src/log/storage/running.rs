@@ -1,6 +1,7 @@
 //! Drives the log: handles journal events, returns disk operations, and takes care of timeouts and the stop. Floor 1.
 
 use super::{Noted, Phase, Stop, Storage, StorageEvent, UnderWay};
+use crate::log::adopted::Progress;
 use crate::log::disk::{DiskEvent, DiskOp};
 use crate::log::journal::{AppendRefused, JournalEvent};
 use crate::time::Instant;
@@ -9,13 +10,28 @@ impl Storage {
     /// Returns the next disk operation. After every batch of inputs, the caller must drain the events and then the
     /// operations, until there is neither. The journal then writes all entries of the batch together (group commit).
     pub fn poll_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
-        let op = self.poll_any_op(now, noted);
+        let op = self.poll_real_op(now, noted);
         if let Some(op) = &op
             && !matches!(op, DiskOp::Read { .. })
         {
             self.reader.on_write(now);
         }
         op
+    }
+
+    /// Returns the next operation on the files as they are on disk: reads of adopted segments go through their views.
+    fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
+        while let Some(op) = self.poll_any_op(now, noted) {
+            if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(UnderWay::Return(_))))
+            {
+                return Some(op);
+            }
+            match self.views.begin(op) {
+                Progress::Disk(op) => return Some(op),
+                Progress::Done(event) => self.handle(now, event),
+            }
+        }
+        self.view_reads.pop_front().filter(|_| !self.is_over())
     }
 
     fn poll_any_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
@@ -29,7 +45,8 @@ impl Storage {
         }
         self.step_recovery();
         self.step_compaction(noted);
-        self.begin_works();
+        self.step_adoptions(noted);
+        self.begin_works(noted);
         if self.has_new_looks() {
             // A note was applied without a disk operation, and may have made a log due for compaction.
             self.step_compaction(noted);
@@ -39,7 +56,8 @@ impl Storage {
             self.step_checkpoint(noted);
             if self.checkpoints.target().is_some() {
                 // The checkpoint may have begun without an event. No later turn would begin the work that it waits for.
-                self.begin_works();
+                self.begin_works(noted);
+                self.retain(noted);
                 self.step_checkpoint(noted);
             }
         }
@@ -83,7 +101,7 @@ impl Storage {
         let turn = self.checkpoint_has_turn().then_some(self.now);
         let reads = self.reader.poll_timeout(self.now);
         let others = [reads, self.retention_due(), self.compaction_due(), self.checkpoint_due()];
-        [journal, self.no_space_until, turn].into_iter().chain(others).flatten().min()
+        [journal, self.no_space_until, turn, self.adoptions.due()].into_iter().chain(others).flatten().min()
     }
 
     /// Continues after an input. Handles the events of the journal and the reader, and advances a stop.
@@ -165,6 +183,7 @@ impl Storage {
     /// Dispatches the result of a disk operation that neither the journal, the reader nor a compaction has issued.
     pub(super) fn on_done(&mut self, what: UnderWay, event: DiskEvent) {
         match what {
+            UnderWay::Return(step) => self.on_return_event(step, event),
             UnderWay::Recovery => self.on_recovery_event(event),
             UnderWay::SyncFile(..) | UnderWay::SyncFolder(..) | UnderWay::Replace => {
                 self.on_checkpoint_event(what, event);

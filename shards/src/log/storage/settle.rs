@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::index::{GrowingIndex, IndexState};
 use super::log::{PendingNote, Tidy};
 use super::moves::SEEK_BYTES;
-use super::work::{Amend, Amendment, Growth, Move, Seek, Then, Work};
+use super::work::{Amend, Amendment, Growth, Move, Seek, Then, Work, end_mark};
 use super::{NO_SPACE_RETRY, Phase, Storage, UnderWay};
 use crate::ids::{Offset, PartitionId};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
@@ -20,11 +20,16 @@ use crate::log::{FatalReason, Note, Slot};
 impl Storage {
     pub(super) fn on_work_event(&mut self, what: UnderWay, event: DiskEvent) {
         match (what, event) {
-            (UnderWay::Put(slot), DiskEvent::Written { result, .. }) => self.on_put(slot, result),
+            (UnderWay::Put(slot), DiskEvent::Written { result, .. } | DiskEvent::Done { result, .. }) => {
+                self.on_put(slot, result)
+            }
             (UnderWay::PutIndex(slot), DiskEvent::Written { result, .. }) => self.on_put_index(slot, result),
             (UnderWay::List(slot), DiskEvent::FolderListed { result, .. }) => self.on_listed(slot, result),
             (UnderWay::Read(slot), DiskEvent::Read { result, .. }) => self.on_read(slot, result),
-            (UnderWay::Amend(slot, file), DiskEvent::Done { result, .. }) => {
+            (
+                UnderWay::Amend(slot, file),
+                DiskEvent::Done { result, .. } | DiskEvent::Written { result, .. },
+            ) => {
                 self.on_amended(slot, file, result);
             }
             (UnderWay::RemoveFolder(slot), DiskEvent::Done { result, .. }) => {
@@ -100,6 +105,12 @@ impl Storage {
         let log = self.log_mut(slot).expect("a log with work is kept");
         let name = log.name(&work.segment);
         match work.failed {
+            Some(error) if name.is_adopted() => {
+                log.leftover = Some(Box::new(Amendment::Remove(FileName::Index(name))));
+                self.on_link_failed(name, error);
+                self.reconsider(slot);
+                return;
+            }
             Some(DiskError::NoSpace) => {
                 let file = FileName::Segment(name);
                 let kept = log.segments.last().filter(|_| !work.is_new).map(|last| last.bytes);
@@ -120,7 +131,7 @@ impl Storage {
         if work.is_new {
             log.segments.push(work.segment);
             log.segment_bytes += work.segment.bytes;
-            log.is_growing = true;
+            log.is_growing = !name.is_adopted();
             log.folder_unsynced = true;
         } else {
             let last = log.segments.last_mut().expect("a segment grew");
@@ -143,6 +154,7 @@ impl Storage {
         self.unmoved_bytes -= bytes;
         self.counts.segments += u64::from(work.is_new);
         self.counts.segment_bytes += grown;
+        self.counts.adopted_bytes += if name.is_adopted() { bytes } else { 0 };
         self.note_expiry(slot);
         if work.is_new {
             self.compact_soon(slot);
@@ -166,7 +178,7 @@ impl Storage {
         };
         let mut todo = VecDeque::new();
         let mut is_there = vec![false; log.segments.len()];
-        for (file, bytes) in files {
+        for (file, bytes) in files.into_iter().filter(|&(file, bytes)| end_mark(file, bytes).is_none()) {
             let (FileName::Segment(name) | FileName::Index(name)) = file else { continue };
             let Some(at) = known(&name) else {
                 // The log may still turn out to be damaged. This file could then
@@ -183,7 +195,7 @@ impl Storage {
                 continue;
             }
             is_there[at] = bytes >= kept;
-            if bytes > kept {
+            if bytes > kept && !name.is_adopted() {
                 tracing::info!(
                     %file, bytes, kept,
                     "truncating what an earlier incarnation wrote after its checkpoint"
@@ -315,7 +327,7 @@ impl Storage {
             // Compaction has removed the batch that ended at this offset. A compacted segment
             // is durable as a whole before it is used, and only truncations shorten it. So a
             // file that ends between two batches was truncated, perhaps by this very note.
-            Scanned::End | Scanned::Incomplete { .. } if segment.generation > 0 && ends_between => {
+            Scanned::End | Scanned::Incomplete { .. } if segment.compactions() > 0 && ends_between => {
                 self.cut_segment(slot, position, segment, end);
             }
             // An earlier incarnation has truncated the file further, because of a later
@@ -398,10 +410,14 @@ impl Storage {
         let growing = GrowingIndex::resume(&index, cut);
         let index_bytes = growing.bytes;
         let start = log.moved.start.min(end);
-        let todo = VecDeque::from([
-            Amendment::Cut(FileName::Segment(name), position),
-            Amendment::Cut(FileName::Index(name), index_bytes),
-        ]);
+        let todo = if name.is_adopted() {
+            VecDeque::from([Amendment::MarkEnd(SegmentName { base: segment_end, ..name })])
+        } else {
+            VecDeque::from([
+                Amendment::Cut(FileName::Segment(name), position),
+                Amendment::Cut(FileName::Index(name), index_bytes),
+            ])
+        };
         self.reader.cut(name, position);
         let then = Then::Noted { lsn, segments, start, end, grows: Growth::Cut(growing) };
         self.amend(slot, &removed, todo, then);
@@ -434,7 +450,7 @@ impl Storage {
         }
     }
 
-    fn on_amended(&mut self, slot: Slot, file: FileName, result: Result<(), DiskError>) {
+    pub(super) fn on_amended(&mut self, slot: Slot, file: FileName, result: Result<(), DiskError>) {
         let Work::Amend(amend) = self.work_mut(slot) else { unreachable!("it belongs to an amendment") };
         amend.under_way -= 1;
         if let Err(error) = result {
@@ -486,7 +502,10 @@ impl Storage {
                 log.is_growing &= segments.last().map(|segment| segment.base) == last;
                 log.segments = segments;
                 log.recount();
-                log.moved.lsn = lsn;
+                // After an early start, the batches before the note must still be replayed.
+                if log.tail.get(log.tail_moved).is_none_or(|batch| lsn < batch.lsn) {
+                    log.moved.lsn = lsn;
+                }
                 log.moved.start = start;
                 log.moved.end = end;
                 log.cleaned = log.cleaned.min(end);
@@ -496,6 +515,7 @@ impl Storage {
                     Growth::Cut(index) => {
                         let cut = *log.segments.last().expect("the segment that was cut is there");
                         log.is_growing = cut.generation == 0;
+                        log.folder_unsynced |= cut.is_adopted();
                         log.index = IndexState::Known(index);
                         log.index_unsynced = true;
                         let from = log.unsynced_from.map_or(cut.base, |from| from.min(cut.base));
@@ -520,8 +540,8 @@ impl Storage {
     fn tell_reader(&mut self, slot: Slot, segments: &[SegmentMeta]) {
         let log = self.logs[slot.0 as usize].as_deref().expect("the caller found it");
         for old in &log.segments {
-            let new = segments.iter().find(|new| new.base == old.base && new.generation == old.generation);
-            match new {
+            let at = segments.binary_search_by_key(&old.base, |new| new.base).ok();
+            match at.map(|at| &segments[at]).filter(|new| new.generation == old.generation) {
                 None => self.reader.forget(log.name(old)),
                 Some(new) if new.bytes < old.bytes => self.reader.cut(log.name(old), new.bytes),
                 Some(_) => {}

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use super::index::GrowingIndex;
 use crate::ids::Offset;
 use crate::log::Lsn;
-use crate::log::disk::{DiskError, FileName};
+use crate::log::disk::{DiskError, FileName, SegmentName};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::SEGMENT_HEADER_BYTES;
 use crate::log::segment::index::Index;
@@ -20,7 +20,7 @@ const AMENDS_MAX: usize = 16;
 /// A piece of work on the files of one log, and its progress.
 #[derive(Debug)]
 pub(super) enum Work {
-    /// Batches are being written to the active segment, or to a new one.
+    /// Batches are being written to the active segment or to a new one, or their journal file is being adopted.
     Move(Move),
     /// The folder is being listed.
     List,
@@ -32,7 +32,7 @@ pub(super) enum Work {
     Amend(Amend),
     RemoveFolder,
     /// The log has no disk operation in flight. It waits for the removal of an earlier log's folder, for a compaction,
-    /// or for the end of the replay.
+    /// for a journal file to adopt, or for the end of the replay.
     Wait,
 }
 
@@ -83,6 +83,22 @@ pub(super) struct Amend {
 pub(super) enum Amendment {
     Remove(FileName),
     Cut(FileName, u64),
+    /// Removes an adopted segment, and gives its file back to the journal if nobody else needs it.
+    Return(SegmentName),
+    /// Creates an [`end_mark`].
+    MarkEnd(SegmentName),
+}
+
+/// Returns the name of a file of `bytes` bytes if the file is an *end mark*.
+///
+/// An adopted file cannot be truncated. Instead an empty index file, named after the segment's generation and its new
+/// end, tells a rebuild where to stop. Only the loss of committed records causes one, as in an unclean election. It
+/// stays as long as the folder, because a removed segment may reappear after a crash.
+pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
+    match file {
+        FileName::Index(name) if name.is_adopted() && bytes == 0 => Some(name),
+        _ => None,
+    }
 }
 
 /// The effect that a set of file changes has in memory. It is applied when all of them are done.

@@ -31,7 +31,7 @@ pub(super) struct Puts {
 /// The state that decides which batches may be written, and when a new segment begins.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Every journal chunk up to this sequence number is durable.
+    /// Batches up to this journal chunk may be written. The chunk is durable.
     pub flushed: u64,
     /// The current time on the wall clock, in ms since the epoch.
     pub wall_ms: i64,
@@ -67,6 +67,13 @@ impl Gather {
         }
         self.parts
     }
+}
+
+/// Returns the write that completes the index of the active segment, before another segment begins.
+pub(super) fn close_index(log: &Log) -> Option<Put> {
+    let IndexState::Known(index) = &log.index else { return None };
+    let last = log.segments.last().filter(|_| log.is_growing)?;
+    put_index(&mut index.clone(), log.name(last))
 }
 
 /// Selects the next batches of a log to write to a segment, and prepares the writes. Returns `None` if no batch may be
@@ -133,11 +140,8 @@ pub(super) fn prepare_move(log: &Log, limits: Limits) -> Option<(Move, Puts)> {
     if index.pending.len() >= INDEX_PUT_ENTRIES {
         indexes.extend(put_index(&mut index, name));
     }
-    if is_new
-        && let (IndexState::Known(closed), Some(last), true) =
-            (&log.index, log.segments.last(), log.is_growing)
-    {
-        indexes.extend(put_index(&mut closed.clone(), log.name(last)));
+    if is_new {
+        indexes.extend(close_index(log));
     }
     let data = Put { file: FileName::Segment(name), position, parts: gather.finish() };
     let under_way = 1 + indexes.len();

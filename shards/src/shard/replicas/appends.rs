@@ -8,7 +8,7 @@ use super::{Replicas, Timer, refused};
 use crate::batch::{self, Limits};
 use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
-use crate::log::journal::Urgency;
+use crate::log::journal::{Marker, Urgency};
 use crate::mail::{Acks, Answer, Appended, Durability, PartitionError, ReplyTo};
 use crate::partition::Admission;
 use crate::partition::waiters::Waiter;
@@ -27,6 +27,8 @@ pub(super) struct Terms {
 pub(super) struct Held {
     to: ReplyTo,
     answer: Answer,
+    /// The flush after which the records are durable.
+    marker: Marker,
     deadline: Instant,
 }
 
@@ -135,7 +137,7 @@ impl Replicas {
         let answer = Answer::Appended(Ok(appended));
         if !is_flushed && self.storage.over_backlog() {
             self.timers.set_at_latest(Timer::Held, deadline);
-            self.held.push_back(Held { to, answer, deadline });
+            self.held.push_back(Held { to, answer, marker: self.storage.last_marker(), deadline });
         } else {
             self.answer(to, answer);
         }
@@ -145,6 +147,16 @@ impl Replicas {
     pub fn release_held(&mut self) {
         self.timers.cancel(Timer::Held);
         while let Some(held) = self.held.pop_front() {
+            self.answer(held.to, held.answer);
+        }
+    }
+
+    /// Sends the delayed responses whose records are durable.
+    /// Followers and other producers may keep the backlog long for ever.
+    pub(super) fn release_flushed(&mut self, upto: Marker) {
+        while self.held.front().is_some_and(|held| held.marker <= upto)
+            && let Some(held) = self.held.pop_front()
+        {
             self.answer(held.to, held.answer);
         }
     }

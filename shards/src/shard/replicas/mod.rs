@@ -7,6 +7,7 @@
 mod appends;
 mod deletions;
 mod names;
+mod queue;
 mod reads;
 mod search;
 mod table;
@@ -39,6 +40,8 @@ pub enum Timer {
     Producers(Slot),
     /// The earliest deadline of the answers in `Replicas::held` has passed.
     Held,
+    /// The earliest deadline of the queued appends has passed.
+    Queue,
     /// The earliest deadline of the pending record deletions has passed.
     Deletions,
     /// The leadership lease has expired.
@@ -64,6 +67,7 @@ pub struct Replicas {
     /// Answers to appends that are delayed while the disk is behind. This slows producers down, which
     /// limits how many records of partitions with `Durability::Replicated` a crash can destroy.
     held: VecDeque<Held>,
+    queue: queue::AppendQueue,
     deletions: VecDeque<Deletion>,
     /// The journal flushes in progress, each with the time at which it began.
     flushes: Map<OpNo, Instant>,
@@ -94,6 +98,7 @@ impl Replicas {
             is_stopping: false,
             lease: None,
             held: VecDeque::new(),
+            queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(4)),
             deletions: VecDeque::new(),
             flushes: Map::default(),
             timers: TimerTable::default(),
@@ -277,6 +282,7 @@ impl Replicas {
                 self.progressed.push(slot);
             }
         }
+        self.release_flushed(upto);
         self.on_deletions_flushed(upto);
     }
 
@@ -308,6 +314,7 @@ impl Replicas {
             match timer {
                 Timer::Waiters(slot) => self.expire_waiters(slot),
                 Timer::Producers(slot) => self.expire_producers(slot),
+                Timer::Queue => self.expire_queued(),
                 Timer::Held => self.expire_held(),
                 Timer::Deletions => self.expire_deletions(),
                 Timer::Lease => self.on_lease_over(),

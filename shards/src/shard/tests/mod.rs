@@ -6,6 +6,7 @@ mod cluster;
 mod elections;
 mod in_sync;
 mod lookups;
+mod overload;
 mod random;
 mod streams;
 
@@ -270,7 +271,10 @@ fn do_disk(files: &mut BTreeMap<FileName, Vec<u8>>, op: DiskOp) -> DiskEvent {
             };
             DiskEvent::Listed { op, result: Ok(files.iter().filter_map(journal).collect()) }
         }
-        DiskOp::Prepare { op, file, size } => {
+        DiskOp::Link { op, .. } | DiskOp::Return { op, .. } => {
+            DiskEvent::Done { op, result: Err(DiskError::Io(18)) }
+        }
+        DiskOp::Prepare { op, file, size } | DiskOp::Allocate { op, file, size } => {
             files.insert(FileName::Journal(file), vec![0; size as usize]);
             DiskEvent::Prepared { op, result: Ok(()) }
         }

@@ -28,7 +28,8 @@ pub fn check(config: &StorageConfig, stats: &StorageStats, phase: Phase) -> Verd
 
 /// Checks the size of the journal on disk. `most` is the largest limit that any incarnation had.
 pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> Verdict {
-    let spare = config.journal.file_bytes * (config.journal.spare_files_max as u64 + 4);
+    // Two of the files beyond the spares may be ready ahead.
+    let spare = config.journal.file_bytes * (config.journal.spare_files_max as u64 + 5);
     if bytes > most + spare {
         return Err(broken(
             NAME,

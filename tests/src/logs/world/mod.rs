@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Outcome;
 use super::checkers::answers::Answers;
 use super::checkers::compaction::Rules;
-use super::checkers::{bounds, content, recovery, retention};
+use super::checkers::{adoption, bounds, content, recovery, retention};
 use super::config::Config;
 use super::counts::Counts;
 use super::disks;
@@ -509,6 +509,7 @@ impl World {
         self.tell(|| format!("-> {}", disks::op_in_words(&op)));
         self.mix(disks::op_in_numbers(&op));
         disks::count(&op, &mut self.counts);
+        adoption::check(&op, &self.partitions)?;
         match &op {
             DiskOp::Read { op, file: FileName::Segment(_) | FileName::Index(_), .. } => {
                 self.segment_reads += 1;
@@ -534,13 +535,12 @@ impl World {
     }
 
     fn submit_to_disk(&mut self, op: DiskOp) -> Verdict {
-        let words = disks::op_in_words(&op);
         match self.disk.submit(op) {
             Ok((no, after)) => {
                 self.push(after, Due::Disk(no));
                 Ok(())
             }
-            Err(what) => Err(broken("disk contract", format!("{words}: {what}"))),
+            Err(what) => Err(broken("disk contract", what)),
         }
     }
 
@@ -641,6 +641,9 @@ impl World {
             self.flushed = upto;
             for p in &mut self.partitions {
                 p.history.flushed(upto);
+                if self.config.is_bulk && self.dice.act.chance(700) {
+                    p.high_watermark = p.high_watermark.max(p.history.flushed_end());
+                }
             }
             let is_over = self.storage.as_ref().is_some_and(Storage::over_backlog);
             self.answers.flushed(upto, is_over);

@@ -62,6 +62,7 @@ pub fn op_no(op: &DiskOp) -> OpNo {
     match op {
         DiskOp::List { op }
         | DiskOp::Prepare { op, .. }
+        | DiskOp::Allocate { op, .. }
         | DiskOp::Recycle { op, .. }
         | DiskOp::Remove { op, .. }
         | DiskOp::Write { op, .. }
@@ -115,7 +116,7 @@ impl Disk {
                 let list = self.files.iter().map(|(&no, f)| (no, f.base.len() as u64)).collect();
                 DiskEvent::Listed { op, result: Ok(list) }
             }
-            DiskOp::Prepare { op, file, size } => {
+            DiskOp::Prepare { op, file, size } | DiskOp::Allocate { op, file, size } => {
                 if self.is_full {
                     return DiskEvent::Prepared { op, result: Err(DiskError::NoSpace) };
                 }
@@ -174,7 +175,7 @@ impl Disk {
         let op = self.in_flight.swap_remove(index).op;
         match op {
             DiskOp::List { op } => DiskEvent::Listed { op, result: Err(error) },
-            DiskOp::Prepare { op, .. } | DiskOp::Recycle { op, .. } => {
+            DiskOp::Prepare { op, .. } | DiskOp::Allocate { op, .. } | DiskOp::Recycle { op, .. } => {
                 DiskEvent::Prepared { op, result: Err(error) }
             }
             DiskOp::Remove { op, .. } => DiskEvent::Done { op, result: Err(error) },
@@ -222,6 +223,7 @@ impl Disk {
                     }
                 }
                 DiskOp::Prepare { .. }
+                | DiskOp::Allocate { .. }
                 | DiskOp::Recycle { .. }
                 | DiskOp::Remove { .. }
                 | DiskOp::Sync { .. }

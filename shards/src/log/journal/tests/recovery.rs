@@ -353,14 +353,16 @@ fn damage_is_cut_off_when_so_configured_and_stays_so() {
     rig.restart();
     assert_eq!(rig.replayed.len(), 2);
     assert!(rig.report.unwrap().cut.unwrap().damaged);
+    let damaged = rig.disk.raw(0).to_vec();
     rig.sync(1000);
     rig.run();
+    assert!(rig.disk.raw(0)[..] == damaged, "a log may have adopted the damaged file");
     // What the earlier incarnation recorded as durable no longer proves damage.
     rig.config.on_damage = OnDamage::Refuse;
     rig.lose_power(1);
     rig.restart();
     assert_eq!(rig.replayed.len(), 3);
-    assert!(!rig.report.unwrap().cut.unwrap().damaged);
+    assert_eq!(rig.report.unwrap().cut, None);
 }
 
 #[test]

@@ -323,7 +323,7 @@ impl Rig {
             .iter()
             .map(|f| match &f.op {
                 DiskOp::List { .. } => "list",
-                DiskOp::Prepare { .. } => "prepare",
+                DiskOp::Prepare { .. } | DiskOp::Allocate { .. } => "prepare",
                 DiskOp::Recycle { .. } => "recycle",
                 DiskOp::Remove { .. } => "remove",
                 DiskOp::Write { sync: false, .. } => "write",
@@ -347,7 +347,7 @@ impl Rig {
     pub fn index_of(&self, kind: &str) -> usize {
         let is = |op: &DiskOp| match op {
             DiskOp::List { .. } => kind == "list",
-            DiskOp::Prepare { .. } => kind == "prepare",
+            DiskOp::Prepare { .. } | DiskOp::Allocate { .. } => kind == "prepare",
             DiskOp::Recycle { .. } => kind == "recycle",
             DiskOp::Remove { .. } => kind == "remove",
             DiskOp::Write { sync, .. } => kind == if *sync { "write+" } else { "write" },

@@ -402,3 +402,25 @@ fn stop_does_not_wait_for_a_file_that_it_does_not_need() {
     assert_eq!(rig.append(100, Urgency::Sync), Err(AppendRefused::Full));
     rig.stop();
 }
+
+#[test]
+fn a_long_backlog_is_flushed_in_bounded_groups() {
+    let mut rig = Rig::new(JournalConfig {
+        file_bytes: 1 << 20,
+        chunk_bytes_max: 4096,
+        backlog_bytes_max: 1 << 20,
+        ..config()
+    });
+    rig.run();
+    for _ in 0..100 {
+        rig.lazy(3900);
+    }
+    rig.poll();
+    while rig.doing().contains("write") {
+        rig.complete_kind("write");
+    }
+    rig.complete_kind("sync");
+    assert!((8..=17).contains(&rig.flushed), "{}", rig.flushed);
+    rig.run();
+    assert_eq!(rig.flushed, 100);
+}

@@ -1,5 +1,6 @@
 //! Tests of the log with a disk that loses what is not synced, and with a model of what was appended.
 
+mod adoption;
 mod compaction;
 mod drops;
 mod model;

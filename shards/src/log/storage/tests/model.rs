@@ -88,6 +88,10 @@ pub struct Disk {
     /// Planted bug: syncs of folders do nothing.
     pub skips_folder_syncs: bool,
     pub segment_reads: u64,
+    /// Whether the file system refuses hard links.
+    pub lacks_links: bool,
+    /// Number of adopted files that went back to the journal.
+    pub returned: u64,
 }
 
 fn folder_of(file: FileName) -> Option<PartitionId> {
@@ -106,7 +110,8 @@ impl Disk {
             }
             DiskOp::Put { file, parts, .. } => {
                 assert!(parts.len() <= crate::log::disk::PUT_PARTS_MAX, "{file}: {}", parts.len());
-                assert!(parts.iter().map(Bytes::len).sum::<usize>() > 0);
+                let is_mark = matches!(file, FileName::Index(name) if name.is_adopted());
+                assert!(is_mark || parts.iter().map(Bytes::len).sum::<usize>() > 0);
                 let other = self.in_flight.iter().any(
                     |(op, _)| matches!(op, DiskOp::Put { file: f, .. } | DiskOp::Cut { file: f, .. } if f == file),
                 );
@@ -162,7 +167,7 @@ impl Disk {
     /// Returns by how much the operation makes files larger.
     fn growth(&self, op: &DiskOp) -> usize {
         match op {
-            DiskOp::Prepare { size, .. } => *size as usize,
+            DiskOp::Prepare { size, .. } | DiskOp::Allocate { size, .. } => *size as usize,
             DiskOp::Put { file, position, parts, .. } => {
                 let end = *position as usize + parts.iter().map(Bytes::len).sum::<usize>();
                 end.saturating_sub(self.files.get(file).map_or(0, |file| file.content.len()))
@@ -184,8 +189,26 @@ impl Disk {
                 });
                 DiskEvent::Listed { op, result: Ok(journals.collect()) }
             }
-            DiskOp::Prepare { op, .. } if full => DiskEvent::Prepared { op, result: Err(DiskError::NoSpace) },
-            DiskOp::Prepare { op, file, size } => {
+            DiskOp::Prepare { op, .. } | DiskOp::Allocate { op, .. } if full => {
+                DiskEvent::Prepared { op, result: Err(DiskError::NoSpace) }
+            }
+            DiskOp::Link { op, .. } if self.lacks_links => {
+                DiskEvent::Done { op, result: Err(DiskError::Io(18)) }
+            }
+            // A copy stands for the second name. The simulator's disk shares the content.
+            DiskOp::Link { op, file, segment } => {
+                let copy = File { is_named: false, ..self.files[&FileName::Journal(file)].clone() };
+                self.files.insert(FileName::Segment(segment), copy);
+                DiskEvent::Done { op, result: Ok(()) }
+            }
+            DiskOp::Return { op, segment, to, .. } => {
+                let file = self.files[&FileName::Segment(segment)].clone();
+                self.remove(FileName::Segment(segment));
+                assert!(self.files.insert(FileName::Journal(to), file).is_none());
+                self.returned += 1;
+                DiskEvent::Done { op, result: Ok(()) }
+            }
+            DiskOp::Prepare { op, file, size } | DiskOp::Allocate { op, file, size } => {
                 let file = FileName::Journal(file);
                 self.files.insert(file, File::default());
                 self.put(file, 0, &vec![0; size as usize]);

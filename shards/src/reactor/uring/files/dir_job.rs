@@ -1,4 +1,4 @@
-//! One directory operation: flushes or removes a folder, or replaces, renumbers or removes a file.
+//! One directory operation: flushes or removes a folder, or replaces, links, renames or removes a file.
 //!
 //! The job belongs to one shard core. Each step is an operation of the ring, because
 //! flushing waits for the disk, and unlinking a large file takes milliseconds.
@@ -20,13 +20,15 @@ use super::journal::Journal;
 use super::partitions::Partitions;
 use super::{FILE_MODE, c_string, checked};
 use crate::ids::PartitionId;
-use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, FolderName, OpNo};
+use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, FolderName, OpNo, SegmentName};
 
 /// A job's task and its current step. Each kind of task runs its steps in order.
 pub(super) enum Task {
     SyncFolder { partition: PartitionId, stage: FolderStage, dir: Option<OwnedFd>, removals: u64 },
     Replace { content: Gather, stage: ReplaceStage, fd: Option<OwnedFd>, temporary: CString },
     Recycle { from: FileNo, to: FileNo, new_name: CString, renamed: bool },
+    Link { new_name: CString },
+    Return { file: FileName, new_name: CString },
     Remove { file: FileName },
     RemoveFolder { partition: PartitionId, left: VecDeque<CString> },
 }
@@ -89,6 +91,16 @@ impl DirJob {
         }
     }
 
+    pub fn link(op: OpNo, file: FileNo, segment: SegmentName) -> Self {
+        let new_name = c_string(FileName::Segment(segment).to_string());
+        Self { op, task: Task::Link { new_name }, name: c_string(file.to_string()) }
+    }
+
+    pub fn give_back(op: OpNo, file: FileName, to: FileNo) -> Self {
+        let new_name = c_string(to.to_string());
+        Self { op, task: Task::Return { file, new_name }, name: c_string(file.to_string()) }
+    }
+
     pub fn remove(op: OpNo, file: FileName) -> Self {
         Self { op, task: Task::Remove { file }, name: c_string(file.to_string()) }
     }
@@ -113,7 +125,7 @@ impl DirJob {
             Task::SyncFolder { stage, .. } => *stage == FolderStage::Flush,
             Task::Replace { stage, .. } => matches!(stage, ReplaceStage::Flush | ReplaceStage::FlushDir),
             Task::Recycle { renamed, .. } => *renamed,
-            Task::Remove { .. } | Task::RemoveFolder { .. } => false,
+            _ => false,
         }
     }
 
@@ -136,6 +148,13 @@ impl DirJob {
             },
             Task::Recycle { renamed: true, .. } => flush(own),
             Task::Recycle { new_name, .. } => rename(own, name, new_name),
+            Task::Link { new_name } => {
+                opcode::LinkAt::new(types::Fd(own), name.as_ptr(), types::Fd(all), new_name.as_ptr()).build()
+            }
+            Task::Return { new_name, .. } => {
+                opcode::RenameAt::new(types::Fd(all), name.as_ptr(), types::Fd(own), new_name.as_ptr())
+                    .build()
+            }
             Task::Remove { file: FileName::Journal(_) | FileName::Checkpoint } => unlink(own, name, 0),
             Task::Remove { .. } => unlink(all, name, 0),
             Task::RemoveFolder { left, .. } => match left.front() {
@@ -205,6 +224,7 @@ impl DirJob {
                 }
                 Next::Done(outcome.map(drop))
             }
+            Task::Link { .. } | Task::Return { .. } => Next::Done(outcome.map(drop)),
             Task::Remove { .. } => Next::Done(unless_missing(outcome)),
             Task::RemoveFolder { left, .. } => match unless_missing(outcome) {
                 Ok(()) if left.pop_front().is_some() => Next::Step,
@@ -219,7 +239,7 @@ impl DirJob {
             Task::SyncFolder { stage, .. } => *stage != FolderStage::Open,
             Task::Replace { stage, .. } => matches!(stage, ReplaceStage::Flush | ReplaceStage::FlushDir),
             Task::Recycle { renamed, .. } => *renamed,
-            Task::Remove { .. } | Task::RemoveFolder { .. } => false,
+            _ => false,
         }
     }
 
@@ -228,9 +248,7 @@ impl DirJob {
         match self.task {
             Task::SyncFolder { .. } => DiskEvent::Synced { op, result },
             Task::Recycle { .. } => DiskEvent::Prepared { op, result },
-            Task::Replace { .. } | Task::Remove { .. } | Task::RemoveFolder { .. } => {
-                DiskEvent::Done { op, result }
-            }
+            _ => DiskEvent::Done { op, result },
         }
     }
 }

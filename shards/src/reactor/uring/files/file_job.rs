@@ -44,6 +44,8 @@ pub(super) struct FileJob {
     /// The path that is to be opened or created. The kernel reads it while the operation is in flight.
     path: CString,
     folder_made: bool,
+    /// How the file is opened. An adopted file is never written, and is read past the page cache as it was written.
+    access: OFlags,
     /// Whether the path was unlinked before the open completed. If so, the job may get either the
     /// deleted file or a new file at the same path.
     is_name_gone: bool,
@@ -56,8 +58,20 @@ impl FileJob {
         let fd = partitions.find(file);
         let path = if fd.is_some() { CString::default() } else { c_string(file.to_string()) };
         let stage = if fd.is_some() { Stage::Act } else { Stage::Open };
-        let mut job =
-            Self { op, file, act, stage, fd, path, folder_made: false, is_name_gone: false, flush: None };
+        let is_adopted = matches!(file, FileName::Segment(name) if name.is_adopted());
+        let access = if is_adopted { OFlags::RDONLY | OFlags::DIRECT } else { OFlags::RDWR };
+        let mut job = Self {
+            op,
+            file,
+            act,
+            stage,
+            fd,
+            path,
+            folder_made: false,
+            access,
+            is_name_gone: false,
+            flush: None,
+        };
         job.begin_flush(partitions);
         job
     }
@@ -105,7 +119,7 @@ impl FileJob {
         match (self.stage, &mut self.act) {
             (Stage::Open, act) => {
                 let create = if matches!(act, Act::Put(_)) { OFlags::CREATE } else { OFlags::empty() };
-                let flags = OFlags::RDWR | OFlags::CLOEXEC | create;
+                let flags = self.access | OFlags::CLOEXEC | create;
                 opcode::OpenAt::new(dir, self.path.as_ptr())
                     .flags(flags.bits().cast_signed())
                     .mode(FILE_MODE)
@@ -180,6 +194,10 @@ impl FileJob {
                 (Act::Cut { .. }, _) => Some(Ok(())),
                 _ => Some(Err(DiskError::Missing)),
             },
+            Err(DiskError::Io(libc::EINVAL)) if self.access.contains(OFlags::DIRECT) => {
+                self.access.remove(OFlags::DIRECT);
+                None
+            }
             Err(_) if is_transient(-result) => None,
             Err(e) => Some(Err(e)),
         }

@@ -107,6 +107,8 @@ pub(super) struct Files {
     zeros: Zeros,
     /// The journal's files that are open.
     open: Map<FileNo, Fd>,
+    /// The last journal file that got a second name. Only later files may be written.
+    linked: Option<FileNo>,
     ops: Vec<Option<Op>>,
     free: Vec<u32>,
     /// Slots of background operations that are queued because [`SLOW_MAX`] others are in flight.
@@ -131,6 +133,7 @@ impl Files {
             partitions,
             zeros: Zeros::default(),
             open: Map::default(),
+            linked: None,
             ops: Vec::new(),
             free: Vec::new(),
             slow: VecDeque::new(),
@@ -176,15 +179,33 @@ impl Files {
                 self.events.push(DiskEvent::Listed { op, result });
             }
             DiskOp::Prepare { op, file, size } => {
-                assert!(!self.open.contains_key(&file), "a file is prepared once");
-                let prepare = Prepare::new(op, file, size, self.zeros.get());
+                let prepare = Prepare::new(op, file, size, Some(self.zeros.get()));
                 self.submit(ring, Op::Prepare(Box::new(prepare)));
+            }
+            DiskOp::Allocate { op, file, size } => {
+                self.submit(ring, Op::Prepare(Box::new(Prepare::new(op, file, size, None))));
+            }
+            DiskOp::Link { op, file, segment } => {
+                self.linked = self.linked.max(Some(file));
+                self.submit(ring, Op::Dir(Box::new(DirJob::link(op, file, segment))));
+            }
+            DiskOp::Return { op, segment, to, size } => {
+                let file = FileName::Segment(segment);
+                if size_if_sole(&self.partitions.dir, file) != Ok(size) {
+                    return self.events.push(DiskEvent::Done { op, result: Err(DiskError::NotReusable) });
+                }
+                self.forget(ring, file);
+                self.submit(ring, Op::Dir(Box::new(DirJob::give_back(op, file, to))));
             }
             DiskOp::Recycle { op, from, to } => {
                 assert!(!self.open.contains_key(&to), "there is no file of the new number");
+                if let Err(error) = size_if_sole(&self.journal.dir, FileName::Journal(from)) {
+                    return self.events.push(DiskEvent::Prepared { op, result: Err(error) });
+                }
                 self.submit(ring, Op::Dir(Box::new(DirJob::recycle(op, from, to))));
             }
             DiskOp::Write { op, file, position, parts, sync } => {
+                assert!(Some(file) > self.linked, "{file} is written although it was full");
                 let len = check_parts(&parts, position);
                 self.counters.writes += 1;
                 match self.journal_file(file) {
@@ -338,6 +359,8 @@ impl Files {
                 let op = prepare.op;
                 if outcome.is_ok() {
                     let (file, fd) = prepare.into_file();
+                    // Recovery may have opened the file that this one replaces.
+                    self.forget(ring, FileName::Journal(file));
                     self.open.insert(file, Rc::new(fd));
                     self.counters.prepared += 1;
                 }
@@ -385,7 +408,8 @@ impl Files {
 
     fn end_dir_job(&mut self, ring: &mut Ring, job: &DirJob, outcome: Result<(), DiskError>) {
         match &job.task {
-            Task::SyncFolder { .. } => {}
+            Task::SyncFolder { .. } | Task::Link { .. } => {}
+            Task::Return { file, .. } => self.forget(ring, *file),
             Task::Replace { .. } => self.counters.replaced += 1,
             Task::Recycle { from, to, .. } => {
                 if outcome.is_ok()
@@ -586,6 +610,13 @@ impl Op {
             Self::Close(fd) => opcode::Close::new(types::Fd(*fd)).build().flags(squeue::Flags::ASYNC),
         }
     }
+}
+
+/// Returns the size of a file that has exactly one name. The file was just used, so this call does not wait for the disk.
+fn size_if_sole(dir: &OwnedFd, file: FileName) -> Result<u64, DiskError> {
+    let stat = rustix::fs::statat(dir, file.to_string(), rustix::fs::AtFlags::empty())
+        .map_err(|e| disk_error(e.raw_os_error()))?;
+    u64::try_from(stat.st_size).ok().filter(|_| stat.st_nlink == 1).ok_or(DiskError::NotReusable)
 }
 
 /// Converts the result of a completion to the number of bytes, or to the error.

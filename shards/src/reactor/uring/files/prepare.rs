@@ -57,12 +57,13 @@ pub(super) struct Prepare {
     fd: Option<OwnedFd>,
     temporary: CString,
     name: CString,
-    zeros: Rc<AlignedBuf>,
+    /// `None` if the blocks are only allocated.
+    zeros: Option<Rc<AlignedBuf>>,
     step: Step,
 }
 
 impl Prepare {
-    pub fn new(op: OpNo, file: FileNo, size: u64, zeros: Rc<AlignedBuf>) -> Self {
+    pub fn new(op: OpNo, file: FileNo, size: u64, zeros: Option<Rc<AlignedBuf>>) -> Self {
         assert!(size > 0 && size.is_multiple_of(SECTOR as u64), "a journal file is whole sectors");
         let c_string = |s: String| CString::new(s).expect("file names hold no zero byte");
         Self {
@@ -92,7 +93,9 @@ impl Prepare {
             Step::Allocate => opcode::Fallocate::new(fd, self.size).build(),
             Step::Zero { done } => {
                 let len = u32::try_from((self.size - done).min(PIECE as u64)).expect("a piece is 1 MiB");
-                opcode::Write::new(fd, self.zeros.as_ptr(), len).offset(done).build()
+                // A file system that cannot allocate gets zeros in any case.
+                let zeros = self.zeros.get_or_insert_with(|| Rc::new(AlignedBuf::zeroed(PIECE)));
+                opcode::Write::new(fd, zeros.as_ptr(), len).offset(done).build()
             }
             Step::Flush => opcode::Fsync::new(fd).build(),
             Step::Rename => {
@@ -118,6 +121,7 @@ impl Prepare {
                 self.step = Step::Allocate;
             }
             (Step::Open, Err(error)) => return Some(Err(error)),
+            (Step::Allocate, Ok(_)) if self.zeros.is_none() => self.step = Step::Flush,
             (Step::Allocate, Ok(_) | Err(DiskError::Io(libc::EOPNOTSUPP))) => {
                 self.step = Step::Zero { done: 0 }
             }

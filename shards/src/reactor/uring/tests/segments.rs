@@ -8,7 +8,7 @@ use super::echo::{Options, Running, TempDir, run};
 use super::files::{disk, journal_at, list, prepare, read, sectors};
 use crate::ids::{Offset, PartitionId, PartitionIndex, TopicId};
 use crate::log::disk::{
-    DiskError, DiskEvent, DiskOp, FileName, FileNo, FolderName, OpNo, PUT_PARTS_MAX, SegmentName,
+    ADOPTED, DiskError, DiskEvent, DiskOp, FileName, FileNo, FolderName, OpNo, PUT_PARTS_MAX, SegmentName,
 };
 use crate::reactor::boot::ShardExit;
 use crate::reactor::uring::KernelUse;
@@ -361,4 +361,51 @@ fn stopping_with_much_under_way_ends_soon() {
     assert_eq!(running.stop(), [ShardExit::Stopped]);
     let left = open_under(&dir.0);
     assert_eq!(left, 0, "nothing stays open");
+}
+
+#[test]
+fn a_file_with_two_names_is_neither_written_nor_reused_and_its_last_name_returns() {
+    let dir = TempDir::new();
+    let mut running = journal_at(&dir.0);
+    let (file, adopted) = (FileNo(1), |n| SegmentName { generation: ADOPTED | 7, ..name(n, 5) });
+    let give_back = |n| DiskOp::Return { op: OP, segment: adopted(n), to: file, size: MIB };
+    let recycle = || DiskOp::Recycle { op: OP, from: file, to: FileNo(2) };
+    all_work(
+        &mut running,
+        vec![
+            DiskOp::Allocate { op: OP, file, size: MIB },
+            put(seg(0, 0), 0, of("a")),
+            put(seg(1, 0), 0, of("b")),
+        ],
+    );
+    all_work(
+        &mut running,
+        vec![DiskOp::Write { op: OP, file, position: 0, parts: sectors(1, 9), sync: true }],
+    );
+    all_work(&mut running, [0, 1].map(|n| DiskOp::Link { op: OP, file, segment: adopted(n) }).into());
+    assert_eq!(files(&mut running, 1), [(seg(1, 0), 1), (FileName::Segment(adopted(1)), MIB)]);
+
+    let events = disk(&mut running, vec![put(FileName::Segment(adopted(0)), 0, sectors(1, 8))]);
+    assert!(matches!(events[..], [DiskEvent::Written { result: Err(_), .. }]), "{events:?}");
+    assert_eq!(get(&mut running, FileName::Segment(adopted(1)), 4095, 2).unwrap()[..], [9, 0]);
+    let events = disk(&mut running, vec![recycle()]);
+    assert!(
+        matches!(events[..], [DiskEvent::Prepared { result: Err(DiskError::NotReusable), .. }]),
+        "{events:?}"
+    );
+    all_work(&mut running, vec![DiskOp::Remove { op: OP, file: FileName::Journal(file) }]);
+    let events = disk(&mut running, vec![give_back(0)]);
+    assert!(
+        matches!(events[..], [DiskEvent::Done { result: Err(DiskError::NotReusable), .. }]),
+        "{events:?}"
+    );
+
+    for op in [DiskOp::Remove { op: OP, file: FileName::Segment(adopted(0)) }, give_back(1), recycle()] {
+        all_work(&mut running, vec![op]);
+    }
+    assert_eq!(read(&mut running, 2, 0, 1)[..], [9]);
+    assert_eq!(files(&mut running, 1), [(seg(1, 0), 1)]);
+    all_work(&mut running, vec![prepare(1, 2, MIB)]);
+    assert_eq!(read(&mut running, 2, 0, 1)[..], [0], "a file that is open can be replaced");
+    assert_eq!(running.stop(), [ShardExit::Stopped]);
 }

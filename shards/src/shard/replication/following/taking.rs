@@ -81,6 +81,13 @@ impl Replication {
         self.timers.set(Timer::Stalled, self.now + STALL_WAIT);
     }
 
+    /// Retries stalled appends without waiting for their timer.
+    pub fn on_log_progress(&mut self, replicas: &mut Replicas) {
+        if self.timers.is_set(Timer::Stalled) {
+            self.retry_stalled(replicas);
+        }
+    }
+
     /// Retries stalled appends, and grants leaders the credit that was withheld.
     pub fn retry_stalled(&mut self, replicas: &mut Replicas) {
         for conn in self.conns() {

@@ -1,0 +1,152 @@
+//! Where the batches of an adopted segment lie in its file. Floor 1, pure.
+//!
+//! The layout is stored as the segment's `.index` file. Like any index it is never synced: if it is missing or damaged,
+//! a scan of the segment finds it again. All numbers are big-endian.
+//!
+//! | bytes | field |
+//! |---:|---|
+//! | 64 | a segment's header with the magic `HWLY` |
+//! | 48 each | the extents: base offset, end offset, largest timestamp, end in the view, start and end in the file |
+//! | 4 | CRC-32C of everything before |
+
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use crate::ids::Offset;
+use crate::log::disk::SegmentName;
+use crate::log::segment::SegmentMeta;
+use crate::log::segment::format::{self, FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader};
+use crate::log::segment::index::{IndexBuilder, IndexSeed, NO_TIMESTAMP, index_header};
+use crate::log::segment::scan::FIRST_FRAME;
+
+const MAGIC: [u8; 4] = *b"HWLY";
+const EXTENT_BYTES: usize = 48;
+/// Largest part of a file that one disk read can return, in bytes.
+pub(super) const READ_BYTES_MAX: u64 = 1 << 30;
+
+/// Consecutive chunks of the file that are read together.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Extent {
+    pub offsets: Range<Offset>,
+    pub max_timestamp_ms: i64,
+    pub in_view: Range<u64>,
+    pub in_file: Range<u64>,
+}
+
+/// The places of an adopted segment's batches.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Layout {
+    pub(super) header: SegmentHeader,
+    /// The extents, which cover the view from its first frame on without a gap.
+    pub(super) extents: Vec<Extent>,
+}
+
+impl Layout {
+    pub(in crate::log) fn new(header: SegmentHeader) -> Self {
+        Self { header, extents: Vec::new() }
+    }
+
+    /// Returns the offset after the last batch, and the length of the view.
+    pub(super) fn end(&self) -> (Offset, u64) {
+        self.extents.last().map_or((self.header.name.base, FIRST_FRAME), |e| (e.offsets.end, e.in_view.end))
+    }
+
+    /// Adds the next batch, which has `len` bytes, ends before offset `next` and lies in the part `chunk` of the file.
+    /// An extent of several chunks spans at most `extent_bytes` of the file.
+    pub(in crate::log) fn push(
+        &mut self,
+        chunk: Range<u64>,
+        next: Offset,
+        len: usize,
+        timestamp_ms: i64,
+        extent_bytes: u32,
+    ) {
+        let (base, position) = self.end();
+        let end = position + (FRAME_HEADER_BYTES + len) as u64;
+        match self.extents.last_mut() {
+            Some(last)
+                if chunk.end == last.in_file.end || chunk.end - last.in_file.start <= extent_bytes.into() =>
+            {
+                last.offsets.end = next;
+                last.max_timestamp_ms = last.max_timestamp_ms.max(timestamp_ms);
+                last.in_view.end = end;
+                last.in_file.end = chunk.end;
+            }
+            _ => self.extents.push(Extent {
+                offsets: base..next,
+                max_timestamp_ms: timestamp_ms,
+                in_view: position..end,
+                in_file: chunk,
+            }),
+        }
+    }
+
+    /// Describes the segment as it was when it was adopted.
+    pub fn segment(&self) -> SegmentMeta {
+        let SegmentHeader { name, begun_ms } = self.header;
+        let (end, bytes) = self.end();
+        let max_timestamp_ms = self.extents.iter().map(|e| e.max_timestamp_ms).fold(NO_TIMESTAMP, i64::max);
+        SegmentMeta { base: name.base, end, generation: name.generation, bytes, max_timestamp_ms, begun_ms }
+    }
+
+    /// Returns an ordinary index file for the view.
+    pub(super) fn index(&self) -> Bytes {
+        let name = &self.header.name;
+        let (mut builder, seed) = (IndexBuilder::new(), IndexSeed::of(name));
+        let mut out = BytesMut::from(&index_header(name)[..]);
+        for extent in &self.extents {
+            if let Some(entry) =
+                builder.add(extent.offsets.start, extent.in_view.start, extent.max_timestamp_ms)
+            {
+                entry.put(&mut out, seed);
+            }
+        }
+        out.freeze()
+    }
+
+    /// Encodes the layout's file.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut out = BytesMut::from(&format::put(MAGIC, &self.header.name, self.header.begun_ms)[..]);
+        for extent in &self.extents {
+            out.put_u64(extent.offsets.start.0);
+            out.put_u64(extent.offsets.end.0);
+            out.put_i64(extent.max_timestamp_ms);
+            out.put_u64(extent.in_view.end);
+            out.put_u64(extent.in_file.start);
+            out.put_u64(extent.in_file.end);
+        }
+        out.put_u32(crc_fast::crc32_iscsi(&out));
+        out.freeze()
+    }
+
+    /// Parses the layout of the segment `name`. Returns `None` if the file is incomplete, damaged or another segment's.
+    pub fn parse(name: &SegmentName, bytes: &[u8]) -> Option<Self> {
+        let (bytes, crc) = bytes.split_last_chunk()?;
+        let (named, begun_ms) = format::parse(MAGIC, bytes).ok()?;
+        let (extents, rest) = bytes[SEGMENT_HEADER_BYTES..].as_chunks::<EXTENT_BYTES>();
+        if u32::from_be_bytes(*crc) != crc_fast::crc32_iscsi(bytes) || named != *name || !rest.is_empty() {
+            return None;
+        }
+        let mut layout = Self::new(SegmentHeader { name: named, begun_ms });
+        for mut fields in extents.iter().map(|extent| &extent[..]) {
+            let (base, position) = layout.end();
+            let extent = Extent {
+                offsets: Offset(fields.get_u64())..Offset(fields.get_u64()),
+                max_timestamp_ms: fields.get_i64(),
+                in_view: position..fields.get_u64(),
+                in_file: fields.get_u64()..fields.get_u64(),
+            };
+            let view_bytes = extent.in_view.end.checked_sub(position)?;
+            let file_bytes = extent.in_file.end.checked_sub(extent.in_file.start)?;
+            if extent.offsets.start != base
+                || !(1..file_bytes).contains(&view_bytes)
+                || file_bytes > READ_BYTES_MAX
+            {
+                return None;
+            }
+            layout.extents.push(extent);
+        }
+        Some(layout)
+    }
+}

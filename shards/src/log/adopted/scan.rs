@@ -1,0 +1,76 @@
+//! Finds the batches of an adopted segment among the chunks of its file, and checks every bit of them. Floor 1, pure.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::layout::READ_BYTES_MAX;
+use crate::batch::BatchHeader;
+use crate::ids::Offset;
+use crate::log::disk::{SECTOR, SegmentName};
+use crate::log::journal::chunk::{Body, ChunkHeader, read_entries};
+
+/// A position in the file of an adopted segment.
+#[derive(Clone, Copy, Debug)]
+pub struct ChunkScan {
+    name: SegmentName,
+    /// Position of the next chunk in the file.
+    pub position: u64,
+    /// Base offset of the segment's next batch.
+    pub next: Offset,
+}
+
+/// Why [`ChunkScan::scan`] has stopped.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Stopped {
+    /// The scan goes on with a window of at least this many bytes.
+    Needs(usize),
+    /// No valid chunk of the adopted file begins here. The segment has ended, or the file is damaged.
+    NoChunk,
+}
+
+impl ChunkScan {
+    /// Begins at the first chunk of the segment's file.
+    pub fn new(name: SegmentName) -> Self {
+        Self { name, position: SECTOR as u64, next: name.base }
+    }
+
+    /// Scans `window`, which holds the file from [`Self::position`] on. Calls `found` for each batch of the segment,
+    /// with the place of its chunk in the file.
+    pub fn scan(
+        &mut self,
+        mut window: Bytes,
+        mut found: impl FnMut(Range<u64>, &BatchHeader, Bytes),
+    ) -> Stopped {
+        let mut entries = Vec::new();
+        while window.len() >= SECTOR {
+            let Some(header) = ChunkHeader::parse(&window).filter(|header| self.expects(header)) else {
+                return Stopped::NoChunk;
+            };
+            if window.len() < header.len() {
+                return Stopped::Needs(header.len());
+            }
+            let chunk = window.split_to(header.len());
+            if !read_entries(&header, &chunk, &mut entries) {
+                return Stopped::NoChunk;
+            }
+            let place = self.position..self.position + chunk.len() as u64;
+            for entry in entries.iter().filter(|entry| entry.partition == self.name.partition) {
+                if let Body::Batch { header, at } = entry.body
+                    && header.base() == Some(self.next)
+                {
+                    self.next = self.next.plus(header.offsets());
+                    found(place.clone(), &header, chunk.slice(at..at + header.len as usize));
+                }
+            }
+            self.position = place.end;
+        }
+        Stopped::Needs(SECTOR)
+    }
+
+    fn expects(&self, header: &ChunkHeader) -> bool {
+        header.position == self.position
+            && header.len() as u64 <= READ_BYTES_MAX
+            && super::generation(header.journal, header.incarnation, header.file) == self.name.generation
+    }
+}

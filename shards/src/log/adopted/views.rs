@@ -1,0 +1,262 @@
+//! Answers reads of adopted segments and their indexes as if they were ordinary files. Floor 1, pure.
+//!
+//! One read of a view takes any number of disk reads, one after the other and under its own operation number. The
+//! content behind an adopted name never changes, so nothing that is cached here can become stale. A damaged chunk
+//! reads as zeros up to the end of its extent, which every reader of segments reports as damage.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::layout::{Extent, Layout};
+use super::scan::{ChunkScan, Stopped};
+use crate::batch;
+use crate::ids::Map;
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, SegmentName};
+use crate::log::segment::format::{Seed, SegmentHeader, put_frame_header};
+use crate::log::segment::scan::FIRST_FRAME;
+
+/// Number of layouts that stay in memory. The layout of a 64 MiB file takes about 4 KiB.
+const LAYOUTS_MAX: usize = 256;
+/// Size of the first read of a layout's file, in bytes. A longer file is read again with four times the size.
+const LAYOUT_READ_BYTES: u32 = 16 * 1024;
+/// A longer file is not a layout.
+const LAYOUT_BYTES_MAX: u32 = 16 * 1024 * 1024;
+
+/// The reads of one shard's adopted segments.
+#[derive(Debug)]
+pub(in crate::log) struct Views {
+    extent_bytes: u32,
+    cached_bytes_max: usize,
+    reads: Map<OpNo, (ViewRead, Awaited)>,
+    /// Recently loaded layouts, oldest first.
+    layouts: VecDeque<Arc<Layout>>,
+    /// Recently read extents with their positions in the view, oldest first. A sequential reader continues in the
+    /// extent in which its last window ended.
+    cached: VecDeque<(SegmentName, u64, Bytes)>,
+    cached_bytes: usize,
+}
+
+#[derive(Debug)]
+struct ViewRead {
+    op: OpNo,
+    name: SegmentName,
+    is_index: bool,
+    /// Position in the view of the first byte that `parts` lacks. `position <= end`.
+    position: u64,
+    end: u64,
+    parts: Vec<Bytes>,
+}
+
+/// The disk read that a [`ViewRead`] waits for.
+#[derive(Debug)]
+enum Awaited {
+    Layout {
+        len: u32,
+    },
+    /// The next window of a scan that replaces a lost layout.
+    Scan {
+        scan: ChunkScan,
+        layout: Layout,
+        len: u32,
+    },
+    Extent(Arc<Layout>, Extent),
+}
+
+/// What a read of a view needs next.
+pub(in crate::log) enum Progress {
+    Disk(DiskOp),
+    Done(DiskEvent),
+}
+
+impl ViewRead {
+    /// Takes what the read wants of `bytes`, which begin at position `start` of the view.
+    fn take(&mut self, start: u64, bytes: &Bytes) {
+        let end = self.end.min(start + bytes.len() as u64);
+        if self.position < end {
+            self.parts.push(bytes.slice((self.position - start) as usize..(end - start) as usize));
+            self.position = end;
+        }
+    }
+
+    fn finish(self) -> Progress {
+        // A small slice would keep a whole extent in memory, beyond the reader's budget.
+        Progress::Done(DiskEvent::Read { op: self.op, result: Ok(self.parts.concat().into()) })
+    }
+}
+
+impl Views {
+    pub fn new(extent_bytes: u32, cached_bytes_max: usize) -> Self {
+        Self {
+            extent_bytes,
+            cached_bytes_max,
+            reads: Map::default(),
+            layouts: VecDeque::new(),
+            cached: VecDeque::new(),
+            cached_bytes: 0,
+        }
+    }
+
+    /// Begins `op` if it reads an adopted segment or its index. Any other operation goes to the disk as it is.
+    pub fn begin(&mut self, op: DiskOp) -> Progress {
+        let DiskOp::Read {
+            op: number,
+            file: file @ (FileName::Segment(name) | FileName::Index(name)),
+            position,
+            len,
+        } = op
+        else {
+            return Progress::Disk(op);
+        };
+        if !name.is_adopted() {
+            return Progress::Disk(op);
+        }
+        let (is_index, end) = (matches!(file, FileName::Index(_)), position + u64::from(len));
+        let read = ViewRead { op: number, name, is_index, position, end, parts: Vec::new() };
+        match self.layouts.iter().rfind(|layout| layout.header.name == name) {
+            Some(layout) => self.go_on(read, Arc::clone(layout)),
+            None => self.ask(read, Awaited::Layout { len: LAYOUT_READ_BYTES }),
+        }
+    }
+
+    /// Continues the read that `event` belongs to. Any other event is returned as it is.
+    pub fn handle(&mut self, event: DiskEvent, wall_ms: i64) -> Progress {
+        let DiskEvent::Read { op, result } = event else { return Progress::Done(event) };
+        match (self.reads.remove(&op), result) {
+            (Some((read, Awaited::Layout { len })), result) => self.on_layout(read, len, result, wall_ms),
+            (Some((read, Awaited::Scan { scan, layout, len })), Ok(window)) => {
+                self.on_scan(read, scan, layout, len, window)
+            }
+            (Some((read, Awaited::Extent(layout, extent))), Ok(chunks)) => {
+                self.on_extent(read, layout, &extent, chunks)
+            }
+            (_, result) => Progress::Done(DiskEvent::Read { op, result }),
+        }
+    }
+
+    fn ask(&mut self, read: ViewRead, awaited: Awaited) -> Progress {
+        let ViewRead { op, name, .. } = read;
+        let (file, position, len) = match &awaited {
+            Awaited::Layout { len } => (FileName::Index(name), 0, *len),
+            Awaited::Scan { scan, len, .. } => (FileName::Segment(name), scan.position, *len),
+            Awaited::Extent(_, Extent { in_file, .. }) => {
+                let len = u32::try_from(in_file.end - in_file.start).expect("an extent fits one read");
+                (FileName::Segment(name), in_file.start, len)
+            }
+        };
+        self.reads.insert(op, (read, awaited));
+        Progress::Disk(DiskOp::Read { op, file, position, len })
+    }
+
+    fn on_layout(
+        &mut self,
+        read: ViewRead,
+        len: u32,
+        result: Result<Bytes, DiskError>,
+        wall_ms: i64,
+    ) -> Progress {
+        let (name, bytes) = (read.name, result.unwrap_or_default());
+        if let Some(layout) = Layout::parse(&name, &bytes) {
+            return self.keep_layout(read, layout);
+        }
+        if bytes.len() == len as usize && len < LAYOUT_BYTES_MAX {
+            return self.ask(read, Awaited::Layout { len: len * 4 });
+        }
+        let layout = Layout::new(SegmentHeader { name, begun_ms: wall_ms });
+        self.ask(read, Awaited::Scan { scan: ChunkScan::new(name), layout, len: self.extent_bytes })
+    }
+
+    fn on_scan(
+        &mut self,
+        read: ViewRead,
+        mut scan: ChunkScan,
+        mut layout: Layout,
+        len: u32,
+        window: Bytes,
+    ) -> Progress {
+        let is_last = window.len() < len as usize;
+        let stopped = scan.scan(window, |chunk, header, batch| {
+            let next = layout.end().0.plus(header.offsets());
+            layout.push(chunk, next, batch.len(), batch::max_timestamp_ms(header, &batch), self.extent_bytes);
+        });
+        if let Stopped::Needs(need) = stopped
+            && !is_last
+        {
+            let len = self.extent_bytes.max(u32::try_from(need).expect("a chunk fits one read"));
+            return self.ask(read, Awaited::Scan { scan, layout, len });
+        }
+        tracing::warn!(
+            partition = %read.name.partition, index = %read.name,
+            "the index is missing or damaged; rebuilt it from its segment"
+        );
+        self.keep_layout(read, layout)
+    }
+
+    fn keep_layout(&mut self, read: ViewRead, layout: Layout) -> Progress {
+        let layout = Arc::new(layout);
+        if self.layouts.len() == LAYOUTS_MAX {
+            self.layouts.pop_front();
+        }
+        self.layouts.push_back(Arc::clone(&layout));
+        self.go_on(read, layout)
+    }
+
+    fn on_extent(
+        &mut self,
+        mut read: ViewRead,
+        layout: Arc<Layout>,
+        extent: &Extent,
+        chunks: Bytes,
+    ) -> Progress {
+        let len = (extent.in_view.end - extent.in_view.start) as usize;
+        let (mut frames, seed) = (BytesMut::with_capacity(len), Seed::of_segment(&read.name));
+        let mut scan = ChunkScan::new(read.name);
+        (scan.position, scan.next) = (extent.in_file.start, extent.offsets.start);
+        scan.scan(chunks, |_, _, batch| {
+            put_frame_header(&mut frames, seed, &batch);
+            frames.put_slice(&batch);
+        });
+        let is_whole = frames.len() == len;
+        frames.resize(len, 0);
+        let frames = frames.freeze();
+        read.take(extent.in_view.start, &frames);
+        if is_whole {
+            while self.cached_bytes + len > self.cached_bytes_max
+                && let Some((_, _, oldest)) = self.cached.pop_front()
+            {
+                self.cached_bytes -= oldest.len();
+            }
+            self.cached_bytes += len;
+            self.cached.push_back((read.name, extent.in_view.start, frames));
+        }
+        self.go_on(read, layout)
+    }
+
+    /// Continues a read as far as the bytes in memory allow.
+    fn go_on(&mut self, mut read: ViewRead, layout: Arc<Layout>) -> Progress {
+        if read.is_index {
+            read.take(0, &layout.index());
+            return read.finish();
+        }
+        if read.position < FIRST_FRAME {
+            read.take(0, &Bytes::copy_from_slice(&layout.header.to_bytes()));
+        }
+        while read.position < read.end {
+            let at = layout.extents.partition_point(|extent| extent.in_view.end <= read.position);
+            let Some(extent) = layout.extents.get(at).cloned() else {
+                // A scan that met a faulty read has ended too early. The next read tries again.
+                self.layouts.retain(|layout| layout.header.name != read.name);
+                break;
+            };
+            let holds = |(name, start, frames): &&(SegmentName, u64, Bytes)| {
+                *name == read.name && (*start..start + frames.len() as u64).contains(&read.position)
+            };
+            match self.cached.iter().rfind(holds) {
+                Some((_, start, frames)) => read.take(*start, frames),
+                None => return self.ask(read, Awaited::Extent(layout, extent)),
+            }
+        }
+        read.finish()
+    }
+}

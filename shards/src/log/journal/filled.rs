@@ -1,0 +1,58 @@
+//! Records where the chunks of each file lie, so that logs can adopt a full file without reading it. Floor 1, pure.
+
+use std::collections::VecDeque;
+use std::ops::{Range, RangeInclusive};
+
+use super::LogPosition;
+use crate::log::disk::{FileNo, SECTOR};
+
+/// The chunks of a file that this incarnation has written from its start.
+#[derive(Debug)]
+pub(in crate::log) struct FilledFile {
+    pub file: FileNo,
+    /// Sequence of the file's first chunk.
+    first: u64,
+    /// The position after each chunk.
+    ends: Vec<u64>,
+}
+
+impl FilledFile {
+    /// Returns the sequences of the file's chunks.
+    pub fn chunks(&self) -> RangeInclusive<u64> {
+        self.first..=self.first + self.ends.len() as u64 - 1
+    }
+
+    /// Returns the part of the file that holds the chunk `sequence`.
+    pub fn place(&self, sequence: u64) -> Range<u64> {
+        let at = (sequence - self.first) as usize;
+        at.checked_sub(1).map_or(SECTOR as u64, |before| self.ends[before])..self.ends[at]
+    }
+}
+
+/// The files that are being filled, or are full and not yet taken, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Filling(VecDeque<FilledFile>);
+
+impl Filling {
+    /// Records the chunk `sequence`, which begins at `at` and ends at position `end`.
+    pub fn on_sealed(&mut self, sequence: u64, at: LogPosition, end: u64) {
+        if at.position == SECTOR as u64 {
+            self.0.push_back(FilledFile { file: at.file, first: sequence, ends: Vec::new() });
+        }
+        if let Some(last) = self.0.back_mut() {
+            last.ends.push(end);
+        }
+    }
+
+    /// Takes the oldest *full* file. A file is full once the first chunk of the next one is durable: from then on no
+    /// recovery continues the journal in it.
+    pub fn take_full(&mut self, flushed: u64) -> Option<FilledFile> {
+        self.0.get(1).filter(|next| next.first <= flushed)?;
+        self.0.pop_front()
+    }
+
+    /// Forgets the files before `file`.
+    pub fn release(&mut self, file: FileNo) {
+        self.0.retain(|filled| filled.file >= file);
+    }
+}

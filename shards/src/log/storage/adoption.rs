@@ -1,0 +1,280 @@
+//! Writes bulk once: decides which logs adopt a full journal file instead of copying their batches from it. Floor 1.
+//!
+//! A full file is *offered* to the logs that hold a large share of it, if together they hold most of it and keep their
+//! records equally long. These logs are then *hot*: they are expected to fill the next file too, so their batches wait
+//! in memory until it is full. All other logs are moved as usual. A wait ends early for a stop, for lack of memory or
+//! of journal space, and after [`WAIT_MAX`].
+//!
+//! ```text
+//! file full, batches below the high watermark -> marked in the journal -> linked -> folder synced
+//!   -> checkpoint names the segment -> the journal's name is removed
+//! ```
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::index::GrowingIndex;
+use super::log::{Log, TailBatch};
+use super::work::{Move, Work};
+use super::writes::close_index;
+use super::{Noted, Stop, Storage, UnderWay};
+use crate::log::adopted::{self, Layout};
+use crate::log::disk::{DiskError, DiskOp, FileName, SECTOR, SegmentName};
+use crate::log::journal::FilledFile;
+use crate::log::segment::format::SegmentHeader;
+use crate::log::{Lsn, Slot};
+use crate::time::Instant;
+
+/// Each adopting log holds at least one such part of the file. Cold reads cost up to this many times their bytes.
+const SHARES_MAX: u64 = 16;
+/// Longest time from one full file to the adoption of the next. Slower streams cost little to copy.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Adoptions {
+    /// Full files of which logs may still have unmoved batches, oldest first.
+    offers: VecDeque<Offer>,
+    /// The logs that the last full file was offered to.
+    hot: Vec<Slot>,
+    /// When the hot logs stop waiting.
+    hot_until: Instant,
+    /// Sequence of the last chunk of the last full file.
+    full: u64,
+    /// The bytes that logs have appended after that chunk, as runs of `(chunk, log, bytes)`.
+    appended: VecDeque<(u64, Slot, u64)>,
+    /// Logs whose work is suspended until they can adopt a file.
+    waiting: Vec<Slot>,
+    /// Whether the file system has refused a link.
+    is_unsupported: bool,
+}
+
+#[derive(Debug)]
+struct Offer {
+    file: FilledFile,
+    /// The logs that may adopt the file, each with the size of its batches in it.
+    shares: Vec<(Slot, u64)>,
+}
+
+/// What becomes of a log's next unmoved batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Route {
+    /// It is copied, together with later batches up to this journal chunk.
+    Copy(u64),
+    /// It waits for its file to become full, or for the high watermark.
+    Wait,
+    /// Its file is adopted. The number is the index of the offer.
+    Adopt(usize),
+}
+
+impl Adoptions {
+    pub fn on_appended(&mut self, slot: Slot, lsn: Lsn, len: u64) {
+        match self.appended.back_mut() {
+            Some((chunk, last, bytes)) if (*chunk, *last) == (lsn.chunk, slot) => *bytes += len,
+            _ => self.appended.push_back((lsn.chunk, slot, len)),
+        }
+    }
+
+    /// Returns the last chunk of the last full file, if later batches wait for their file to become full.
+    pub fn waits_after(&self) -> Option<u64> {
+        (!self.hot.is_empty()).then_some(self.full)
+    }
+
+    pub fn is_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub fn due(&self) -> Option<Instant> {
+        (!self.hot.is_empty()).then_some(self.hot_until)
+    }
+}
+
+/// Returns the log's unmoved batches up to the end of `file`.
+fn unmoved_in<'a>(log: &'a Log, file: &FilledFile) -> impl DoubleEndedIterator<Item = &'a TailBatch> {
+    let end = log.tail.partition_point(|batch| batch.lsn.chunk <= *file.chunks().end());
+    log.tail.range(log.tail_moved..end.max(log.tail_moved))
+}
+
+impl Storage {
+    /// Offers the files that have become full, and resumes the logs that no longer have to wait.
+    pub(super) fn step_adoptions(&mut self, noted: &dyn Noted) {
+        while let Some(file) = self.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
+            self.offer(file);
+        }
+        if self.adoptions.due().is_some_and(|due| due <= self.now) {
+            self.set_hot(Vec::new());
+        }
+        for at in (0..self.adoptions.waiting.len()).rev() {
+            let slot = self.adoptions.waiting[at];
+            let has_note = self.log(slot).is_some_and(|log| log.early_start(self.flushed).is_some());
+            if has_note || self.route(slot, noted) != Route::Wait {
+                self.adoptions.waiting.swap_remove(at);
+                self.resume_work(slot);
+            }
+        }
+    }
+
+    fn offer(&mut self, file: FilledFile) {
+        let unmoved = self.first_unmoved().map_or(u64::MAX, |lsn| lsn.chunk);
+        self.adoptions.offers.retain(|offer| *offer.file.chunks().end() >= unmoved);
+        self.adoptions.full = *file.chunks().end();
+        let shares = self.take_shares(&file);
+        self.set_hot(shares.iter().map(|&(slot, _)| slot).collect());
+        if !shares.is_empty() {
+            self.adoptions.offers.push_back(Offer { file, shares });
+        }
+    }
+
+    fn set_hot(&mut self, hot: Vec<Slot>) {
+        if let Some(journal) = &mut self.journal {
+            journal.set_adopting(!hot.is_empty());
+        }
+        self.adoptions.hot = hot;
+        self.adoptions.hot_until = self.now + WAIT_MAX;
+    }
+
+    /// Returns the logs that may adopt `file`, with their shares in bytes.
+    fn take_shares(&mut self, file: &FilledFile) -> Vec<(Slot, u64)> {
+        let file_bytes = self.config.journal.file_bytes;
+        let count = self.adoptions.appended.partition_point(|(chunk, ..)| chunk <= file.chunks().end());
+        let mut sums = vec![0; self.logs.len()];
+        for (_, slot, bytes) in
+            self.adoptions.appended.drain(..count).filter(|run| file.chunks().contains(&run.0))
+        {
+            sums[slot.0 as usize] += bytes;
+        }
+        if self.adoptions.is_unsupported || self.config.unmoved_bytes_soft <= file_bytes {
+            return Vec::new();
+        }
+        let large = (0..).map(Slot).zip(sums).filter(|&(_, bytes)| bytes >= file_bytes / SHARES_MAX);
+        let mut shares: Vec<_> =
+            large.filter_map(|(slot, bytes)| Some((slot, bytes, self.live(slot)?.config))).collect();
+        shares.retain(|(_, bytes, config)| {
+            !config.compact
+                && *bytes <= config.segment_bytes.into()
+                && config.segment_ms >= WAIT_MAX.as_millis() as i64
+        });
+        let Some(&(_, most, largest)) = shares.iter().max_by_key(|share| share.1) else { return Vec::new() };
+        // A file stays until its last name is gone. Under a limit on size, a slower log would keep it for longer.
+        shares.retain(|(_, bytes, config)| {
+            (config.delete, config.retention_ms, config.retention_bytes)
+                == (largest.delete, largest.retention_ms, largest.retention_bytes)
+                && (config.retention_bytes.is_none() || *bytes >= most / 2)
+        });
+        let room = file_bytes - SECTOR as u64;
+        if shares.iter().map(|share| share.1).sum::<u64>() < room / 4 * 3 {
+            return Vec::new();
+        }
+        shares.into_iter().map(|(slot, bytes, _)| (slot, bytes)).collect()
+    }
+
+    /// Decides what becomes of the log's next unmoved batch.
+    pub(super) fn route(&self, slot: Slot, noted: &dyn Noted) -> Route {
+        let copy_all = Route::Copy(self.flushed);
+        let Some(log) = self.live(slot).filter(|log| !log.config.compact && !self.adoptions.is_unsupported)
+        else {
+            return copy_all;
+        };
+        let Some(first) = log.tail.get(log.tail_moved).map(|batch| batch.lsn.chunk) else { return copy_all };
+        // The first segment creates the folder. A note that cannot be applied early needs the batches before it.
+        if log.segments.is_empty() || (!log.notes.is_empty() && log.early_start(u64::MAX).is_none()) {
+            return copy_all;
+        }
+        let may_wait = self.adoptions.hot.contains(&slot) && self.has_room_to_wait();
+        if first > self.adoptions.full {
+            return if may_wait { Route::Wait } else { copy_all };
+        }
+        let offers = &self.adoptions.offers;
+        let Some((at, Offer { file, shares })) =
+            offers.iter().enumerate().find(|(_, o)| first <= *o.file.chunks().end())
+        else {
+            return copy_all;
+        };
+        let (begin, end) = file.chunks().into_inner();
+        let Some(&(_, share)) = shares.iter().find(|share| share.0 == slot) else { return copy_all };
+        if first < begin {
+            return Route::Copy(begin - 1);
+        }
+        // After a truncation or a drop, the file may hold the same offsets twice.
+        let cut = self.tombs.get(&log.partition).map_or(log.cut, |&dropped| dropped.max(log.cut));
+        if cut.chunk >= begin {
+            return Route::Copy(end);
+        }
+        if unmoved_in(log, file).next_back().is_some_and(|last| last.next > noted.high_watermark(slot)) {
+            return if may_wait { Route::Wait } else { Route::Copy(end) };
+        }
+        // What was copied already would take its space twice.
+        let left: u64 = unmoved_in(log, file).map(|batch| batch.bytes.len() as u64).sum();
+        if left < share / 4 * 3 { Route::Copy(end) } else { Route::Adopt(at) }
+    }
+
+    /// Whether memory and journal have room for batches that could be copied now.
+    fn has_room_to_wait(&self) -> bool {
+        let Some(journal) = &self.journal else { return false };
+        self.stop == Stop::No
+            && !self.is_pressed
+            && self.unmoved_bytes <= self.config.unmoved_bytes_soft + journal.stats().unflushed_bytes
+            && journal.live_bytes() < self.config.journal_bytes_max / 2
+    }
+
+    pub(super) fn wait_to_adopt(&mut self, slot: Slot) {
+        self.wait(slot);
+        if !self.adoptions.waiting.contains(&slot) {
+            self.adoptions.waiting.push(slot);
+        }
+    }
+
+    /// Links the offered file into the log's folder and writes its layout. This work ends like a move.
+    pub(super) fn begin_adoption(&mut self, slot: Slot, offer: usize) {
+        let begun_ms = self.wall_ms();
+        let filled = &self.adoptions.offers[offer].file;
+        let log = self.logs[slot.0 as usize].as_deref_mut().expect("the caller found it");
+        let journal = self.journal.as_mut().expect("a full file has a journal");
+        let file = filled.file;
+        let generation = adopted::generation(journal.journal_id(), journal.incarnation(), file);
+        let name = SegmentName { partition: log.partition, base: log.tail[log.tail_moved].base, generation };
+        let mut layout = Layout::new(SegmentHeader { name, begun_ms });
+        let mut upto = log.moved.lsn;
+        for batch in unmoved_in(log, filled) {
+            let chunk = filled.place(batch.lsn.chunk);
+            layout.push(
+                chunk,
+                batch.next,
+                batch.bytes.len(),
+                batch.timestamp_ms,
+                self.config.reader.read_bytes,
+            );
+            upto = batch.lsn;
+        }
+        assert!(log.notes.front().is_none_or(|note| note.lsn > upto), "notes in the file were applied");
+        journal.mark_adopted(file);
+        log.grown = Some(self.now);
+        let (segment, closed) = (layout.segment(), close_index(log));
+        let (index, under_way) = (GrowingIndex::default(), 2 + usize::from(closed.is_some()));
+        let work = Move { upto, end: segment.end, segment, is_new: true, index, under_way, failed: None };
+        self.set_work(slot, Work::Move(work));
+        let parts = vec![layout.to_bytes()];
+        self.ask(UnderWay::PutIndex(slot), |op| DiskOp::Put {
+            op,
+            file: FileName::Index(name),
+            position: 0,
+            parts,
+        });
+        self.ask(UnderWay::Put(slot), |op| DiskOp::Link { op, file, segment: name });
+        if let Some(closed) = closed {
+            self.ask(UnderWay::PutIndex(slot), |op| closed.into_op(op));
+        }
+    }
+
+    pub(super) fn on_link_failed(&mut self, name: SegmentName, error: DiskError) {
+        let file = FileName::Segment(name);
+        if error == DiskError::NoSpace {
+            self.on_no_space(&file);
+        } else if !std::mem::replace(&mut self.adoptions.is_unsupported, true) {
+            tracing::warn!(
+                %file, %error,
+                "cannot link a journal file into the partition's folder, so bulk is written twice; keep the whole \
+                 data directory on one file system with hard links"
+            );
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! Gives adopted files back to the journal when their logs delete them. Floor 1.
+//!
+//! Writing over a file is faster than writing into new space. The file's header says which journal it came from. If
+//! that journal needs no spare, or the file has another name, the segment is removed like any other. Segments return
+//! one at a time, so that the last of several logs that share a file finds itself alone.
+
+use super::{Storage, UnderWay};
+use crate::log::Slot;
+use crate::log::disk::{DiskEvent, DiskOp, FileName, FileNo, SECTOR, SegmentName};
+
+/// The disk operation of the return in progress.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ReturnStep {
+    ReadHeader,
+    Rename(FileNo),
+    Remove,
+}
+
+impl Storage {
+    pub(super) fn queue_return(&mut self, slot: Slot, segment: SegmentName) {
+        self.returns.push_back((slot, segment));
+        if self.returns.len() == 1 {
+            self.ask_return(ReturnStep::ReadHeader);
+        }
+    }
+
+    fn ask_return(&mut self, step: ReturnStep) {
+        let Some(&(_, segment)) = self.returns.front() else { return };
+        let (file, size) = (FileName::Segment(segment), self.config.journal.file_bytes);
+        self.ask(UnderWay::Return(step), |op| match step {
+            ReturnStep::ReadHeader => DiskOp::Read { op, file, position: 0, len: SECTOR as u32 },
+            ReturnStep::Rename(to) => DiskOp::Return { op, segment, to, size },
+            ReturnStep::Remove => DiskOp::Remove { op, file },
+        });
+    }
+
+    pub(super) fn on_return_event(&mut self, step: ReturnStep, event: DiskEvent) {
+        let journal = self.journal.as_mut().expect("a note comes from the journal");
+        let result = match (step, event) {
+            (ReturnStep::ReadHeader, DiskEvent::Read { result, .. }) => {
+                let wanted = result.ok().and_then(|sector| journal.wants_back(&sector));
+                return self.ask_return(wanted.map_or(ReturnStep::Remove, ReturnStep::Rename));
+            }
+            (ReturnStep::Rename(file), DiskEvent::Done { result: Ok(()), .. }) => {
+                journal.take_back(file);
+                Ok(())
+            }
+            (ReturnStep::Rename(_), _) => return self.ask_return(ReturnStep::Remove),
+            (ReturnStep::Remove, DiskEvent::Done { result, .. }) => result,
+            (step, event) => unreachable!("{event:?} answers no operation of {step:?}"),
+        };
+        let (slot, segment) = self.returns.pop_front().expect("the first segment is returning");
+        self.ask_return(ReturnStep::ReadHeader);
+        self.on_amended(slot, FileName::Segment(segment), result);
+    }
+}

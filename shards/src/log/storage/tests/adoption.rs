@@ -1,0 +1,201 @@
+//! The rules by which full journal files become segments, and go back to the journal.
+
+use super::rig::{Rig, partition, small_config};
+use crate::ids::Offset;
+use crate::log::disk::{FileName, SECTOR, SegmentName};
+use crate::log::journal::Urgency;
+use crate::log::storage::{Start, StorageConfig};
+use crate::mail::LogConfig;
+
+fn rig(change: impl FnOnce(&mut Rig)) -> Rig {
+    let mut rig = Rig::with(StorageConfig { unmoved_bytes_soft: 256 * 1024, ..small_config() }, 1);
+    rig.log_config.segment_bytes = 1 << 20;
+    change(&mut rig);
+    rig.recover();
+    rig
+}
+
+/// Fills about six journal files, with batches for `logs` logs in turn.
+fn bulk(rig: &mut Rig, logs: u32) {
+    for i in 0..100 {
+        rig.append(i % logs, 3900, Urgency::Sync).unwrap();
+        rig.settle();
+    }
+}
+
+fn adopted(rig: &Rig) -> Vec<SegmentName> {
+    let names = rig.disk.files.keys().filter_map(|file| match file {
+        FileName::Segment(name) => Some(*name),
+        _ => None,
+    });
+    names.filter(SegmentName::is_adopted).collect()
+}
+
+fn checkpoint_version(rig: &Rig) -> u8 {
+    rig.disk.files[&FileName::Checkpoint].content[11]
+}
+
+fn rebuild(rig: &mut Rig) {
+    rig.stop();
+    rig.disk.files.remove(&FileName::Checkpoint);
+    rig.restart();
+    rig.recover();
+    assert_eq!(rig.report.unwrap().start, Start::Rebuilt);
+}
+
+#[test]
+fn after_the_first_file_bulk_is_not_copied() {
+    for logs in [1, 3] {
+        let mut rig = rig(|_| {});
+        bulk(&mut rig, logs);
+        let copied =
+            rig.disk.files.iter().filter(|(file, _)| matches!(file, FileName::Segment(s) if !s.is_adopted()));
+        assert!(copied.map(|(_, file)| file.content.len()).sum::<usize>() < 128 * 1024);
+        assert!(adopted(&rig).len() >= 4 * logs as usize);
+        rig.check_contents();
+        rig.crash(true);
+        rig.recover();
+        rig.check_recovered();
+    }
+}
+
+#[test]
+fn logs_that_may_not_adopt_are_copied_and_stay_readable_for_older_releases() {
+    let changes: [fn(&mut Rig); 5] = [
+        |rig| rig.withheld = true,
+        |rig| rig.disk.lacks_links = true,
+        |rig| rig.log_config.compact = true,
+        |rig| rig.log_config.segment_bytes = 64 * 1024,
+        |rig| rig.log_config.segment_ms = 1000,
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        let mut rig = rig(change);
+        bulk(&mut rig, 1);
+        rig.check_contents();
+        rig.stop();
+        assert_eq!((adopted(&rig), checkpoint_version(&rig)), (vec![], 2), "case {case}");
+    }
+}
+
+#[test]
+fn logs_with_different_retention_share_no_file() {
+    let mut rig = rig(|_| {});
+    for i in 0..100 {
+        rig.log_config = LogConfig { retention_bytes: Some(1 << (30 + i % 2)), ..rig.log_config };
+        rig.append(i % 2, 3900, Urgency::Sync).unwrap();
+        rig.settle();
+    }
+    assert_eq!(adopted(&rig), []);
+}
+
+#[test]
+fn a_checkpoint_that_names_an_adopted_segment_has_a_new_version() {
+    let mut rig = rig(|_| {});
+    rig.append(7, 10, Urgency::Sync).unwrap();
+    bulk(&mut rig, 1);
+    rig.stop();
+    assert_eq!(checkpoint_version(&rig), 3);
+    rig.restart();
+    rig.recover();
+    assert_eq!(rig.report.unwrap().start, Start::Clean);
+    rig.check_recovered();
+}
+
+#[test]
+fn the_rest_of_a_burst_is_copied_after_a_while() {
+    let mut rig = rig(|_| {});
+    bulk(&mut rig, 1);
+    assert!(rig.storage.stats().unmoved_bytes > 0);
+    rig.wait(10_000);
+    rig.settle();
+    assert_eq!(rig.storage.stats().unmoved_bytes, 0);
+}
+
+#[test]
+fn retention_returns_files_and_does_not_interrupt_adoption() {
+    let mut rig = rig(|rig| rig.log_config.retention_bytes = Some(400 * 1024));
+    for _ in 0..3 {
+        bulk(&mut rig, 1);
+    }
+    assert!(rig.disk.returned >= 10, "{}", rig.disk.returned);
+    let log = rig.storage.log(rig.storage.slot(partition(0)).unwrap()).unwrap();
+    assert!(log.segments.iter().all(|segment| segment.is_adopted()));
+    rig.crash(true);
+    rig.recover();
+    rig.check_recovered();
+}
+
+#[test]
+fn a_truncation_within_an_adopted_segment_survives_the_loss_of_the_checkpoint() {
+    let mut rig = rig(|_| {});
+    bulk(&mut rig, 1);
+    let name = adopted(&rig)[1];
+    let before = rig.disk.files[&FileName::Segment(name)].content.clone();
+    let end: Offset = rig.content(0).batches.iter().find(|batch| batch.0 > name.base).unwrap().1;
+    rig.truncate(0, end);
+    // The journal releases the note.
+    for _ in 0..100 {
+        rig.append(1, 3900, Urgency::Sync).unwrap();
+        rig.settle();
+    }
+    rebuild(&mut rig);
+    rig.check_recovered();
+    assert!(rig.disk.files[&FileName::Segment(name)].content == before);
+}
+
+#[test]
+fn lost_and_damaged_layouts_are_found_again() {
+    let mut rig = rig(|_| {});
+    bulk(&mut rig, 2);
+    let names = adopted(&rig);
+    rig.disk.files.remove(&FileName::Index(names[0]));
+    rig.disk.files.get_mut(&FileName::Index(names[1])).unwrap().content[70] ^= 1;
+    rig.check_contents();
+    rebuild(&mut rig);
+    rig.check_recovered();
+}
+
+#[test]
+#[should_panic(expected = "Damaged")]
+fn a_damaged_chunk_is_never_served() {
+    let mut rig = rig(|_| {});
+    bulk(&mut rig, 1);
+    let file = FileName::Segment(adopted(&rig)[0]);
+    rig.disk.files.get_mut(&file).unwrap().content[SECTOR + 1000] ^= 1;
+    rig.check_contents();
+}
+
+#[test]
+fn a_file_that_holds_the_same_offsets_twice_is_not_adopted() {
+    let mut rig = rig(|_| {});
+    bulk(&mut rig, 1);
+    for _ in 0..3 {
+        let end = rig.content(0).end;
+        rig.append(0, 10, Urgency::Lazy).unwrap();
+        rig.truncate(0, end);
+        let files = adopted(&rig).len();
+        // The next truncation lies near the start of a file, so that most of the file is left to adopt.
+        while adopted(&rig).len() == files {
+            rig.append(0, 3900, Urgency::Sync).unwrap();
+            rig.settle();
+        }
+    }
+    rig.check_contents();
+}
+
+#[test]
+fn a_disk_that_was_full_during_a_burst_is_used_again() {
+    let mut rig = rig(|_| {});
+    bulk(&mut rig, 1);
+    rig.disk.is_full = true;
+    while !rig.storage.journal_comes_first() {
+        rig.append(0, 3900, Urgency::Sync).unwrap();
+        rig.settle();
+    }
+    rig.wait(10_000);
+    rig.settle();
+    rig.disk.is_full = false;
+    rig.wait(2000);
+    rig.rest();
+    assert!(!rig.storage.journal_comes_first());
+}

@@ -1,0 +1,38 @@
+//! Producers that outrun the disk.
+
+use super::*;
+
+/// Appends until `queued` appends wait for room. Returns the tokens of those that are not answered.
+fn overload(rig: &mut Rig, queued: usize) -> Vec<u64> {
+    let records = batch(&"a".repeat(400_000));
+    let (mut sent, mut waiting) = (0, Vec::new());
+    while sent - rig.shard.replicas.stats.batches_appended < queued as u64 {
+        let token = rig.append(0, Acks::All, records.clone());
+        sent += 1;
+        match rig.answer(token) {
+            Some(answer) => assert!(matches!(answer, Answer::Appended(Ok(_))), "{answer:?}"),
+            None => waiting.push(token),
+        }
+    }
+    waiting
+}
+
+#[test]
+fn appends_wait_for_room_and_keep_their_order() {
+    let mut rig = led(replicated());
+    let mut waiting = overload(&mut rig, 3);
+    waiting.push(rig.append(0, Acks::All, batch("small enough to overtake")));
+    rig.run_disk();
+    let bases: Vec<u64> = waiting.into_iter().map(|token| rig.base(token).expect("appended")).collect();
+    assert!(bases.is_sorted(), "{bases:?}");
+}
+
+#[test]
+fn an_append_that_finds_no_room_in_time_is_told_so() {
+    let mut rig = led(PartitionConfig::default());
+    let waiting = overload(&mut rig, 1);
+    rig.after(Duration::from_secs(3600));
+    assert_eq!(rig.error(waiting[0]), Some(PartitionError::TimedOut));
+    assert_eq!(rig.error(*waiting.last().unwrap()), Some(PartitionError::Overloaded));
+    assert_eq!(rig.shard.replicas.stats.appends_overloaded, 1);
+}

@@ -1,0 +1,79 @@
+//! Bulk is written once: adopted journal files survive a kill and another number of shards, and can be inspected.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::node::Home;
+use crate::records::{Producer, batch};
+use crate::wire::{Conn, NONE};
+
+fn value(partition: i32, offset: i64) -> Vec<u8> {
+    format!("{partition}:{offset:07} ").repeat(5000).into_bytes()
+}
+
+pub fn adopted_files(home: &Home) -> Vec<PathBuf> {
+    let list = |folder: PathBuf| std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let is_adopted = |name: &str| name.contains("-j") && name.ends_with(".log");
+    list(home.data.join("partitions"))
+        .flat_map(list)
+        .filter(|path| is_adopted(&path.file_name().unwrap().to_string_lossy()))
+        .collect()
+}
+
+fn check(home: &Home, records: i64) {
+    for partition in 0..2 {
+        let read = Conn::open(home.client).unwrap().read_all("bulk", partition, 0);
+        assert!(
+            read.into_iter()
+                .map(|record| record.value.unwrap())
+                .eq((0..records).map(|offset| value(partition, offset)))
+        );
+    }
+}
+
+/// Returns whether `log inspect` finds the data directory undamaged, and its report.
+fn inspect(home: &Home) -> (bool, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_highwater"))
+        .args(["log", "inspect"])
+        .arg(&home.data)
+        .output()
+        .unwrap();
+    (output.status.success(), String::from_utf8(output.stdout).unwrap())
+}
+
+#[test]
+fn adopted_files_survive_a_kill_and_another_shard_count() {
+    let home = Home::new("bulk")
+        .set("storage.journal_file_bytes", "2MiB")
+        .set("cluster.topic_defaults.batch_bytes_max", "1MiB")
+        .set("storage.checkpoint_bytes", "4MiB");
+    let node = home.start();
+    let mut conn = Conn::open(home.client).unwrap();
+    conn.create_topic("bulk", 2, &[]);
+    let mut records = 0;
+    while adopted_files(&home).len() < 12 {
+        assert!(records < 5000, "no journal file is adopted");
+        for partition in 0..2 {
+            let bytes =
+                batch(1_700_000_000_000, Producer::NOBODY, &[(None, Some(&value(partition, records)))]);
+            assert_eq!(conn.produce("bulk", partition, &bytes).unwrap(), (NONE, records));
+        }
+        records += 1;
+    }
+    node.kill();
+    let node = home.start();
+    check(&home, records);
+    assert!(node.stop().success());
+    let home = home.two_shards();
+    let node = home.start();
+    check(&home, records);
+    assert!(node.stop().success());
+
+    let (is_whole, report) = inspect(&home);
+    assert!(is_whole && report.contains("adopted true"), "{report}");
+    let file = std::fs::OpenOptions::new().write(true).open(&adopted_files(&home)[0]).unwrap();
+    file.write_all_at(&[0xff; 8192], 500_000).unwrap();
+    let (is_whole, report) = inspect(&home);
+    assert!(!is_whole && report.contains("no valid chunk begins here"), "{report}");
+}

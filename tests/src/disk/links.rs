@@ -1,0 +1,75 @@
+//! Journal files with a second name in a partition's folder. A power loss takes each unsynced name by itself.
+
+use std::rc::Rc;
+
+use highwater_shards::log::disk::{DiskError, FileName, FileNo, SegmentName};
+
+use super::sectors::Shared;
+use super::{InFlight, SimDisk};
+
+impl SimDisk {
+    /// Returns one entry for each name that `file` has in a partition's folder: the file's number when it got that name.
+    fn links_of(&self, file: &Shared) -> Vec<FileNo> {
+        if Rc::strong_count(file) == 1 {
+            return Vec::new();
+        }
+        let links = self.folders.files().filter_map(|(_, inode)| inode.borrow().link.clone());
+        links.filter(|(_, linked)| Rc::ptr_eq(linked, file)).map(|(number, _)| number).collect()
+    }
+
+    pub(super) fn is_linked(&self, file: FileNo) -> bool {
+        self.journals.get(&file).is_some_and(|shared| !self.links_of(shared).is_empty())
+    }
+
+    /// Refuses a write to an adopted file. A name that a power loss has brought back after the file was returned and
+    /// recycled does not count: no log needs it.
+    pub(super) fn check_not_adopted(&self, file: FileNo) -> Result<(), String> {
+        if self.adopted.contains(&file)
+            || (!self.is_rotten && self.links_of(self.journal(file)?).contains(&file))
+        {
+            return Err(format!("{file} is written while it has a second name"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_link(&mut self, file: FileNo, segment: SegmentName) -> Result<(), String> {
+        let is_written = |f: &InFlight| matches!(f, InFlight::Write { file: other, .. } if *other == file);
+        if self.in_flight.values().any(is_written) {
+            return Err(format!("{file} is adopted while it is written"));
+        }
+        if !segment.is_adopted() || self.folders.find(FileName::Segment(segment)).is_some() {
+            return Err(format!("{file} cannot get the name {segment}"));
+        }
+        self.journal(file)?;
+        self.adopted.insert(file);
+        self.check_not_removed(FileName::Segment(segment), segment.partition)
+    }
+
+    pub(super) fn link(&mut self, file: FileNo, segment: SegmentName) -> Result<(), DiskError> {
+        self.room()?;
+        let has_folder = self.folders.partitions().contains(&segment.partition);
+        let shared = self.journals.get(&file).filter(|_| has_folder).ok_or(DiskError::Missing)?;
+        self.changes += 1;
+        let inode = self.folders.make(FileName::Segment(segment), segment.partition, self.changes);
+        inode.borrow_mut().link = Some((file, Rc::clone(shared)));
+        Ok(())
+    }
+
+    pub(super) fn give_back(&mut self, segment: SegmentName, to: FileNo, size: u64) -> Result<(), DiskError> {
+        let name = FileName::Segment(segment);
+        let (_, shared) = self
+            .folders
+            .find(name)
+            .and_then(|inode| inode.borrow().link.clone())
+            .ok_or(DiskError::Missing)?;
+        let is_in_journal = self.journals.values().any(|other| Rc::ptr_eq(other, &shared));
+        if is_in_journal || self.links_of(&shared).len() > 1 || shared.borrow().len() != size {
+            return Err(DiskError::NotReusable);
+        }
+        self.remove(name);
+        self.removed.remove(&to);
+        self.adopted.remove(&to);
+        self.journals.insert(to, shared);
+        Ok(())
+    }
+}

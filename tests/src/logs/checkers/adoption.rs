@@ -1,0 +1,25 @@
+//! Adoption: a journal file becomes a segment only if the log's batches in it are committed, and never for a compacted log.
+
+use highwater_shards::log::adopted::Layout;
+use highwater_shards::log::disk::{DiskOp, FileName};
+
+use crate::checkers::{Verdict, broken};
+use crate::logs::world::Partition;
+
+pub const NAME: &str = "adoption";
+
+/// Checks `op` if it writes the layout of a newly adopted segment.
+pub fn check(op: &DiskOp, partitions: &[Partition]) -> Verdict {
+    let DiskOp::Put { file: FileName::Index(name), parts, .. } = op else { return Ok(()) };
+    let Some(layout) = parts.first().and_then(|bytes| Layout::parse(name, bytes)) else { return Ok(()) };
+    let end = layout.segment().end.0;
+    match partitions.iter().find(|p| p.id == name.partition) {
+        Some(p) if end > p.high_watermark => {
+            Err(broken(NAME, format!("{name} ends at {end}, above the high watermark {}", p.high_watermark)))
+        }
+        Some(p) if p.configured.is_some_and(|config| config.compact) => {
+            Err(broken(NAME, format!("{name} is adopted by a compacted log")))
+        }
+        _ => Ok(()),
+    }
+}
