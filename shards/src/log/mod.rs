@@ -12,9 +12,9 @@
 //! |---|---|---|
 //! | journal | 2 | 4281d30 |
 //! | checkpoint | 2 | 4281d30 |
-//! | checkpoint that names an adopted segment | 3 | ADOPTION |
+//! | checkpoint that names an adopted segment | 3 | 100c05a |
 //! | segment | 1 | 4281d30 |
-//! | adopted segment and its layout | 1 | ADOPTION |
+//! | adopted segment and its layout | 1 | 100c05a |
 
 pub mod adopted;
 pub mod checkpoint;
