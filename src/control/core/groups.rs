@@ -36,11 +36,12 @@ impl Control {
         self.groups.offsets()
     }
 
-    /// Updates the coordinator's clock.
+    /// Updates the coordinator's clock and lease.
     fn wind(&mut self) {
         let (at, wall_ms) = self.wall;
         let since_ms = i64::try_from(self.now.since(at).as_millis()).unwrap_or(0);
         self.groups.set_time(self.now, wall_ms.saturating_add(since_ms));
+        self.groups.set_lease(self.lease);
     }
 
     pub(super) fn on_group_request(&mut self, asker: Asker, request: GroupRequest) {
