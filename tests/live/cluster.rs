@@ -357,8 +357,12 @@ fn a_node_that_lost_its_disk_comes_back_under_its_id_and_counts_again() {
     let admin = rest[0].admin.to_string();
     let id = (lost + 1).to_string();
     let replace = ["cluster", "replace", &id, "--admin", &admin];
-    let (ok, said) = highwater(&[&replace[..], &["--timeout", "1"]].concat());
-    assert!(!ok && said.contains("only a dead one is replaced"), "{said}");
+    // The timeout may also end while the command waits for an answer, and then it says that.
+    wait_for("the refusal to replace a running node", || {
+        let (ok, said) = highwater(&[&replace[..], &["--timeout", "1"]].concat());
+        assert!(!ok, "{said}");
+        said.contains("only a dead one is replaced").then_some(())
+    });
     nodes[lost].take().unwrap().kill();
     fs::remove_dir_all(&homes[lost].data).unwrap();
     wait_for("the cluster to await another disk", || highwater(&replace).0.then_some(()));
