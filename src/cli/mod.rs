@@ -612,7 +612,7 @@ impl Overrides {
         named.chain(set).collect()
     }
 
-    /// Returns the layers above the file: environment variables and flags.
+    /// Returns the configuration sources that override the file: environment variables and flags.
     fn sources(&self) -> Sources {
         let env = std::env::vars_os()
             .map(|(name, value)| (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned()));

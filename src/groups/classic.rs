@@ -19,7 +19,8 @@ use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 /// The allowed range of session timeouts.
 const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
-/// Minimum rebalance timeout. It must be nonzero, because a group of absent static members keeps restarting it.
+/// Minimum rebalance timeout. It must be nonzero, because the timer restarts repeatedly while a group has only
+/// absent static members.
 const REBALANCE_MIN: Duration = Duration::from_millis(10);
 /// Bytes budgeted per member in the metadata log, excluding its subscription and assignment.
 const MEMBER_BYTES: usize = 400;
@@ -34,7 +35,7 @@ pub struct Group {
     protocol: String,
     leader: String,
     members: BTreeMap<String, Member>,
-    /// The present member id of each static member, by instance id.
+    /// The current member id of each static member, by instance id.
     statics: BTreeMap<String, String>,
     /// Pending member ids (issued to new members, but not yet used to join), each with its expiry.
     promised: BTreeMap<String, Instant>,
@@ -424,7 +425,7 @@ impl Group {
         }
     }
 
-    /// Begins the next generation with the members that have joined, and with all static ones.
+    /// Begins the next generation with the members that have joined, and with all static members.
     fn complete_join(&mut self, cx: &mut Cx<'_>) {
         self.members.retain(|_, member| member.joining.is_some() || member.instance.is_some());
         let has_joined = |id: &String| self.members.get(id).is_some_and(|m| m.joining.is_some());
@@ -645,7 +646,7 @@ impl Group {
         }
     }
 
-    /// Gives every member its full session and rebalance timeouts again.
+    /// Restarts every member's session and rebalance timeouts.
     pub fn restart_deadlines(&mut self, now: Instant) {
         for member in self.members.values_mut() {
             member.expires = member.expires.max(now + member.session_timeout);
@@ -698,7 +699,7 @@ impl Group {
         silent
     }
 
-    /// Returns the state that is to be stored next.
+    /// Returns the next group state to store in the metadata log.
     pub fn to_store(&self) -> Option<&ClassicGroup> {
         self.stores.front().map(|(stored, _)| stored)
     }

@@ -26,7 +26,7 @@ pub fn partitions_of(image: &Image, named: &Named) -> Partitions {
     partitions
 }
 
-/// Encodes partitions for a member of the classic protocol that has sent `subscription`.
+/// Encodes `partitions` as a classic-protocol assignment for the member that sent `subscription`.
 pub fn encode(image: &Image, subscription: &[u8], partitions: &Partitions) -> Bytes {
     let named = partitions.iter().filter_map(|(&id, indexes)| {
         let indexes = indexes.iter().filter_map(|&index| i32::try_from(index).ok());

@@ -209,7 +209,7 @@ impl Group {
         }
     }
 
-    /// Gives every member its full session and rebalance timeouts again.
+    /// Restarts every member's session and rebalance timeouts.
     pub fn restart_deadlines(&mut self, now: Instant) {
         match self {
             Self::Classic(group) => group.restart_deadlines(now),

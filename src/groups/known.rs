@@ -19,7 +19,8 @@ pub struct Known {
     pub is_storing: bool,
     /// Whether the group changed protocol after the in-flight proposal was made.
     was_converted: bool,
-    /// Replies held until the current state is stored. `after_storing` holds the replies for the in-flight proposal.
+    /// Replies held until the group's current state is stored. Replies that wait only for the in-flight proposal
+    /// are in `after_storing`.
     pub after_store: Vec<(AskId, GroupReply)>,
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
@@ -54,8 +55,8 @@ impl Known {
         self.was_converted |= self.is_storing;
     }
 
-    /// Completes the proposal and releases the replies held for it. Returns whether the caller must pass
-    /// the result on to `group`.
+    /// Completes the in-flight proposal and releases the replies held for it. Returns whether the caller must pass
+    /// `result` on to `group`, which is the case unless the group changed protocol meanwhile.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,

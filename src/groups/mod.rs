@@ -40,11 +40,11 @@ pub struct Cx<'a> {
     pub first_delay: Duration,
     /// The latest committed metadata.
     pub image: &'a Image,
-    /// Draws a random number for the id of a member.
+    /// The source of random numbers for member ids.
     pub draw: &'a mut dyn Draw,
     /// Replies that can be sent immediately.
     pub replies: &'a mut Vec<(AskId, GroupReply)>,
-    /// Replies that wait until the metadata log holds the present state of the group.
+    /// Replies that are held until the group's current state is stored in the metadata log.
     pub after_store: &'a mut Vec<(AskId, GroupReply)>,
 }
 

@@ -154,8 +154,8 @@ fn decode_value(mut value: &[u8]) -> Option<Kept> {
     Some(Kept { committed: Committed { offset, leader_epoch, metadata }, at_ms })
 }
 
-/// Passes the changes in stored batches to `take`, in order. Returns the offset after the last batch, or `None` if the
-/// bytes are not stored batches.
+/// Decodes record batches and passes each offset change to `take`, in order. Returns the log offset after the last
+/// batch, or `None` if the bytes are not valid stored batches.
 pub fn replay(mut batches: &[u8], mut take: impl FnMut(Change)) -> Option<u64> {
     let mut next = None;
     while !batches.is_empty() {

@@ -1,8 +1,8 @@
-//! One slot that this node coordinates: reads the committed offsets of its groups, and appends new ones.
+//! A partition of the offsets topic (a "slot") that this node leads: loads committed offsets and appends new commits.
 //!
-//! Pure. A slot is a partition of the internal offsets topic. After an election, the coordinator loads it up to the
-//! high watermark. The shard reports that watermark only once it has reached the leader epoch's start offset. From then
-//! on the offsets in memory match the log: after an append with an unknown outcome, the slot catches up from the log.
+//! Pure. After an election, the coordinator loads the partition up to the high watermark. The shard reports that
+//! watermark only once it has reached the leader epoch's start offset. From then on the offsets in memory match the
+//! log: after an append with an unknown outcome, the slot catches up from the log.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const APPEND_MAX: Duration = Duration::from_secs(5);
 const APPEND_BYTES_MAX: usize = 512 * 1024;
 const READ_BYTES: u32 = 1024 * 1024;
 
-/// Changes that are appended together, and their waiter.
+/// Offset changes that are appended together, and the request or action that waits for the append.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Commit<W> {
     pub changes: Vec<Change>,
@@ -53,13 +53,13 @@ pub struct Slot<W> {
     retry_at: Instant,
     waiting: Vec<Commit<W>>,
     appending: Vec<Commit<W>>,
-    /// Whether the whole log was read once.
+    /// Whether the initial load of the partition has completed.
     was_read: bool,
     /// The number of completed commits, successful or not.
     pub ended: u64,
 }
 
-/// The effect of a shard's response on the slot's groups.
+/// The effect of a shard's response on the groups stored in this offsets-topic partition.
 #[derive(Debug)]
 pub enum Heard<W> {
     Nothing,

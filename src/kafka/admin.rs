@@ -25,7 +25,7 @@ use highwater_metadata::request::{
 };
 use highwater_metadata::topic_config;
 
-/// A request that waits for the control core, with the known part of its response.
+/// A request that waits for the control core, with its partial response.
 #[derive(Debug)]
 pub(super) enum Waiting {
     Create(Asking<CreatableTopicResult>),

@@ -1,4 +1,4 @@
-//! The APIs that this node answers, the versions it advertises, and the headers around their messages.
+//! The APIs that this node supports, the versions it advertises, and the headers around their messages.
 //!
 //! Pure. Only APIs that work are advertised. A new one needs a line in the table and an arm in the session's dispatch.
 
@@ -86,7 +86,7 @@ apis! {
     IncrementalAlterConfigs = 44, versions 0..=1, flexible from 1;
     AlterPartitionReassignments = 45, versions 0..=1, flexible from 0;
     ListPartitionReassignments = 46, versions 0..=0, flexible from 0;
-    /// No version is flexible.
+    /// No supported version uses the flexible encoding (KIP-482).
     OffsetDelete = 47, versions 0..=0, flexible from 1;
     DescribeCluster = 60, versions 0..=2, flexible from 0;
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;

@@ -37,7 +37,7 @@ elements! {
 #[derive(Debug)]
 pub(super) struct Asking<E> {
     elements: Vec<E>,
-    /// Indices of the elements that wait for the control core, in the order of its results.
+    /// Indices of the pending elements, in the order in which the control core returns their results.
     asked: Vec<usize>,
 }
 
@@ -46,8 +46,8 @@ impl<E: Element> Asking<E> {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
 
-    /// Adds the next element to the response. Its change is appended to `questions` for
-    /// the control core. If `question` is a refusal, the element gets the error instead.
+    /// Adds `element` to the response. A valid change (`question` is `Ok`) is appended to `questions` for the control
+    /// core; otherwise the error is set on `element`.
     pub fn put<Q>(
         &mut self,
         kafka: &mut Kafka,
@@ -66,8 +66,8 @@ impl<E: Element> Asking<E> {
         self.elements.push(element);
     }
 
-    /// Fills in the `results` of the control core, and returns all
-    /// elements. `done` fills in the result of a successful change.
+    /// Completes the pending elements from the control core's `results`, and returns all elements. `done` writes a
+    /// successful result into its element.
     pub fn fill<T>(
         mut self,
         kafka: &mut Kafka,
@@ -86,7 +86,7 @@ impl<E: Element> Asking<E> {
         self.elements
     }
 
-    /// Returns all elements. None of them may still wait for the control core.
+    /// Returns the elements of a response that needs no reply from the control core. No element may be pending.
     pub fn known(self) -> Vec<E> {
         assert!(self.asked.is_empty(), "what was asked is filled in by its answer");
         self.elements

@@ -55,7 +55,7 @@ struct Change {
     stage: Stage,
 }
 
-/// The changes of a connection that have started and are not answered, oldest first.
+/// A connection's in-flight metadata change requests, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
     changes: VecDeque<Change>,

@@ -1,5 +1,5 @@
-//! DescribeConfigs, answered from the image and the node's own settings, and
-//! IncrementalAlterConfigs, which the control core carries out.
+//! DescribeConfigs, answered from the cluster metadata and the node's own settings, and IncrementalAlterConfigs, which
+//! the control core carries out.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 

@@ -38,7 +38,8 @@ pub(super) fn find(
     Ok(Step::Wait(request))
 }
 
-/// Responds from the metadata. If the internal topic could not be created, the client retries later.
+/// Builds the FindCoordinator response from the metadata. If the offsets topic could not be created, the
+/// client retries later.
 pub(super) fn answer(
     kafka: &mut Kafka,
     image: &Image,

@@ -9,9 +9,9 @@
 //! Pure. Runs on the shard core that has the client's connection. There are no fetch sessions (KIP-227): every request
 //! names all of its partitions, and every response has the session id 0.
 //!
-//! The client's limit for the whole response is a budget that the partitions use in their order. Each read gets
-//! what is left of the budget, and returns what it does not use. If nothing is left, partitions are still
-//! read with a limit of zero bytes, to get their offsets and errors. A batch that is larger than the limits
+//! The client's limit for the whole response is a byte budget, spent on the partitions in request order. Each read
+//! reserves from the remaining budget and releases the bytes that it did not use. Once the budget is spent, partitions
+//! are still read with a limit of zero bytes, to get their offsets and errors. A batch that is larger than the limits
 //! is returned whole if the response would have no records otherwise, so that a consumer always makes progress.
 
 use std::time::Duration;
@@ -50,8 +50,8 @@ pub(super) struct Fetch {
     held: usize,
     reading: usize,
     watching: usize,
-    /// Whether waiting for more records is useless, because a partition
-    /// has an error, a nearer replica, or records that did not fit.
+    /// Whether to respond without waiting for more records, because a partition has an error, a preferred read replica,
+    /// or records that did not fit.
     complete: bool,
 }
 
@@ -68,8 +68,8 @@ struct Partition {
     target: Option<(ShardId, PartitionId)>,
     /// Whether this node is a follower of the partition, and not its leader.
     follows: bool,
-    /// The in-sync followers in the client's rack. The leader can send the
-    /// client to one of them. The list is empty if this node is not the leader.
+    /// Candidates for the preferred read replica: the in-sync followers in the client's rack. Empty unless
+    /// this node is the leader.
     nearer: Vec<NodeId>,
     state: State,
     error: ErrorCode,
@@ -106,7 +106,7 @@ impl Fetch {
         })
     }
 
-    /// Decodes the request. Returns `None` if it belongs to a fetch session, because there are no sessions.
+    /// Decodes the request. Returns `None` if it belongs to a fetch session, because those are not supported.
     fn read(
         kafka: &Kafka,
         cx: &Cx<'_, Kafka>,
@@ -257,7 +257,7 @@ impl Fetch {
         self.proceed(kafka, cx, header)
     }
 
-    /// Submits reads while there is budget for them. Returns the response once there is nothing left to wait for.
+    /// Submits reads while the response's byte budget lasts. Returns the response once it is ready to send.
     fn proceed(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, header: &Header) -> Option<Vec<Bytes>> {
         while self.next < self.partitions.len() {
             if self.partitions[self.next].target.is_none() {
@@ -339,7 +339,7 @@ impl Fetch {
         self.submit(cx, header, part);
     }
 
-    /// Cancels the watches and the timer of this request.
+    /// Cancels this request's timer and its subscriptions to new records.
     pub fn end(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
         for (part, partition) in self.partitions.iter_mut().enumerate() {
             // A current read may be about to begin a watch. If it does not, ending the watch does nothing.
@@ -458,8 +458,8 @@ fn without_partitions(header: &Header, code: ErrorCode) -> Bytes {
     w.finish_frame(0)
 }
 
-/// Builds a response without copying the records. One buffer has all other
-/// fields, and `records` has the records, each with its position in that buffer.
+/// A response under construction. To avoid copies, `records` holds the record bytes separately, each with its insertion
+/// point in the buffer of all other fields.
 struct Parts {
     w: Writer,
     records: Vec<(usize, Vec<Bytes>)>,

@@ -37,7 +37,7 @@ pub(super) trait Gather: Call {
 
     fn error_code(told: &mut Self::Item) -> &mut i16;
 
-    /// Fills the reply of the partition's shard into the response for that partition.
+    /// Writes the shard's reply, `answer`, into the partition's response, `told`.
     fn fill(told: &mut Self::Item, header: &Header, answer: Answer) -> Result<(), ErrorCode>;
 
     fn response(topics: impl Iterator<Item = (String, Vec<Self::Item>)>) -> Self::Response;
@@ -56,7 +56,7 @@ pub(super) struct Place<'a> {
 /// A request that waits for the replies of shards, with the response so far.
 #[derive(Debug)]
 pub(super) struct Gathering<G: Gather> {
-    /// The topics in the order of the request, each with its number of partitions. `told` has the same order.
+    /// `(topic name, partition count)` in request order, used to group the responses in `told` by topic.
     topics: Vec<(String, usize)>,
     /// The responses for all partitions, in the order of the request.
     told: Vec<G::Item>,

@@ -36,7 +36,7 @@ pub(super) enum Waiting {
     Sync,
     Heartbeat,
     ConsumerHeartbeat,
-    /// A heartbeat that is held for a batch, and its state once it is sent. The request's timer is set.
+    /// A heartbeat that is delayed for batching, and the state to enter once it is sent. The request's timer is set.
     Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
     /// The partial response. Partitions that have no error yet get the coordinator's error code.
@@ -56,7 +56,7 @@ impl Waiting {
         matches!(self, Self::Held(_))
     }
 
-    /// Sends a held heartbeat to the coordinator.
+    /// Sends a heartbeat that was delayed for batching to the coordinator.
     pub fn release(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
         *self = match std::mem::replace(self, Self::Heartbeat) {
             Self::Held(held) => {

@@ -1,17 +1,17 @@
 //! Batches the heartbeats of group members on a shard that receives many of them.
 //!
-//! Pure. A heartbeat that travels alone wakes the control core, and its reply wakes the shard again. These wake-ups
-//! cost more than the heartbeat itself, so heartbeats are held briefly and then share them. A heartbeat is never held
-//! while another request waits behind it on its connection.
+//! Pure. An unbatched heartbeat wakes the control core, and its reply wakes the shard again. These wake-ups cost more
+//! than the heartbeat itself, so heartbeats are held briefly and sent together. A heartbeat is never held while another
+//! request waits behind it on its connection.
 
 use std::time::Duration;
 
 use highwater_metadata::groups::request::GroupRequest;
 use highwater_shards::time::Instant;
 
-/// The longest time for which a heartbeat is held. The shortest session timeout is 6 s.
+/// Maximum time for which a heartbeat is delayed for batching. The minimum session timeout is 6 s.
 pub(super) const WINDOW: Duration = Duration::from_millis(25);
-/// Number of heartbeats in each window that are not held, so that a shard with few members holds none.
+/// Number of heartbeats per batching window that are sent immediately, so that a shard with few members delays none.
 pub(super) const UNHELD_MAX: u32 = 4;
 
 /// Counts the heartbeats of all connections of one shard.

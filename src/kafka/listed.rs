@@ -15,8 +15,8 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 use imbl::OrdMap;
 
-/// How long a node stays listed after it stops serving: longer than most restarts, but not much longer than clients
-/// should retry a dead machine.
+/// How long a stopped node stays listed in Metadata responses. This covers most restarts, without making clients retry
+/// a dead host for long.
 const NAMED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

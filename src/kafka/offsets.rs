@@ -26,7 +26,7 @@ mod place {
     pub const LARGEST_TIMESTAMP: i64 = -3;
     /// The local log start offset (KIP-405). It equals the log start offset, because all records are local.
     pub const EARLIEST_LOCAL: i64 = -4;
-    /// The last record that was moved to remote storage. There is none, because there is no remote storage.
+    /// Requests the last offset in tiered storage. No such offset exists, because tiered storage is not supported.
     pub const LATEST_TIERED: i64 = -5;
 }
 

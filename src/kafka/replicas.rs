@@ -22,7 +22,7 @@ use super::wire::{DecodeError, Reader};
 use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::request::{ElectionKind, PartitionRef, Reassignment, Refusal, Reply, Request, Why};
 
-/// A request that waits for the control core, with the known part of its response.
+/// A request that waits for the control core, with its partial response.
 #[derive(Debug)]
 pub(super) enum Waiting {
     Reassign {

@@ -1,4 +1,4 @@
-//! One request of a client as its handlers see it, and the protocol's state that all sessions of a shard share.
+//! The per-request context of the API handlers, and the protocol state that all sessions of a shard share.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -56,8 +56,8 @@ impl Default for KafkaConfig {
 pub struct Kafka {
     pub(super) config: KafkaConfig,
     pub(super) stats: Stats,
-    /// Limits the log lines about unsupported requests, separately for each API and version.
-    /// The key `None` stands for malformed requests, and for all kinds beyond `UNSERVED_MAX`.
+    /// Log rate limits for unsupported requests, by `(API key, version)`. Malformed requests, and pairs beyond the
+    /// first `UNSERVED_MAX`, share the entry `None`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: Listed,
     pub(super) heartbeats: Heartbeats,
@@ -96,7 +96,7 @@ impl<W> Step<W> {
     }
 }
 
-/// What is known about a request before its body is decoded.
+/// The context of a request that is available before its body is decoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Header {
     pub api: ApiKey,

@@ -1,5 +1,5 @@
 //! Maps the topics, partitions and broker ids in requests to nodes and shards, and maps nodes to broker ids. Pure;
-//! reads only the metadata image.
+//! reads only the cluster metadata.
 
 use std::sync::Arc;
 
@@ -69,9 +69,8 @@ pub fn route(
     if leads { Ok(target) } else { Err(ErrorCode::NotLeaderOrFollower) }
 }
 
-/// Returns the shard of this node from which a partition can be read, and whether
-/// this node leads the partition. A follower can be read from only if it is in
-/// sync, because its readers would otherwise miss records that other replicas have.
+/// Returns the local shard that serves reads of a partition, and whether this node is the leader. An out-of-sync
+/// follower serves no reads, because consumers would miss records that other replicas have.
 pub fn route_read(
     image: &Image,
     node: NodeId,
@@ -90,8 +89,7 @@ pub fn route_read(
     Ok(((shard, id), leads))
 }
 
-/// Returns the in-sync followers of a partition in `rack`. There are none
-/// if the leader, which is the node `this`, is in `rack` too (KIP-392).
+/// Returns a partition's in-sync followers in `rack` (KIP-392). The list is empty if the leader, `this`, is in `rack`.
 pub fn followers_in(image: &Image, this: NodeId, partition: PartitionId, rack: &str) -> Vec<NodeId> {
     let is_there = |node: &NodeId| {
         image.nodes.get(node).is_some_and(|info| info.is_active() && info.rack.as_deref() == Some(rack))

@@ -37,15 +37,15 @@ use super::{admin, configs, groups, metadata, producer_ids, replicas};
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::topic_config::timestamp_ahead_ms_max;
 
-/// Maximum number of kinds of unsupported requests whose log lines are rate-limited separately.
+/// Maximum number of unsupported `(API key, version)` pairs that get a separate log rate limit.
 const UNSERVED_MAX: usize = 64;
 
 /// The state of one connection.
 #[derive(Debug)]
 pub struct Session {
     peer: SocketAddr,
-    /// The number that the next request gets when it starts. The request that
-    /// started last is `other`, or the newest in `produces` or `changes`.
+    /// The sequence number of the next request to start. The previous number belongs to the request in `other`, or to
+    /// the newest request in `produces` or `changes`.
     next: u64,
     /// Produce requests that are not answered yet, the oldest first. Only
     /// one of `produces`, `changes` and `other` can have requests at a time.
@@ -474,7 +474,7 @@ impl Session {
         }
     }
 
-    /// Sends a held heartbeat to the coordinator early if another request waits behind it.
+    /// Ends a heartbeat's batching delay early if another request is queued behind the heartbeat.
     fn release_heartbeat(&mut self, cx: &mut Cx<'_, Kafka>) {
         if let Some((header, Other::Group(request))) = &mut self.other
             && request.is_held()

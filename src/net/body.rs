@@ -1,5 +1,5 @@
-//! The envelope around every body that nodes send each other, and around stored bodies. It states the kind
-//! and the schema of the body, so that a body of another kind or schema is detected and never misread.
+//! The envelope around message bodies, both sent and stored. It states the body's kind (message type) and schema
+//! version, so that a mismatch is detected and the body is never misread.
 //!
 //! Each pair of kind and schema has one type, which never changes. A new field needs a new schema, and readers decode
 //! the older schemas, too. The cluster's feature level determines which schemas a peer can read. The protocol that
@@ -9,11 +9,11 @@
 
 pub use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 
-/// The range of kinds for Raft calls.
+/// The range of message types for Raft calls.
 pub const RAFT: std::ops::Range<u16> = 0x0100..0x0200;
-/// The range of kinds for calls that form a cluster or join it.
+/// The range of message types for calls that form a cluster or join it.
 pub const FORMING: std::ops::Range<u16> = 0x0200..0x0300;
-/// The range of kinds for proposals and administration calls.
+/// The range of message types for proposals and administration calls.
 pub const ADMIN: std::ops::Range<u16> = 0x0300..0x0400;
 
 /// Returns the schema that a body states, for readers that accept several schemas. Only [`open`] checks the body.

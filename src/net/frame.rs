@@ -1,4 +1,4 @@
-//! The frames of an authenticated connection. Each carries a chunk of a call or of its answer, and ends with a tag.
+//! The frames of an authenticated connection. Each carries a chunk of a request or response, and ends with a tag.
 //!
 //! Pure. A frame's bytes, little endian:
 //!
@@ -162,8 +162,8 @@ pub struct Message {
     pub body: Option<Bytes>,
 }
 
-/// Joins the chunks of each body. Holds at most one unfinished body of
-/// each class, and discards bodies that the receiver does not want.
+/// Reassembles message bodies from chunks. Holds at most one partial body per priority class, and discards bodies that
+/// the receiver declines.
 #[derive(Default)]
 pub struct Assembler {
     unfinished: [Option<Unfinished>; 3],
@@ -254,7 +254,7 @@ mod tests {
         [1, 2, 3].map(seal_one).into()
     }
 
-    /// Returns the calls of the frames that the receiver accepted, and whether it failed.
+    /// Returns the call numbers of the accepted frames, and the error that stopped decoding, if any.
     fn take(mut bytes: &[u8], key: &mut FrameKey) -> (Vec<u64>, Result<(), FrameError>) {
         let mut calls = Vec::new();
         loop {

@@ -1,4 +1,4 @@
-//! Calls between nodes: requests and answers over authenticated connections.
+//! RPC between nodes: requests and responses over authenticated connections.
 //!
 //! Driver; everything here runs on the control core's thread, inside a `LocalSet`. This file
 //! is the interface. Callers use a [`Network`], and the called node gets an [`Incoming`].
@@ -62,13 +62,13 @@ use tokio::sync::oneshot;
 
 use auth::{PeerIdentity, Refusal};
 
-/// Maximum length of the body of a call or of an answer, in bytes. A sender has to split larger data.
+/// Maximum length of a request or response body, in bytes. A sender has to split larger data.
 pub const BODY_MAX: usize = 8 * 1024 * 1024;
 /// Maximum length of the reason for a refusal, in bytes. A longer one is truncated.
 pub const REFUSAL_MAX: usize = 512;
 
-/// How urgent a call is. Each class has its own queue, and a call waits for at most one chunk of 64 KiB of the less
-/// urgent classes.
+/// The priority of a call. Each class has its own queue, and lower-priority traffic delays a call by at
+/// most one 64 KiB chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Class {
     /// This class is for votes and heartbeats, which must not be delayed.
@@ -96,8 +96,8 @@ impl Class {
 /// Makes calls to other nodes. It is used on one thread, so its futures
 /// need not be `Send`. A clone is another handle to the same network.
 pub trait Network: Clone + 'static {
-    /// Calls a node and waits for its answer, for at most `deadline`. Dropping
-    /// the future cancels the call, but the peer may have run it already.
+    /// Calls a node and waits for its response, for at most `deadline`. Dropping the future cancels the call, but the
+    /// peer may have run it already.
     fn call(
         &self,
         to: NodeId,
@@ -108,12 +108,12 @@ pub trait Network: Clone + 'static {
     ) -> impl Future<Output = Result<Bytes, CallError>>;
 }
 
-/// Why a call has no answer. After [`CallError::Refused`], the peer has seen the call. After any other
-/// error, it may or may not have run the call, unless the variant says that the call was not sent.
+/// Why a call failed. After [`CallError::Refused`], the peer has seen the call. After any other error, it may or may
+/// not have run the call, unless the variant says that the call was not sent.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// No connection could be opened, or it ended before the answer came; the text says why.
+    /// No connection could be opened, or it ended before the response arrived; the text gives the cause.
     #[error("unreachable: {0}")]
     Unreachable(String),
     /// Both ends authenticated each other, and one of them refused the connection. The call was not sent.
@@ -124,7 +124,7 @@ pub enum CallError {
         /// The explanation for the operator.
         why: String,
     },
-    /// No answer arrived within the call's deadline.
+    /// No response arrived within the call's deadline.
     #[error("no answer in time")]
     TimedOut,
     /// The call was not sent, because its body is too large.
@@ -143,7 +143,7 @@ pub enum CallError {
     Refused(String),
 }
 
-/// A call from an authenticated peer. Dropping it without an answer refuses it.
+/// A request from an authenticated peer. Dropping it without a response sends the caller a refusal.
 pub struct Incoming {
     /// The node that made the call.
     pub from: NodeId,
@@ -155,11 +155,11 @@ pub struct Incoming {
     reply: Option<Reply>,
 }
 
-/// A function that sends the answer to a call, or the reason for its refusal.
+/// A function that sends the response to a call, or the reason for its refusal.
 type Reply = Box<dyn FnOnce(Result<Bytes, String>)>;
 
 impl Incoming {
-    /// Returns a call and the receiver of its answer, for a [`Network`] within one process.
+    /// Returns a call and the receiver of its response, for a [`Network`] within one process.
     pub fn new(from: NodeId, kind: u16, body: Bytes) -> (Self, oneshot::Receiver<Result<Bytes, String>>) {
         let (reply, answered) = oneshot::channel();
         let reply: Reply = Box::new(move |answer| {
@@ -174,12 +174,12 @@ impl Incoming {
         self.peer.as_deref()
     }
 
-    /// Sends the answer to the caller. `body` must have at most [`BODY_MAX`] bytes.
+    /// Sends the response to the caller. `body` must have at most [`BODY_MAX`] bytes.
     pub fn answer(mut self, body: Bytes) {
         self.finish(Ok(body));
     }
 
-    /// Refuses the call. `why` is a text for people, which the caller gets in [`CallError::Refused`].
+    /// Refuses the call. `why` is a human-readable reason, which the caller gets in [`CallError::Refused`].
     pub fn refuse(mut self, why: &str) {
         self.finish(Err(why.to_owned()));
     }

@@ -45,7 +45,7 @@ pub struct PeerStats {
     pub connections: u64,
     /// Number of connections that this node has opened to the peer since its start, including reconnects.
     pub dialed: u64,
-    /// Number of connections that this node opened to the peer to replace one that had ended.
+    /// Number of times that this node reconnected to the peer after a connection ended.
     pub reconnects: u64,
     /// Number of failed attempts to connect to the peer.
     pub dial_failures: u64,
@@ -64,7 +64,7 @@ pub struct PeerStats {
 pub struct ClassStats {
     /// Latencies of this node's calls that were answered, in microseconds; `None` before the first one.
     pub latency_us: Option<Histogram<u32>>,
-    /// Number of calls that got no answer within their deadline.
+    /// Number of calls that got no response within their deadline.
     pub timed_out: u64,
     /// Number of calls that the peer received and refused.
     pub refused: u64,

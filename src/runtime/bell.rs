@@ -1,4 +1,4 @@
-//! Lets tokio wait for the control core's doorbell, with which other threads wake the control core.
+//! Lets tokio wait on the doorbell, the file descriptor through which other threads wake the control core.
 
 #![expect(
     unsafe_code,
@@ -13,7 +13,7 @@ use highwater_shards::reactor::mailbox::Doorbell;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The doorbell of the control core, watched by tokio.
+/// The control core's wake-up descriptor, registered with tokio.
 pub(super) struct Bell {
     watched: AsyncFd<Rung>,
 }
@@ -38,7 +38,7 @@ impl Bell {
         Ok(Self { watched: watched.map_err(|error| io::Error::other(error.to_string()))? })
     }
 
-    /// Waits until the doorbell has rung, and resets it.
+    /// Waits for a wake-up signal, and clears it.
     pub async fn rung(&self) {
         if let Ok(mut guard) = self.watched.readable().await {
             guard.clear_ready();

@@ -36,7 +36,8 @@ use crate::store::{self, Identity, StoreConfig};
 /// Maximum number of protocols that a program adds to a node.
 const PROTOCOLS_MAX: usize = 100;
 
-/// Fits the `cores` section to this host, and claims the cores that are pinned. Dropping the claims releases the cores.
+/// Resolves the `cores` configuration against this host's CPUs, and reserves the pinned cores until the
+/// returned claims are dropped.
 pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
     let (host, mut claims) = Host::detect();
     let plan = CorePlan::resolve(&loaded.config.cores, &host)
@@ -224,7 +225,7 @@ fn store_config(config: &Config) -> Result<StoreConfig, NodeError> {
     })
 }
 
-/// Collects what the node needs to form or join its cluster. A standalone node has already formed its own.
+/// Collects the settings for forming or joining a cluster. A standalone node has already formed a one-node cluster.
 fn cluster_setup(
     config: &Config,
     identity: &Identity,

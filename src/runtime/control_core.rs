@@ -31,22 +31,22 @@ use crate::raft;
 use crate::runtime::fronts::Fronts;
 use crate::store::{Identity, Store, StoreEvent};
 
-/// How long a clean stop waits for shards to flush and for clients to receive their answers.
+/// How long a clean stop waits for shards to flush and for clients to receive their responses.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a request for a [`Snapshot`] waits for the shards' counters.
 const STATS_DEADLINE: Duration = Duration::from_secs(2);
 /// Maximum number of committed offsets in a [`Snapshot`].
 const GROUP_OFFSETS_MAX: usize = 10_000;
-/// Maximum number of messages that are taken from one shard before the next shard gets its turn.
+/// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
-/// Maximum number of messages for the group coordinator in one turn. A metadata change takes several turns, and waits
-/// for this many commits in each.
+/// Maximum number of group coordinator messages handled per loop iteration. A metadata change takes several iterations,
+/// and each can delay it by this many offset commits.
 const GROUP_BATCH_MAX: usize = 32;
-/// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' rings.
+/// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
-/// Length of a shard's message backlog at which it is given no new connections to remote shards.
+/// A shard with this many undelivered messages gets no new connections to remote shards.
 const STREAMS_BACKLOG_MAX: usize = 1024;
-/// Delay before a message is offered again to a shard whose ring was full.
+/// Delay before retrying a send to a shard whose ring buffer was full.
 const RING_RETRY: Duration = Duration::from_millis(1);
 
 /// Everything that the control core's thread owns.
@@ -109,12 +109,12 @@ struct Loop {
     core: ControlCore,
     cluster: Cluster,
     bell: Bell,
-    /// Revision of the last image from which `cluster` learned the nodes of the cluster.
+    /// The metadata revision from which `cluster` last updated its list of nodes.
     learned: Option<Revision>,
-    /// For each shard, the messages that its ring had no room for,
-    /// in order. [`Control`] limits how many it sends at a time.
+    /// For each shard, the messages that did not fit into its ring buffer, in order. [`Control`] limits how many
+    /// messages it sends at a time.
     backlog: Vec<VecDeque<ToDriver<Fronts>>>,
-    /// Messages for the group coordinator, in order. All other messages of the shards overtake them.
+    /// Queued messages for the group coordinator, in order. All other messages from shards take priority.
     for_groups: VecDeque<Input>,
     waiting: VecDeque<(LocalId, oneshot::Sender<Reply>)>,
     local_next: u64,
@@ -176,8 +176,8 @@ impl Loop {
         }
     }
 
-    /// Waits for the next event. If `may_sleep` is false, the shards have more messages. Then this
-    /// does not sleep, but store, commands and HTTP still get their turn, however busy the shards are.
+    /// Waits for the next event. `may_sleep` is false while shards have more messages. In that case the store, commands
+    /// and HTTP are polled without sleeping, so that busy shards cannot starve them.
     async fn wait(&mut self, may_sleep: bool) -> Result<(), NodeError> {
         let wake_at = self.wake_at();
         let until = wake_at.map(|at| tokio::time::Instant::now() + at.since(self.now()));
@@ -332,8 +332,8 @@ impl Loop {
     }
 
     /// Gives a shard a new connection to another node, or reports that connecting failed. A shard with a long backlog
-    /// gets no connection. If the shard requested the connection, it receives a failure instead. Otherwise the
-    /// connection is closed, and the other node opens it again.
+    /// gets no connection: an outbound connection is reported as failed, and an inbound connection is closed for the
+    /// other node to retry.
     fn hand_over(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
         let is_far_behind = self.backlog[usize::from(shard.0)].len() >= STREAMS_BACKLOG_MAX;
         match message {

@@ -104,8 +104,8 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the reason why starts from this directory are blocked, if they are. An earlier start recorded the
-    /// reason, because later starts could not detect it again.
+    /// Returns the reason why starting from this directory is blocked, if any. The reason is persisted by the start
+    /// that detected the problem, because later starts cannot detect it.
     pub fn refusal(&self) -> Option<String> {
         std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
     }
@@ -130,7 +130,7 @@ impl DataDir {
         self.path.join(Self::journal_name(shard))
     }
 
-    /// Returns how many shards the directory was written with: one more than the highest number of a shard's folder.
+    /// Returns the shard count that the directory was written with: the highest journal folder number plus one.
     pub fn journals(&self) -> io::Result<u16> {
         let mut count = 0;
         for entry in std::fs::read_dir(&self.path)? {

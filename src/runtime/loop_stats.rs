@@ -1,5 +1,4 @@
-//! Measures how prompt the control core is: how late its timers
-//! run, and how long shards take to apply committed entries.
+//! Measures the control core's latency: how late its timers fire, and how long shards take to apply committed entries.
 //!
 //! This code runs on the control core. A timer measures the lateness. It is set
 //! when the loop has work and fires once, so that an idle loop is not woken for it.
@@ -17,7 +16,7 @@ use tokio::sync::Notify;
 /// Shortest time that the histograms distinguish, in ns. The longest one is [`NANOS_MAX`].
 const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 60_000_000_000;
-/// Time from a turn of the loop until the timer that measures the lateness is due.
+/// Delay from a loop iteration to the deadline of the timer that measures event loop lag.
 const PROBE_AFTER: Duration = Duration::from_millis(5);
 /// Maximum number of unapplied commits that are timed per shard. Further commits are not measured.
 const COMMITS_MAX: usize = 1024;
@@ -64,7 +63,7 @@ impl Watch {
         watch
     }
 
-    /// Sets the timer that measures the lateness. Call this on each turn of the loop.
+    /// Arms the timer that measures event loop lag. Call this on each loop iteration.
     pub fn on_turn(&self) {
         self.turned.notify_one();
     }

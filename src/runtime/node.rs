@@ -75,7 +75,7 @@ pub async fn ask<T>(
 pub struct Snapshot {
     /// Whether the node can serve clients.
     pub ready: bool,
-    /// What the node waits for, while it is not ready.
+    /// The reason why the node is not ready yet.
     pub waits_for: Option<String>,
     /// The latest committed metadata that the node has applied.
     pub image: Arc<Image>,
@@ -87,7 +87,7 @@ pub struct Snapshot {
     pub control_loop: LoopStats,
     /// State and counters of the Raft group. `None` while the node is in no cluster.
     pub raft: Option<(Status, RaftStats)>,
-    /// What the node waits for, while it is in no cluster.
+    /// The reason why the node has not formed or joined a cluster yet.
     pub forming: Option<String>,
     /// Counters of the connections to other nodes. `None` for a standalone node.
     pub net: Option<NetStats>,

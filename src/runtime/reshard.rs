@@ -1,9 +1,9 @@
 //! Redistributes the partition logs when a node starts with more
 //! or fewer shards than its data directory was written with.
 //!
-//! Runs on the thread that starts the node, before its shards. The old shards are started without
-//! listeners and stopped cleanly. After that, the segments contain all records, and each checkpoint says
-//! so. The logs of all checkpoints are then distributed over new checkpoints, in a folder of their own:
+//! Runs on the thread that starts the node, before its shards. The old shards are started without listeners and stopped
+//! cleanly. After that, the segments contain all records, as each checkpoint confirms. The partition logs listed in the
+//! old checkpoints are then distributed over new checkpoints, in a separate folder:
 //!
 //! ```text
 //! resharding/journal-<shard>/checkpoint    incomplete, removed by the next start
@@ -43,12 +43,12 @@ const MADE: &str = "resharded";
 const COUNT: &str = "shards";
 /// Delay before the shards are polled again if none of them has ended.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
-/// How long a shard may take to stop. The limit is high, because
-/// the shard first moves everything in its journal to segments.
+/// How long a shard may take to stop. The limit is high, because the shard first writes all journaled
+/// records to segments.
 const STOP_DEADLINE: Duration = Duration::from_secs(3600);
 
-/// Converts the data directory to `shards` shards, if it was written with a different shard count.
-/// `image` maps each log to its shard.
+/// Converts the data directory to `shards` shards, if it was written with a different shard count. The cluster
+/// metadata, `image`, maps each log to its shard.
 ///
 /// # Errors
 /// When the old shards cannot be recovered, or the new checkpoints cannot be written. The

@@ -34,15 +34,15 @@ pub enum Reject {
     Version,
     /// The datagram is sealed with a key that is not installed.
     Key,
-    /// The tag is wrong: the datagram is not authentic, or it is for another cluster, member or boot.
+    /// The tag is wrong: the datagram is not authentic, or it is for another cluster, member or process start.
     Tag,
     /// The datagram is a replay, or is older than the replay window.
     Replay,
-    /// The sender's boot (its current process start) has not proven yet that it is live.
+    /// The sending process has not yet proven, by echoing a challenge, that it is live.
     UnknownBoot,
     /// The datagram is authentic, but its body cannot be decoded.
     Malformed,
-    /// The datagram is a challenge, an echo or a join that this member does not expect.
+    /// The datagram is an unexpected handshake message: a challenge, its echo, or a join request.
     Unasked,
     /// The datagram requests an indirect probe, but exceeds a limit, or its sender or target is not a live member.
     Relay,
@@ -170,12 +170,12 @@ pub(super) struct Window {
 }
 
 impl Window {
-    /// Returns a window in which all numbers up to `number` count as received.
+    /// Returns a window in which all sequence numbers up to `number` count as received.
     pub(super) fn from(number: u64) -> Self {
         Self { highest: number, seen: u128::MAX }
     }
 
-    /// Marks a number as received, and returns whether it is new. A number too old for the window counts as received.
+    /// Marks a sequence number as received, and returns whether it is new. A number older than the window is never new.
     pub(super) fn accept(&mut self, number: u64) -> bool {
         if number > self.highest {
             let ahead = number - self.highest;

@@ -15,7 +15,7 @@ pub struct SwimConfig {
     pub name: String,
     /// The address advertised to other members; never a wildcard.
     pub addr: SocketAddr,
-    /// Application data about this member that all members get, at most 512 bytes.
+    /// Application data that this member publishes to all members, at most 512 bytes.
     pub metadata: Vec<u8>,
     /// How many times this member has started. The caller persists the count, because updates from a later start
     /// override those from earlier starts.
@@ -39,12 +39,12 @@ pub struct SwimConfig {
     pub gossip_fanout: usize,
     /// Each update is sent this many times per decimal digit of the member count.
     pub retransmit_multiplier: u32,
-    /// How long after its death a member still gets news, so that it can refute the death if it is alive.
+    /// How long a member that was declared dead still receives gossip, so that it can refute the claim if it is alive.
     pub gossip_to_dead: Duration,
     /// Interval between notices to a member that was declared dead, which let it refute its death if it is alive.
     pub reconnect_interval: Duration,
-    /// Time between two attempts to join the cluster through those seeds that are not live members. While this member
-    /// knows no other live member, it retries every `ping_interval`.
+    /// Interval between join attempts through seeds that are not live members. While this member knows no other live
+    /// member, it retries every `ping_interval`.
     pub seed_interval: Duration,
     /// How long a member is remembered after it died or left.
     pub tombstone_age: Duration,
@@ -66,21 +66,21 @@ pub struct Extensions {
     pub buddy: bool,
     /// When a suspect is suspected again under a later incarnation, the timer of the suspicion restarts.
     pub fresh_timer: bool,
-    /// An accusation of an outdated incarnation is answered with the member's current state.
+    /// A suspect or dead message with an outdated incarnation is answered with the member's current state.
     pub reassert: bool,
     /// A datagram from a suspect restarts the timer of the suspicion, because it shows that the suspect is alive.
     pub evidence_veto: bool,
-    /// Keeps live members from slowing down when many others crash at the same time. A failed probe does
-    /// not worsen the prober's local health if most relays report that they failed, too, and worsens it
-    /// less if other members accuse the target as well. Suspects are not asked to probe for others.
+    /// Keeps live members from slowing down when many others crash at once. A failed probe costs no local health if
+    /// most indirect probes return a nack, and costs less if other members also suspect the target. Suspects are not
+    /// chosen for indirect probes.
     pub fair_health: bool,
     /// A few of the members that learn of a suspicion probe the suspect immediately. So a crash is confirmed sooner,
     /// and a live suspect learns of the suspicion sooner and refutes it.
     pub second_opinion: bool,
-    /// Time in which this process was stalled counts neither for probes nor for suspicions.
+    /// Time in which this process was stalled does not count towards probe or suspicion timeouts.
     pub stall_aware: bool,
-    /// A member that receives no datagrams assumes a local fault. For a limited time it accuses nobody,
-    /// and its suspicions are paused.
+    /// A member that receives no datagrams assumes a local fault. For a limited time it raises no suspicions, and its
+    /// suspicion timers are paused.
     pub silence_aware: bool,
 }
 

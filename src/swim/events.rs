@@ -11,7 +11,7 @@ use super::identity::{Incarnation, Status};
 /// An event or a command that the driver passes to the membership state machine.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// A datagram arrived. Hand in all waiting datagrams before [`Input::Timeout`].
+    /// A datagram arrived. Deliver all pending datagrams before [`Input::Timeout`].
     Datagram {
         /// The datagram's source address, which is not authenticated.
         from: SocketAddr,
@@ -43,7 +43,7 @@ pub enum Output<'a> {
     },
     /// Another member's state changed.
     Event(Event),
-    /// This member is retrying its join through the seeds. If the seeds are host names, resolve them anew and hand in
+    /// This member is retrying its join through the seeds. If the seeds are host names, resolve them again and pass in
     /// the addresses with [`Input::Join`].
     ResolveSeeds,
     /// This member has left the cluster, and its socket can be closed.
@@ -108,7 +108,7 @@ pub enum Event {
     },
 }
 
-/// What this member knows of one member of the cluster.
+/// A cluster member's entry in the local member table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberView<'a> {
     /// The member's name, unique in the cluster.
@@ -144,11 +144,11 @@ pub struct SwimStats {
     pub suspicions: u64,
     /// Confirmations of an existing suspicion by a further accuser.
     pub confirmations: u64,
-    /// Times that this member raised its incarnation to refute news about itself.
+    /// Times that this member raised its incarnation to refute a claim about itself.
     pub refutations: u64,
     /// Times that a datagram from a suspect restarted its suspicion timer.
     pub vetoes: u64,
-    /// Times that outdated news was answered by gossiping a member's current state.
+    /// Times that an outdated update was answered by gossiping a member's current state.
     pub reassertions: u64,
     /// Times that this member marked another as dead, on its own timer or through gossip.
     pub deaths: u64,

@@ -1,4 +1,4 @@
-//! A member's id, incarnation and status, and its slot in the table of members.
+//! A member's id, incarnation and status, and its index in the member table.
 //!
 //! Control core, pure.
 
@@ -23,8 +23,8 @@ impl Incarnation {
         Self { boot_count: (packed >> 32) as u32, refutation: packed as u32 }
     }
 
-    /// Returns the next incarnation within the same start. The counter stays
-    /// at its maximum, because wrapping would make the incarnation the lowest.
+    /// Returns the next incarnation with the same `boot_count`. The counter saturates, because a wrapped incarnation
+    /// would compare as older.
     pub(super) fn refuted(self) -> Self {
         Self { refutation: self.refutation.saturating_add(1), ..self }
     }
@@ -76,12 +76,12 @@ impl Id {
     }
 }
 
-/// Index of a member in the table of members. After a member is forgotten, another one can get its slot.
+/// Index into the member table. An index can be reused after its member is removed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Slot(pub u32);
 
 impl Slot {
-    /// The slot of this member itself.
+    /// The local member's index in the member table.
     pub(super) const SELF: Self = Self(0);
 
     pub(super) fn index(self) -> usize {

@@ -17,10 +17,10 @@ const CLUSTER_BYTES_MAX: usize = 255;
 /// Length of a datagram's tag in bytes: half of what HMAC-SHA256 yields, as RFC 2104 allows.
 pub(super) const TAG_BYTES: usize = 16;
 
-/// The keys of a cluster. Datagrams under any of them are accepted, and new ones are sealed with the key in use.
+/// The gossip keys of a cluster. Incoming datagrams may use any key; outgoing datagrams use the primary key.
 pub struct Keyring {
     cluster: Box<[u8]>,
-    /// The installed keys. The first one is in use.
+    /// The installed keys. The first is the primary key, used for sending.
     keys: Vec<Key>,
 }
 
@@ -57,7 +57,7 @@ pub enum KeyError {
 }
 
 impl Keyring {
-    /// Creates a keyring with one key, which is in use.
+    /// Creates a keyring with one key, which becomes the primary (sending) key.
     pub fn new(cluster: &str, id: u8, secret: &[u8]) -> Result<Self, KeyError> {
         if cluster.len() > CLUSTER_BYTES_MAX {
             return Err(KeyError::Cluster(cluster.len()));
@@ -67,7 +67,7 @@ impl Keyring {
         Ok(ring)
     }
 
-    /// Installs another key: datagrams under it are accepted from now on.
+    /// Installs another key, which is accepted on incoming datagrams from now on.
     pub fn install(&mut self, id: u8, secret: &[u8]) -> Result<(), KeyError> {
         if secret.len() < SECRET_BYTES_MIN {
             return Err(KeyError::TooShort(secret.len()));
@@ -119,7 +119,8 @@ impl Keyring {
         self.keys.iter().position(|key| key.id == id)
     }
 
-    /// Returns the tag for `datagram` (header and body) when it is sent to boot `to_boot` of the member `to`.
+    /// Returns the authentication tag of `datagram` (header and body), bound to the receiver's member id `to` and to
+    /// `to_boot`, the id of the receiver's process start.
     pub(super) fn tag(&self, to: u64, to_boot: u64, datagram: &[u8]) -> [u8; TAG_BYTES] {
         let full = self.mac(0, to, to_boot, datagram).finalize().into_bytes();
         let mut tag = [0; TAG_BYTES];

@@ -31,16 +31,17 @@ pub(super) struct Member {
     pub relays: RelayAllowance,
 }
 
-/// The exchange of datagrams between this process and one boot (process start) of a peer.
+/// The state of the datagram exchange with one run of a peer's process.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether the peer has sent a datagram, which shows that it knows this member. Before that, datagrams to it are
-    /// padded to the length of a challenge, because the reply may be a challenge.
+    /// Whether a datagram was received from the peer, which shows that the peer knows this member. Until then, the peer
+    /// may reply with a challenge, so outgoing datagrams are padded to a challenge's length.
     pub heard: bool,
-    /// Whether this boot was forgotten before, and so has to prove that its datagrams are not replays.
+    /// Whether this peer process was once removed from the member table, and so must prove that its
+    /// datagrams are not replays.
     pub doubted: bool,
 }
 
@@ -52,7 +53,7 @@ pub(super) struct RelayAllowance {
 }
 
 impl Member {
-    /// Returns a hash of the member's id and incarnation. The hashes of a table are sums of its members' digests.
+    /// Returns a hash of the member's id and incarnation. These digests are summed to hash the member table.
     pub(super) fn digest(&self) -> u64 {
         mix(self.id.0 ^ mix(self.incarnation.packed()))
     }

@@ -24,13 +24,13 @@ pub(super) struct Members {
     order: Vec<Slot>,
     /// Index in `order` of the next member to probe.
     next: usize,
-    /// Hashes of the live members in each bucket: the sums of their digests.
+    /// For each anti-entropy bucket, the sum of its live members' digests.
     hashes: [u32; BUCKETS],
     /// Members that died or left, the earliest first. An entry is stale if its member is live again or was forgotten.
     tombstones: VecDeque<(Instant, Slot, Id)>,
     /// Number of members that are dead or have left.
     gone: usize,
-    /// Boots (random ids of process starts) of forgotten members, the oldest first.
+    /// The boot ids (random, one per process start) of members removed from the table, oldest first.
     retired: VecDeque<u64>,
 }
 
@@ -65,7 +65,7 @@ impl Members {
         self.slots[slot.index()].as_mut().expect("slots of members that are no more are not kept")
     }
 
-    /// Whether the slot still belongs to the member with this id.
+    /// Whether the table index `slot` still belongs to member `id`.
     pub(super) fn same(&self, slot: Slot, id: Id) -> bool {
         self.slots.get(slot.index()).and_then(Option::as_ref).is_some_and(|member| member.id == id)
     }
@@ -199,7 +199,7 @@ impl Members {
         self.retired.contains(&boot)
     }
 
-    /// Forgets all members that died or left before the time `before`, and calls `forgotten` with the slot of each.
+    /// Removes the members that died or left earlier than `before`, and calls `forgotten` with each table index.
     pub(super) fn forget_before(&mut self, before: Instant, mut forgotten: impl FnMut(Slot)) {
         while let Some((since, slot, id)) = self.tombstones.front().copied() {
             if since >= before {

@@ -59,9 +59,9 @@
 //! [`Membership::poll_timeout`] returns. Before each timeout it has to hand in every waiting datagram, so
 //! that a process that was stalled learns what happened during the stall before it judges other members.
 //!
-//! A datagram that is not authentic, or was received before, changes nothing. The reply to an address
-//! that has not proven itself by echoing a challenge is never larger than the datagram that it
-//! answers. What this module finds out is only a hint: decisions are based on the committed metadata.
+//! A datagram that is not authentic, or was received before, changes nothing. The reply to an address that has not
+//! proven itself by echoing a challenge is never larger than the datagram that it answers. This module's results are
+//! only hints: decisions are based on the committed metadata.
 
 mod auth;
 mod config;
@@ -109,6 +109,6 @@ const SEEDS_MAX: usize = 16;
 const GREETED_MAX: usize = 256;
 /// Maximum number of datagrams that wait to be drained. Further ones are dropped, as a network may do.
 const OUTBOX_DATAGRAMS_MAX: usize = 8192;
-/// Maximum number of forgotten members whose boots (random ids of process starts) are remembered.
-/// Such a boot has to prove again that it is live, because its datagrams may be replays.
+/// Maximum number of removed members whose boot ids (random, one per process start) are remembered. A sender with such
+/// an id must pass a new challenge, because its datagrams may be replays.
 const RETIRED_MAX: usize = 1024;

@@ -11,9 +11,9 @@ use super::identity::Slot;
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     heap: Vec<Entry>,
-    /// For each member's slot, the index of the member's entry in `heap`, or [`NOWHERE`] if it has none.
+    /// Maps a member's table index to its position in `heap`, or to [`NOWHERE`] if no update is queued for it.
     places: Vec<u32>,
-    /// How many entries were queued so far. Each new entry gets this number, so a higher one marks a newer entry.
+    /// Number of entries queued so far. Each new entry is stamped with this count, so newer entries have higher values.
     age: u64,
 }
 
@@ -46,7 +46,7 @@ impl Queue {
         self.places.get(slot.index()).is_some_and(|place| *place != NOWHERE)
     }
 
-    /// Queues an update about the member in `slot`, replacing any older update about it.
+    /// Queues an update about the member at table index `slot`, replacing any older update about it.
     pub(super) fn put(&mut self, slot: Slot) {
         self.remove(slot);
         self.age += 1;

@@ -58,12 +58,12 @@ impl Suspicion {
         self.count > limits.confirmations as usize
     }
 
-    /// Whether the member `accuser` is among those that hold this suspicion.
+    /// Whether `accuser` raised or confirmed this suspicion.
     pub(super) fn is_by(&self, accuser: Id) -> bool {
         self.accusers[..self.count].contains(&accuser)
     }
 
-    /// Whether any member other than `own` holds this suspicion.
+    /// Whether any member other than `own` raised or confirmed this suspicion.
     pub(super) fn is_shared(&self, own: Id) -> bool {
         self.accusers[..self.count].iter().any(|accuser| *accuser != own && *accuser != Id::NOBODY)
     }
@@ -79,7 +79,7 @@ impl Suspicion {
         true
     }
 
-    /// Postpones the deadline by the length of a stall or a silence, because that time does not count.
+    /// Extends the deadline by the length of a process stall or of a period without incoming datagrams.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.started = self.started + by;
         self.deadline = self.deadline + by;

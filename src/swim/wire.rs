@@ -31,16 +31,16 @@ use super::auth::FRAME_BYTES;
 use super::identity::{Id, Incarnation, Status};
 use super::{METADATA_BYTES_MAX, NAME_BYTES_MAX};
 
-/// Number of buckets into which two tables of members are divided to compare them.
+/// Number of hash buckets into which anti-entropy divides the member table.
 pub(super) const BUCKETS: usize = 64;
-/// Length of a ping without news, in bytes, including header and tag.
+/// Length of a ping without piggybacked updates, in bytes, including header and tag.
 pub(super) const PING_BYTES: usize = FRAME_BYTES + 9;
 /// Maximum length of a member's record without its name and metadata, in bytes.
 pub(super) const ALIVE_FIXED_BYTES: usize = 1 + 1 + 8 + 8 + 19 + 2;
 /// Length of a challenge in bytes, including header and tag. Shorter datagrams get no challenge, so that a reply is
 /// never larger than the datagram that caused it.
 pub(super) const CHALLENGE_BYTES: usize = FRAME_BYTES + 17;
-/// Length of a join in bytes, including header and tag, and also of the challenge that answers it.
+/// Length in bytes of a join request, including header and tag. The challenge sent in response has the same length.
 pub(super) const JOIN_BYTES: usize = FRAME_BYTES + 33;
 pub(super) const PAGE_FIXED_BYTES: usize = FRAME_BYTES + 11;
 pub(super) const PAGE_ENTRY_BYTES: usize = 16;
@@ -105,8 +105,7 @@ pub(super) enum News<'a> {
     Left { id: Id, incarnation: Incarnation },
 }
 
-/// Everything that a member announces about itself, and the member's
-/// status in the table of the sender: alive, suspect or left.
+/// A member's self-announced data, and its status in the sender's member table: alive, suspect or left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     pub name: &'a str,
@@ -117,7 +116,7 @@ pub(super) struct Record<'a> {
     pub status: Status,
 }
 
-/// Reads the body of a datagram. After the message, it is an iterator over the news.
+/// Reads the body of a datagram. After the message, it iterates over the membership updates.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a>(&'a [u8]);
 
@@ -210,7 +209,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Reads the message at the beginning of a body. Returns it with an iterator over the news that follows.
+/// Reads the message at the beginning of a body. Returns it with an iterator over the membership updates that follow.
 pub(super) fn read(body: &[u8]) -> Result<(Message<'_>, Reader<'_>), Malformed> {
     let mut reader = Reader(body);
     let message = reader.message()?;

@@ -21,7 +21,7 @@ use crate::config::memory_limit;
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::signals::StopSignals;
 
-/// Delay before a killed or stopped node is started again. Meanwhile one can watch the others work without it.
+/// Delay before a killed or stopped node is restarted, so that the user can watch the cluster run without it.
 const START_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// The port offset between consecutive nodes.
 const PORT_STEP: u16 = 10;
@@ -54,7 +54,7 @@ impl DevClusterArgs {
         Ports { clients, peers: clients + 1, admin: clients + 2 }
     }
 
-    /// Returns the arguments of one node. The user's settings come last, so that they win.
+    /// Returns the arguments of one node. The user's settings come last, so that they take precedence.
     fn arguments(&self, node: u16, secret: &Path) -> Vec<String> {
         let local = |port: u16| format!("127.0.0.1:{port}");
         let Ports { clients, peers, admin } = self.ports(node);

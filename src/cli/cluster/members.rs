@@ -91,7 +91,7 @@ struct Members {
     members: Vec<Member>,
     keys: Vec<Key>,
     local_health: u32,
-    /// Why the node has no members to show. `None` if it has some.
+    /// The reason why the member list is empty; `None` if it is not empty.
     waits_for: Option<String>,
 }
 

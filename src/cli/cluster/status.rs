@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use crate::cli::topic::table::{Align, Table, printable};
 
-/// The table calls a member silent if it has not answered the leader for this many ms.
+/// A member is shown as silent after this many ms without a response to the leader.
 const SILENT_MS: u64 = 3_000;
 
 /// The response fields to display. Other fields are ignored, for compatibility with other node versions.
@@ -20,7 +20,7 @@ pub(super) struct Status {
     topics: u64,
     partitions: u64,
     ready: bool,
-    /// What the node waits for, while it is in no cluster.
+    /// The reason why the node has not formed or joined a cluster yet.
     forming: Option<String>,
     nodes: Vec<Node>,
     members: Vec<Member>,
@@ -44,7 +44,7 @@ struct Member {
     id: u32,
     address: String,
     votes: bool,
-    /// How many entries of the metadata log the member still lacks. Only the leader knows this and `silent_ms`.
+    /// The member's lag in metadata log entries. Only the leader reports `behind` and `silent_ms`.
     behind: Option<u64>,
     silent_ms: Option<u64>,
 }

@@ -32,7 +32,7 @@ use crate::kafka::messages::groups::{
 use crate::kafka::messages::metadata::MetadataResponse;
 use crate::kafka::messages::offsets::ListOffsetsRequest;
 
-/// A partition of a topic.
+/// `(topic name, partition index)`.
 type Partition = (String, i32);
 /// The error codes returned while a group's coordinator is loading, is unavailable or has moved.
 const NOT_READY: [i16; 3] = [14, 15, 16];
@@ -164,7 +164,7 @@ fn committed(client: &mut Client<TcpStream>, group: &str) -> Result<BTreeMap<Par
     Ok(partitions.filter(|(_, offset)| *offset >= 0).collect())
 }
 
-/// A group as one of the two protocols describes it.
+/// A group's description, from either the classic or the consumer protocol.
 #[derive(Debug, Default)]
 struct Description {
     name: String,

@@ -1,4 +1,4 @@
-//! Inspects an adopted segment, which is a journal file under a second name, together with its layout.
+//! Inspects an adopted segment (a journal file that also serves as a segment, under a second name) and its layout.
 
 use std::path::Path;
 

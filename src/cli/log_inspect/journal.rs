@@ -1,6 +1,5 @@
-//! Inspects the journal files of one folder as a starting node would find them, by running
-//! the journal's own recovery over them. The reads that recovery requests are carried out,
-//! and its syncs are only reported as done. Recovery is abandoned before it would write.
+//! Inspects one folder's journal files with a dry run of startup recovery. Reads are carried out, syncs are
+//! acknowledged without being performed, and the run stops before the first write.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,7 +43,7 @@ impl Counts {
     }
 }
 
-/// Inspects a journal. `paths` are either all of its files or some consecutive ones.
+/// Inspects a journal. `paths` lists all of its files, or a consecutive range of them.
 pub fn inspect(paths: &[PathBuf], report: &mut Report<'_>, known: &mut Known) -> Result<(), Failure> {
     let mut files = BTreeMap::new();
     for path in paths {

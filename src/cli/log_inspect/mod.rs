@@ -49,7 +49,7 @@ struct Known {
     promised: BTreeMap<SegmentName, Option<u64>>,
     /// `(journal resume point, journal id, writer's incarnation)` from each folder's checkpoint.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
-    /// For each partition, the last journal entry that its segments contain according to the checkpoint.
+    /// For each partition, the last journal entry that the checkpoint records as written to segments.
     moved: BTreeMap<PartitionId, Lsn>,
     /// Partitions that were truncated or deleted after their checkpoint.
     /// Their segments may be shorter than the checkpoint says.
@@ -70,7 +70,7 @@ enum Kind {
     Segment,
     Index,
     Checkpoint,
-    /// An adopted segment. Its index is inspected with it.
+    /// A journal file that also serves as a segment. Its index is inspected with it.
     Adopted(SegmentName),
 }
 

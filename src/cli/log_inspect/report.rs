@@ -9,12 +9,12 @@ use serde_json::{Map, Value, json};
 
 use crate::error::{ExitStatus, Failure};
 
-/// How bad a finding is.
+/// The severity of a problem or observation that the inspection reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Severity {
     /// Required data is missing or invalid.
     Damaged,
-    /// An incomplete tail after the guaranteed part, as left by a crash. The node truncates or rebuilds it at startup.
+    /// An incomplete tail after the durable part, as left by a crash. The node truncates or rebuilds it at startup.
     Torn,
     /// A fact that is worth knowing but is not a problem.
     Noted,

@@ -163,7 +163,7 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Calls `on_frame` for every good frame, and adds everything that is wrong to `findings`.
+    /// Calls `on_frame` for every valid frame, and adds every problem to `findings`.
     fn scan(
         &self,
         findings: &mut Findings,

@@ -129,8 +129,8 @@ fn request(args: &DeleteRecordsArgs, partitions: &[(String, i32)]) -> DeleteReco
     DeleteRecordsRequest { topics, timeout_ms: args.node.timeout_ms() }
 }
 
-/// Adds the results of one leader to `outcome` and removes them from `asked`.
-/// Partitions whose log ends before the offset are added to `beyond` instead.
+/// Adds one leader's results to `outcome`, and removes those partitions from the pending set `asked`. Partitions whose
+/// log ends before the requested offset go to `beyond` instead of `outcome`.
 fn show(
     answer: &DeleteRecordsResponse,
     asked: &mut BTreeMap<(String, i32), i32>,

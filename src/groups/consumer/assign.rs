@@ -9,7 +9,7 @@ use highwater_shards::ids::TopicId;
 
 use highwater_metadata::groups::consumer::{Assignor, Partitions};
 
-/// A member, as the assignors see it.
+/// One member's input to the assignors.
 #[derive(Clone, Debug, Default)]
 pub struct Candidate<'a> {
     pub id: &'a str,

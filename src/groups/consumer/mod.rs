@@ -1,4 +1,5 @@
-//! One group of the consumer protocol (KIP-848): the coordinator assigns, and each member follows at its own pace.
+//! One group of the consumer protocol (KIP-848): the coordinator assigns partitions, and members
+//! reconcile independently.
 //!
 //! Pure. Members only send heartbeats. A change of the members, their subscriptions or the topics' partitions bumps the
 //! group epoch, and the next heartbeat from any member computes the new target assignment. Each member reconciles
@@ -41,12 +42,12 @@ const PARTITION_BYTES: usize = 20;
 #[derive(Debug, Default)]
 pub struct Group {
     epoch: i32,
-    /// The epoch for which the members' targets were computed: at most `epoch`.
+    /// The group epoch for which the target assignment was computed; at most `epoch`.
     target_epoch: i32,
     /// When the group became empty, in ms since the Unix epoch.
     since_ms: i64,
     members: BTreeMap<String, Member>,
-    /// The present member id of each static member, by instance id.
+    /// The current member id of each static member, by instance id.
     statics: BTreeMap<String, String>,
     holders: Holders,
     topics: Topics,
@@ -162,14 +163,14 @@ impl Group {
         group
     }
 
-    /// Returns an empty group, which replaces whatever the metadata log holds under its name.
+    /// Returns an empty group, which overwrites any state stored under the same group id in the metadata log.
     pub fn new() -> Self {
         let mut group = Self::default();
         group.unsaved.is_whole = true;
         group
     }
 
-    /// Returns the state of the group as the metadata log will hold it.
+    /// Returns the group's persistent state, in the form stored in the metadata log.
     pub fn to_kept(&self) -> ConsumerGroup {
         let members = self.members.iter().map(|(id, member)| (id.clone(), member.kept.clone())).collect();
         let Self { epoch, target_epoch, since_ms, .. } = *self;
@@ -528,7 +529,7 @@ impl Group {
         }
     }
 
-    /// Gives every member its full session and rebalance timeouts again.
+    /// Restarts every member's session and rebalance timeouts.
     pub fn restart_deadlines(&mut self, now: Instant) {
         for member in self.members.values_mut() {
             member.expires = member.expires.max(now + session(&member.kept));

@@ -12,7 +12,7 @@ use regex::bytes::{Regex, RegexBuilder};
 use highwater_metadata::groups::consumer::ConsumerMember;
 use highwater_metadata::image::Image;
 
-/// Interval at which patterns are compared with the names of new topics.
+/// Interval at which regex subscriptions are matched against new topics.
 const PATTERNS_EVERY: Duration = Duration::from_secs(10);
 /// Maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 1024 * 1024;
@@ -40,7 +40,7 @@ pub struct Topics {
     /// The metadata revision from which `all` was computed.
     revision: Revision,
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
-    /// When the patterns may be compared with new topics again.
+    /// The earliest time at which regex subscriptions are matched against new topics again.
     patterns_due: Instant,
 }
 
@@ -50,7 +50,7 @@ impl Topics {
         self.revision != image.revision
     }
 
-    /// Looks the subscriptions up again. Returns whether anything has changed.
+    /// Resolves the subscriptions against the current metadata. Returns whether the result changed.
     pub fn look_up<'a>(
         &mut self,
         now: Instant,

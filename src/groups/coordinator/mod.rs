@@ -55,11 +55,11 @@ pub struct GroupStats {
     pub members: u64,
     /// Number of committed offsets of all groups.
     pub offsets: u64,
-    /// Generations that began since the start.
+    /// Number of group generations begun since startup.
     pub rebalances: u64,
-    /// Members whose session ran out.
+    /// Number of members whose session expired.
     pub expired: u64,
-    /// Offsets that were committed since the start.
+    /// Number of offsets committed since startup.
     pub commits: u64,
     /// Commits that could not be stored.
     pub commits_failed: u64,
@@ -97,12 +97,13 @@ enum Waiter {
 struct Fetch {
     ask: AskId,
     index: PartitionIndex,
-    /// The value of [`Slot::ended`] at which the request can be answered.
+    /// The response is sent once the offsets partition's count of completed commits
+    /// ([`Slot::ended`]) reaches this value.
     after: u64,
     fetch: FetchOffsets,
 }
 
-/// The group coordinator for the slots (partitions of the offsets topic) that this node leads.
+/// The group coordinator for the partitions of the offsets topic ("slots") that this node leads.
 #[derive(Debug)]
 pub struct Coordinator {
     node: NodeId,
@@ -113,11 +114,11 @@ pub struct Coordinator {
     now: Instant,
     wall_ms: i64,
     slots: BTreeMap<PartitionIndex, Slot<Waiter>>,
-    /// The slots that have an operation for their shard, now or after a pause.
+    /// The partitions of the offsets topic that have a shard operation to submit, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
-    /// The latest metadata, or an empty image while this node takes no part in the cluster.
+    /// The latest cluster metadata; empty while this node takes no part in the cluster.
     image: Image,
-    /// The number of slots of the cluster.
+    /// The partition count of the offsets topic.
     slot_count: usize,
     groups: BTreeMap<String, Known>,
     names: BTreeMap<u64, String>,
@@ -164,7 +165,7 @@ impl Coordinator {
         }
     }
 
-    /// Sets the present time, which must be done before any other call. `wall_ms` is the wall clock.
+    /// Sets the current time; call this before any other method. `wall_ms` is the wall-clock time.
     pub fn set_time(&mut self, now: Instant, wall_ms: i64) {
         (self.now, self.wall_ms) = (now, wall_ms);
     }
@@ -193,7 +194,8 @@ impl Coordinator {
         })
     }
 
-    /// Starts loading the slots that this node now leads, and drops those that it no longer leads.
+    /// Applies new metadata: starts loading the offsets-topic partitions that this node now leads, and unloads those
+    /// that it no longer leads.
     pub fn on_image(&mut self, draw: &mut dyn Draw, image: &Image) {
         let mut led = BTreeMap::new();
         if let Some(topic) = image.offsets_topic() {
@@ -328,7 +330,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles a request. Its reply may come later. `leads` is false while this node's leadership lease is over.
+    /// Handles a request. Its reply may come later. `leads` is false while this node's leadership lease is expired.
     pub fn handle(&mut self, draw: &mut dyn Draw, ask: AskId, request: GroupRequest, leads: bool) {
         // Only commits and their administration may be about a group without a name, as in Kafka.
         let check = |this: &Self, group: &str| {
@@ -431,7 +433,7 @@ impl Coordinator {
         self.replies.push((ask, reply));
     }
 
-    /// Checks whether a Join may reach its group, and creates the group for its first member.
+    /// Validates a JoinGroup request, and creates the group if this is its first member.
     fn may_join(&mut self, join: &Join) -> Result<(), GroupError> {
         if join.protocols.len() > PROTOCOLS_MAX {
             return Err(GroupError::InconsistentProtocol);
@@ -447,7 +449,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Checks whether a heartbeat may reach its group, and creates the group for its first member.
+    /// Validates a ConsumerGroupHeartbeat request, and creates the group if this is its first member.
     fn may_beat(&mut self, beat: &ConsumerHeartbeat) -> Result<(), GroupError> {
         if beat.pattern.as_ref().is_some_and(|pattern| !is_pattern(pattern)) {
             return Err(GroupError::InvalidPattern);
@@ -503,8 +505,8 @@ impl Coordinator {
         self.commit(&group, changes, Waiter::Commit(ask, self.now));
     }
 
-    /// Answers the OffsetFetch requests whose preceding commits have completed. If this node no longer leads the slot,
-    /// answers all of the slot's pending OffsetFetch requests.
+    /// Answers the OffsetFetch requests whose preceding commits have completed. If this node no longer leads partition
+    /// `index` of the offsets topic, answers all OffsetFetch requests pending on that partition.
     fn answer_fetches(&mut self, index: PartitionIndex) {
         let state = self.slots.get(&index).map(|slot| (slot.ended, slot.is_ready()));
         let is_due = |f: &Fetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
@@ -607,7 +609,8 @@ impl Coordinator {
         self.answer_fetches(index);
     }
 
-    /// Restores a slot's groups once its offsets are loaded. Members keep their assignments; session timeouts restart.
+    /// Restores the groups of an offsets-topic partition once it is loaded. Members keep their assignments;
+    /// session timeouts restart.
     fn take_over(&mut self, index: PartitionIndex) {
         let stored: Vec<(String, StoredGroup)> = self
             .image
@@ -645,7 +648,7 @@ impl Coordinator {
         self.add_group(name, group, offsets);
     }
 
-    /// Returns the next operation for a shard, with its number.
+    /// Returns the next shard operation as `(operation number, partition, operation)`.
     pub fn poll_op(&mut self) -> Option<(u64, PartitionId, Op)> {
         let number = (self.last_op + 1) * SLOT_NUMBERS;
         let (index, partition, op) = self.active.iter().find_map(|index| {
@@ -759,5 +762,5 @@ impl Coordinator {
     }
 }
 
-/// An operation number is a multiple of this constant plus the slot's index.
+/// A shard operation's number is `sequence * SLOT_NUMBERS + partition index in the offsets topic`.
 const SLOT_NUMBERS: u64 = 1 << 20;

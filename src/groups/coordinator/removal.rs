@@ -36,7 +36,7 @@ impl Coordinator {
         self.slots.get(&slot_of(group, self.slot_count)).into_iter().flat_map(move |slot| slot.pending(group))
     }
 
-    /// Appends records that remove offsets of a group.
+    /// Appends tombstones for a group's offsets in `partitions`.
     fn remove_offsets(&mut self, group: &str, mut partitions: Vec<(String, i32)>, waiter: Waiter) {
         partitions.sort_unstable();
         partitions.dedup();

@@ -10,7 +10,7 @@ impl Coordinator {
     /// Sets the expiry of this node's leadership lease; `None` means no limit. Call it after [`Self::set_time`].
     ///
     /// A node without a lease refuses heartbeats and may be deposed, so its timers do not fire. When it gets a lease
-    /// again, the deadlines of all members restart, as after a takeover.
+    /// again, the deadlines of all members restart, as after a coordinator failover.
     pub fn set_lease(&mut self, until: Option<Instant>) {
         let had_lease = self.has_lease();
         self.lease_until = until;
@@ -24,7 +24,7 @@ impl Coordinator {
         self.lease_until.is_none_or(|until| until > self.now)
     }
 
-    /// Handles a classic heartbeat for a group of a slot that this node leads.
+    /// Handles a classic-protocol heartbeat for a group that this node coordinates.
     pub(super) fn heartbeat(&mut self, caller: &Caller) -> Result<(), GroupError> {
         // Sessions start when the first load ends. They keep running while a slot catches up after a failed append.
         if !self.slots[&slot_of(&caller.group, self.slot_count)].was_read() {

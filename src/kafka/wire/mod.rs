@@ -15,7 +15,7 @@ pub use types::{Nullable, Uuid, Wire};
 
 /// Maximum number of array elements in one request, including those in nested arrays.
 pub const ELEMENTS_MAX: usize = 1 << 18;
-/// How often a request about groups may name the same group or partition.
+/// Maximum number of times that a group request may list the same group or partition.
 const REPEATS_MAX: usize = 16;
 
 /// Maximum number of tagged fields in one structure. No schema defines more than four.
@@ -195,7 +195,7 @@ impl<'a> Reader<'a> {
         self.bounded(declared, element_min)
     }
 
-    /// Fails if the request has one of `names` more than [`REPEATS_MAX`] times.
+    /// Fails if any name occurs in `names` more than [`REPEATS_MAX`] times.
     pub(crate) fn check_repeats<T: Ord>(&self, names: impl Iterator<Item = T>) -> Result<()> {
         let mut names: Vec<T> = names.collect();
         names.sort_unstable();

@@ -20,10 +20,10 @@ pub const OPEN_LEN: usize = CODE_LEN + TAG_LEN;
 const CODE_LEN: usize = 4;
 const WELCOME: u8 = 0;
 
-/// What one end of a handshake already knows about the other.
+/// The peer's expected identity, against which the handshake is checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Known {
-    /// The node's disk according to the cluster's metadata.
+    /// The node's disk id according to the cluster's metadata.
     pub disk: Option<DiskId>,
     /// The node's incarnation according to the cluster's metadata.
     pub registered: Option<Incarnation>,
@@ -72,17 +72,17 @@ pub enum Refusal {
     OtherCluster = 1,
     /// The acceptor is not the node that the dialer meant to reach.
     WrongNode = 2,
-    /// One node's disk differs from the disk that the other node has on record for it.
+    /// One node's disk id differs from the id that the other node has recorded for it.
     OtherDisk = 3,
     /// The two nodes have the same node id but different disks.
     SameNodeId = 4,
     /// The acceptor has reached a limit on inbound connections or waiting streams.
     TooManyConnections = 5,
-    /// The connection is for a stream, and the metadata of one end lacks the current incarnation of the other.
+    /// A shard-to-shard stream was requested, but one node's metadata lacks the other node's current incarnation.
     NotRegistered = 6,
     /// The connection is for a stream to a shard that the acceptor does not have.
     NoSuchShard = 7,
-    /// The other end has a reason that only newer versions know.
+    /// The peer sent a reason code that only newer versions define.
     Unknown = 255,
 }
 
@@ -147,8 +147,7 @@ impl Judged {
         Ok(())
     }
 
-    /// Returns a text that tells an operator why the connection was
-    /// refused and what to do about it. `None` if it was accepted.
+    /// Returns an operator message with the cause of the refusal and its remedy; `None` if the connection was accepted.
     pub fn why(&self) -> Option<String> {
         let (me, node, disk) = (self.me.node, self.peer.node, self.peer.disk);
         let cluster = |of: &PeerIdentity| of.cluster.map_or("none".to_owned(), |id| id.to_string());
@@ -271,8 +270,8 @@ impl Dialer {
         Ok(self.proof)
     }
 
-    /// Handles the acceptor's verdict. Returns the outcome and the last message. This message has to
-    /// be sent in any case, because it tells the acceptor whether this end accepts the connection.
+    /// Handles the acceptor's decision, and returns the outcome and the final handshake message. Always send that
+    /// message: it reports whether the dialer accepts the connection.
     ///
     /// # Panics
     /// When [`Self::prove`] was not called before.
@@ -327,8 +326,8 @@ impl Acceptor {
         &self.mine
     }
 
-    /// Handles the dialer's proof. Returns the outcome and the verdict, which has to be sent in any
-    /// case. `obstacle` is a reason to refuse the connection that does not depend on who the dialer is.
+    /// Verifies the dialer's proof, and returns the outcome and the verdict message, which must always be sent.
+    /// `obstacle` is a reason for refusal that is independent of the dialer's identity.
     pub fn verdict(
         &self,
         secret: &Secret,

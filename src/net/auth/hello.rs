@@ -54,9 +54,9 @@ pub struct PeerIdentity {
 /// What a connection is for, as stated by its dialer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Purpose {
-    /// The connection carries calls of the dialer, in authenticated frames.
+    /// The connection carries the dialer's RPCs, in authenticated frames.
     Calls,
-    /// The connection belongs to two shards after the handshake, and all later bytes are theirs.
+    /// After the handshake, the connection is a raw byte stream between two shards.
     Stream {
         /// The dialer's shard.
         from: ShardId,

@@ -2,7 +2,7 @@
 //! after they are authenticated, and answers the calls that they carry.
 //!
 //! Runs on the control core's thread. An unauthenticated connection is cheap: a task of a few hundred bytes and no
-//! timer. When there are too many, the newest replaces the oldest. They take no room from authenticated connections.
+//! timer. When there are too many, the newest replaces the oldest. Authenticated connections have a separate limit.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -265,7 +265,7 @@ async fn answer(inner: Rc<Inner>, stream: TcpStream, id: u64, peer: Rc<PeerIdent
     inner.inbound.borrow_mut().remove_proven(id);
 }
 
-/// Counts the bytes of a received call as held by this node, until this value is dropped.
+/// A guard that counts a received request's bytes against this node's limit until it is dropped.
 struct Charge {
     bytes: usize,
     of: Rc<Cell<usize>>,
@@ -277,14 +277,14 @@ impl Drop for Charge {
     }
 }
 
-/// The answering end of a connection.
+/// The server end of a connection.
 struct Answerer {
     inner: Rc<Inner>,
     peer: Rc<PeerIdentity>,
     pipe: Rc<Pipe>,
     /// Number of pending calls in each class, indexed by [`Class`].
     open: Rc<[Cell<usize>; 3]>,
-    /// For the unfinished body in each class, the [`Charge`] that counts its bytes, indexed by [`Class`].
+    /// The memory accounting guard ([`Charge`]) of each partly received body, indexed by [`Class`].
     charges: [Option<Charge>; 3],
 }
 
@@ -345,7 +345,7 @@ impl Handler for Answerer {
     }
 }
 
-/// Sends the answer to a call, or the reason for its refusal.
+/// Sends the response to a call, or the reason for its refusal.
 fn put(pipe: &Pipe, class: Class, kind: u16, call: u64, answer: Result<Bytes, String>) {
     let refusal = |why: &str| {
         let end = (0..=why.len().min(REFUSAL_MAX)).rfind(|end| why.is_char_boundary(*end)).unwrap_or(0);

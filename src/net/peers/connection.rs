@@ -25,7 +25,7 @@ const TURN: usize = FRAME_MAX / 2;
 pub(super) struct Pipe {
     pub outbox: RefCell<Outbox>,
     pub bell: Notify,
-    /// Whether the outbox is full because the other end does not read the answers to its calls.
+    /// Whether the outbox is full because the peer is not reading its responses.
     pub overrun: Cell<bool>,
 }
 
@@ -44,7 +44,7 @@ pub(super) trait Handler {
     fn is_idle(&self) -> bool;
 }
 
-/// How one end detects that the other one is gone.
+/// Keepalive settings, with which one end detects a dead peer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Liveness {
     /// Silence after which this end sends a ping; `None` if it relies on the other end's pings.

@@ -12,7 +12,7 @@ use crate::auth::{
     Purpose, Secret, VERDICT_LEN,
 };
 
-/// What the dialer's end of a handshake needs: the secret, its own identity, and what it knows about other nodes.
+/// The dialer's inputs to a handshake: the cluster secret, the local identity, and the expected identities of peers.
 pub(super) struct Own<'a> {
     pub secret: &'a Secret,
     pub me: PeerIdentity,

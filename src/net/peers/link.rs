@@ -31,7 +31,7 @@ const GOOD: Duration = Duration::from_secs(1);
 pub(super) struct Link {
     pub pipe: Pipe,
     pub counters: Rc<PeerCounters>,
-    /// The disk of the connected peer, or `None` if there is no connection.
+    /// The disk id of the connected peer, or `None` if there is no connection.
     pub disk: Cell<Option<DiskId>>,
     limits: Limits,
     idle_max: Duration,
@@ -141,7 +141,7 @@ impl Link {
         }
     }
 
-    /// Runs the connection until it ends, and then fails all calls that have no answer.
+    /// Runs the connection until it ends, and then fails all pending calls.
     pub async fn run(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
@@ -158,7 +158,8 @@ impl Link {
         ended
     }
 
-    /// Handles a failed attempt to connect: all pending calls fail, and for a while all new calls fail without delay.
+    /// Handles a failed connection attempt: fails all pending calls, and starts a backoff in which
+    /// new calls fail at once.
     pub fn failed(&self, why: String, backoff: &Backoff, random: &mut Xoshiro256PlusPlus) {
         add(&self.counters.dial_failures, 1);
         self.fail_all(&why);
@@ -173,8 +174,8 @@ impl Link {
         state.away = Some((Instant::now() + pause, why));
     }
 
-    /// Handles the end of a connection. If the connection was short, new calls fail for a while,
-    /// because a peer that accepts connections and closes them would otherwise be dialed for each call.
+    /// Handles a closed connection. A short-lived connection starts a backoff in which new calls fail. Otherwise a peer
+    /// that accepts and then closes connections would be redialed for every call.
     pub fn ended(&self, lasted: Duration, why: &str, backoff: &Backoff, random: &mut Xoshiro256PlusPlus) {
         if lasted >= GOOD {
             self.state.borrow_mut().failures = 0;
@@ -202,7 +203,7 @@ impl Link {
     }
 }
 
-/// Cancels a call when this value is dropped, because nobody waits for the answer any more.
+/// A guard that cancels a call on drop, when the caller stops waiting for the response.
 struct GivenUp<'a> {
     link: &'a Link,
     class: Class,
@@ -228,7 +229,7 @@ impl Drop for Closed<'_> {
     }
 }
 
-/// The calling end of a connection.
+/// The client end of a connection.
 struct Caller<'a>(&'a Link);
 
 impl Handler for Caller<'_> {

@@ -69,9 +69,9 @@ pub struct Limits {
     pub inbound_per_address_max: usize,
     /// Maximum number of unauthenticated inbound connections. At the limit, a new connection evicts the oldest.
     pub unproven_max: usize,
-    /// Maximum number of unauthenticated connections from one IP address. Above it, a new one replaces the oldest.
+    /// Maximum number of unauthenticated connections from one IP address. At the limit, the oldest is evicted.
     pub unproven_per_address_max: usize,
-    /// Maximum number of calls of [`Peers::probe`] and [`Peers::call_endpoint`] that run at the same time.
+    /// Maximum number of concurrent [`Peers::probe`] and [`Peers::call_endpoint`] calls.
     pub one_off_max: usize,
 }
 
@@ -132,7 +132,7 @@ impl Default for Config {
     }
 }
 
-/// One of the two connections for calls to a peer. Each class of calls uses one of them.
+/// Selects one of the two RPC connections to a peer. A call's priority class determines its lane.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Lane {
     Fast,
@@ -159,7 +159,7 @@ struct Inner {
     secret: Secret,
     me: Cell<PeerIdentity>,
     addresses: RefCell<BTreeMap<NodeId, Endpoint>>,
-    /// The disk that each node has in the committed metadata.
+    /// Each node's disk id in the committed metadata.
     disks: RefCell<BTreeMap<NodeId, DiskId>>,
     links: RefCell<BTreeMap<(NodeId, Lane), Kept>>,
     inbound: RefCell<Inbound>,
@@ -257,8 +257,8 @@ impl Peers {
         self.inner.disks.borrow_mut().remove(&node);
     }
 
-    /// Makes this node a member of a cluster. All connections are closed and opened
-    /// again, so that every peer learns of it. Calls in flight fail as unreachable.
+    /// Sets this node's cluster id. All connections are reopened, so that every peer learns the id. Calls in flight
+    /// fail as unreachable.
     pub fn set_cluster(&self, cluster: ClusterId) {
         let me = self.inner.me.get();
         if me.cluster != Some(cluster) {

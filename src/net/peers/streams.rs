@@ -1,10 +1,10 @@
 //! Streams between shards. They are opened over the same port and with the same handshake as connections for calls, and
 //! are then handed to the shards as plain sockets.
 //!
-//! Runs on the control core's thread. Each end accepts a stream only if the committed metadata
-//! has the other node with its current incarnation. The shard gets the other node's registration
-//! epoch, which is also in the metadata. Once a shard has the stream, the control core keeps
-//! nothing of it. So if a node registers again, the shard has to close the stream itself.
+//! Runs on the control core's thread. Each end accepts a stream only if the committed metadata has the other node
+//! with its current incarnation. The shard gets the other node's registration epoch, which is also in the metadata.
+//! Once a shard has the stream, the control core keeps no state for it. So if a node registers again, the shard has
+//! to close the stream itself.
 //!
 //! Nothing that follows the handshake is lost. The handshake's messages have fixed
 //! sizes and are read from the plain socket to their last byte and no further. So
@@ -85,8 +85,8 @@ impl Peers {
         self.inner.streams.borrow_mut().registered = nodes.collect();
     }
 
-    /// Opens a stream from a shard of this node to a shard of another one,
-    /// within [`Config::stream_timeout`](super::Config::stream_timeout).
+    /// Opens a stream from a shard of this node to a shard of another node, within
+    /// [`Config::stream_timeout`](super::Config::stream_timeout).
     ///
     /// # Errors
     /// When the other node cannot be reached, refuses the stream, or is not registered in this node's metadata.
@@ -155,8 +155,7 @@ impl Inner {
         }
     }
 
-    /// Hands a stream from another node to its shard. If this has become
-    /// impossible since the stream was accepted, the stream is closed.
+    /// Hands an inbound stream to its shard, or closes the stream if the handover is no longer possible.
     pub(super) fn give_stream(&self, socket: TcpStream, from: IpAddr, judged: &Judged) {
         let Purpose::Stream { from: remote_shard, to: local_shard } = judged.purpose else {
             unreachable!("only streams are given away")

@@ -22,8 +22,7 @@ use crate::net::peers::Peers;
 use crate::net::{CallError, Class};
 use crate::raft::Raft;
 
-/// Time limit for resolving the name of a seed. One round of requests to all seeds may take longer than this limit
-/// and [`ASK_TIME_MAX`] together.
+/// Timeout for resolving a seed's host name. A round over all seeds may exceed this timeout plus [`ASK_TIME_MAX`].
 const RESOLVE_TIME_MAX: Duration = Duration::from_secs(2);
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a request to join, which may wait for an election.

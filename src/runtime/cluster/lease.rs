@@ -22,9 +22,9 @@ const ASKED_MAX: usize = 4;
 pub(super) struct Leases {
     /// Timeout of a lease request. A later response would grant an expired lease.
     answer_time_max: Duration,
-    /// Requests of this node.
+    /// Counts this node's in-flight lease requests.
     asked: Slots,
-    /// Requests of other nodes.
+    /// Lease requests from other nodes that await a response.
     calls: BTreeMap<LeaseId, Incoming>,
     last: u64,
 }

@@ -42,11 +42,11 @@ pub(super) struct Members {
     /// The minimum election timeout of the metadata log.
     patience: Duration,
     tell: mpsc::Sender<TaskResult>,
-    /// The members of the log as they were last passed to [`Peers`].
+    /// The Raft members that were last passed to [`Peers`].
     known: BTreeMap<NodeId, raft::Member>,
-    /// The term in which this node leads the log, and the time when it became the leader. `None` if it does not lead.
+    /// This node's term as Raft leader, and when its leadership began. `None` if it is not the leader.
     leading: Option<(u64, Clock)>,
-    /// Grows when this node gains or loses leadership, so that results of earlier steps are ignored.
+    /// Grows when this node gains or loses leadership, so that results of earlier membership changes are ignored.
     generation: u64,
     is_changing: bool,
     /// The term in which this node transferred its leadership.
@@ -161,8 +161,8 @@ impl Members {
         vec![self.heard(&view)]
     }
 
-    /// Handles a hint that the node `gone` died or left. If `gone` leads the log
-    /// and this node is a voter, this node tries to become the leader in its place.
+    /// Handles a gossip report that node `gone` died or left. If `gone` is the Raft leader and this node is a voter,
+    /// this node tries to become the leader.
     pub(super) fn on_gone(&self, raft: &Raft, gone: NodeId) {
         let status = raft.status();
         let heirs = status.voters.iter().filter(|node| **node != gone);
@@ -242,8 +242,8 @@ impl Members {
         }
     }
 
-    /// Lets the leader remove a node from the log's members. The
-    /// node must have been removed from the metadata image before.
+    /// Allows the leader to remove `node` from the Raft membership. The node must already be gone from
+    /// the cluster metadata.
     pub(super) fn leave(&mut self, node: NodeId) {
         if self.leading.is_some() {
             self.leaving.insert(node);
@@ -318,7 +318,7 @@ impl Members {
         });
     }
 
-    /// Removes a node first from the metadata image, which may refuse that, and then from the log's members.
+    /// Removes a node from the cluster metadata and, unless that is refused, from the Raft membership.
     fn remove(
         &mut self,
         raft: &Raft,
@@ -370,8 +370,9 @@ impl Members {
         vec![request(node, how, asked)]
     }
 
-    /// Lets a node come back with an empty disk. First the loss of the old disk is recorded in the metadata image; this
-    /// step may be refused. Then the node is removed from the log's members, so that it can join with its new disk.
+    /// Lets a node come back with an empty disk. First the loss of the old disk is recorded in the cluster
+    /// metadata; this step may be refused. Then the node is removed from the Raft membership, so that it can
+    /// join with its new disk.
     fn replace(
         &self,
         raft: &Raft,
@@ -419,7 +420,7 @@ impl Members {
         vec![request(node, NodeChange::ReplaceDisk, asked)]
     }
 
-    /// Transfers the leadership of the log to another node if this node leads. Call this when the node stops.
+    /// Transfers Raft leadership to another node if this node is the leader. Call this when the node stops.
     pub(super) fn hand_over(&self, raft: &Raft) {
         let status = raft.status();
         if status.leader != Some(status.node) {
@@ -447,7 +448,7 @@ impl Members {
 /// member that has just joined may not have answered yet, so one check is not enough.
 const SILENT_LOOKS: u32 = 8;
 
-/// Counts how often each member was found silent, so that the beginning and the end of a silence are logged once each.
+/// Counts the checks that found each member unresponsive, so that an outage and its end are each logged once.
 #[derive(Default)]
 struct Silences(BTreeMap<NodeId, u32>);
 
@@ -464,7 +465,7 @@ impl Silences {
         }
     }
 
-    /// Returns the members whose silence began (`true`) or ended (`false`) since the last check.
+    /// Returns the members that became unresponsive (`true`) or responsive again (`false`) since the last check.
     fn changes(&mut self, view: &View) -> Vec<(NodeId, bool)> {
         self.0.retain(|node, _| view.nodes.contains_key(node));
         let changed = view.nodes.iter().filter_map(|(id, node)| {
@@ -482,14 +483,15 @@ impl Silences {
     }
 }
 
-/// Returns how long a node that has not yet responded to this leader counts as silent. The minimum is `leading`, the
-/// age of this term. For the previous leader, whose last message was `led` ago, up to `patience` of silence before this
-/// term is added. The cap gives that node time to respond even after a long leaderless period.
+/// Returns the assumed time since last contact with a node that has not responded in this term. The base is
+/// `leading`, the age of the term. For the previous leader, `led` is the age of its last message, and its silence
+/// before this term is added. That addition is capped at `patience`, so that the node has time to respond after a
+/// long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }
 
-/// Waits for the result of a change of the metadata image.
+/// Waits for the result of a metadata change.
 async fn change_of(answered: oneshot::Receiver<Reply>) -> Result<(), Unchanged> {
     match answered.await {
         Ok(Reply::ChangeNode(Ok(()))) => Ok(()),
@@ -501,7 +503,7 @@ async fn change_of(answered: oneshot::Receiver<Reply>) -> Result<(), Unchanged> 
     }
 }
 
-/// Removes a node from the log's members. Retries while another change of the members is in progress.
+/// Removes a node from the Raft membership. Retries while another membership change is in progress.
 async fn take_out(raft: &Raft, node: NodeId) -> Result<(), Unchanged> {
     let mut tries = 0;
     loop {

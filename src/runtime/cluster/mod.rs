@@ -1,5 +1,5 @@
-//! The node's part in its cluster: its connections to peers, joining, the metadata log, and on the log's
-//! leader the management of the log's members. A standalone node uses the same code without peers.
+//! The node's part in its cluster: its connections to peers, joining, the metadata log, and, on the metadata leader,
+//! the Raft membership. A standalone node uses the same code without peers.
 //!
 //! This code runs on the control core, inside the `LocalSet` of its runtime. It never waits for a peer:
 //! requests to other nodes run in tasks of their own, and their results come back as [`TaskResult`].
@@ -51,7 +51,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Capacity of the queue for the results of tasks. Tasks wait while it is full, but there are few of them.
 const TOLD_MAX: usize = 256;
 
-/// What a node needs to form or join its cluster.
+/// The settings for forming or joining a cluster.
 pub(in crate::runtime) struct Setup {
     /// This node, with its advertised address.
     pub member: Member,
@@ -62,15 +62,15 @@ pub(in crate::runtime) struct Setup {
     pub voters: Option<u32>,
     pub raft: RaftConfig,
     pub storage: raft::Storage,
-    /// What the connections to other nodes need. `None` for a standalone node.
+    /// The setup of peer connections. `None` for a standalone node.
     pub peers: Option<PeersSetup>,
-    /// The cluster that the node is already in, with its founders. `None` if it is in no cluster.
+    /// The cluster that the node is already in, with its founding members. `None` if it is in no cluster.
     pub formed: Option<(ClusterId, Founders)>,
     pub shards: u16,
     pub seed: u64,
 }
 
-/// What a node needs so that its peers can reach it.
+/// The setup of this node's peer connections.
 pub(in crate::runtime) struct PeersSetup {
     pub secret: Secret,
     pub listener: std::net::TcpListener,
@@ -89,10 +89,10 @@ pub(in crate::runtime) struct Cluster {
     streams: Option<mpsc::Receiver<Stream>>,
     /// Counts each shard's pending connection requests.
     dials: Vec<Slots>,
-    /// The registrations of the image's nodes, as they were last passed to `peers`.
+    /// The node registrations from the cluster metadata that were last passed to `peers`.
     registered: Vec<(NodeId, Registration)>,
     state: State,
-    /// What this node waits for while it is in no cluster.
+    /// The reason why this node has not formed or joined a cluster yet.
     waits_for: String,
     tell: mpsc::Sender<TaskResult>,
     told: mpsc::Receiver<TaskResult>,
@@ -114,14 +114,14 @@ enum State {
     Over,
 }
 
-/// What the metadata log needs to start.
+/// Startup parameters of the metadata log.
 struct Start {
     config: RaftConfig,
     storage: raft::Storage,
     gossip: Option<GossipStart>,
 }
 
-/// What gossip needs to start. `key` is the id and the bytes of the first gossip key.
+/// Startup parameters of gossip. `key` is the initial `(key id, key bytes)`.
 struct GossipStart {
     setup: GossipSetup,
     incarnation: Incarnation,
@@ -169,7 +169,7 @@ impl Pin {
     }
 }
 
-/// What [`Cluster::next`] returns.
+/// An event returned by [`Cluster::next`].
 pub(in crate::runtime) enum Next {
     /// An event of the metadata log, which the control loop handles itself.
     Raft(raft::Event),
@@ -203,14 +203,14 @@ pub(in crate::runtime) enum TaskResult {
         shard: ShardId,
         stream: Option<Stream>,
     },
-    /// The cluster's answer after this node announced itself and its address.
+    /// The cluster's response after this node announced itself and its address.
     Announced(JoinAnswer),
-    /// A step that changes the members of the metadata log has succeeded or failed.
+    /// One step of a Raft membership change has succeeded or failed.
     StepDone {
         generation: u64,
         result: Result<(), String>,
     },
-    /// The node was removed from the metadata image, so it may now be removed from the members of the metadata log.
+    /// The node was removed from the cluster metadata, so it may now be removed from the Raft membership.
     MayLeave(NodeId),
     /// The leader of the metadata log granted the lease that this node requested at `asked`.
     Leased {
@@ -239,7 +239,7 @@ pub(in crate::runtime) enum Effect {
 /// The state of the cluster as this node sees it, for operators and metrics.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterView {
-    /// What the node waits for, while it is in no cluster.
+    /// The reason why the node has not formed or joined a cluster yet.
     pub forming: Option<String>,
     pub raft: Option<(Status, RaftStats)>,
     /// Counters of the connections to other nodes. `None` for a standalone node.
@@ -381,9 +381,9 @@ impl Cluster {
         }
     }
 
-    /// Checks the members, and requests a lease renewal. Call this regularly, and whenever the leader of the metadata
-    /// log changes. A new leader got its last lease from its predecessor, and must renew it before it expires. The
-    /// predecessor may also be known to be dead by then.
+    /// Checks the Raft membership and requests a lease renewal. Call this periodically and on every change of the
+    /// metadata leader: a new leader must renew the lease from its predecessor before it expires, and may already know
+    /// that the predecessor is dead.
     pub fn look_and_renew(&mut self, image: &Image) -> Vec<Effect> {
         let mut effects = self.look(image);
         effects.extend(self.renew_lease().map(Effect::Input));
@@ -518,8 +518,8 @@ impl Cluster {
         Ok(vec![Effect::Input(control::Input::ClusterId(cluster.to_string().into()))])
     }
 
-    /// Proposes an entry for the metadata log. The log must have started,
-    /// which is certain because only a node that knows a leader proposes.
+    /// Proposes an entry for the metadata log. The log is always running here, because a node proposes only
+    /// once it knows a leader.
     pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
         match &self.state {
             State::Running(running) => running.raft.propose(proposal, entry),
@@ -570,7 +570,7 @@ impl Cluster {
         Ok(effects)
     }
 
-    /// Checks the members of the metadata log: their addresses, and on the leader also who should be a member.
+    /// Updates the addresses of the Raft members. On the leader, also checks whether the membership should change.
     fn look(&mut self, image: &Image) -> Vec<Effect> {
         let State::Running(running) = &mut self.state else { return Vec::new() };
         if let Some(gossip) = &mut running.gossip {
@@ -594,7 +594,7 @@ impl Cluster {
         effects
     }
 
-    /// Changes the gossip keys of this node. Other nodes keep theirs.
+    /// Changes the gossip keys of this node only.
     pub fn change_keys(&mut self, change: KeyChange) -> Result<String, String> {
         if self.peers.is_none() {
             return Err("this node is standalone (`cluster.mode: standalone`)".into());

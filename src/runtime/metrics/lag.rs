@@ -1,7 +1,8 @@
 //! The lag of consumer groups by topic: high watermarks minus committed offsets.
 //!
-//! A group's coordinator has the offsets. It takes each high watermark from its own in-sync replica, or else asks the
-//! partition's leader with ListOffsets. The snapshot's limit on offsets bounds the series and the requests.
+//! A group's coordinator has the committed offsets. It reads each high watermark from a local in-sync replica, or else
+//! sends ListOffsets to the partition's leader. A node snapshot holds a limited number of offsets, which bounds the
+//! number of series and requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a leader's response in bytes: enough for 10,000 topics with the longest names.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const LIST_OFFSETS_VERSION: i16 = 1;
-/// The timestamp with which ListOffsets asks for the high watermark.
+/// The ListOffsets timestamp that requests the high watermark.
 const LATEST: i64 = -1;
 
 pub(super) type HighWatermarks = BTreeMap<PartitionId, u64>;
@@ -35,7 +36,7 @@ fn id_of(image: &Image, topic: &str, index: i32) -> Option<PartitionId> {
     Some(image.topic(topic)?.partition_id(PartitionIndex(index.try_into().ok()?)))
 }
 
-/// Returns the high watermarks of this node's in-sync replicas, as far as the snapshot lists them.
+/// Returns the high watermarks of the local in-sync replicas listed in `snapshot`.
 pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
     let Some((status, _)) = &snapshot.raft else { return HighWatermarks::new() };
     let is_in_sync = |id| snapshot.image.partition(id).is_some_and(|state| state.isr.contains(&status.node));
@@ -43,7 +44,8 @@ pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
     replicas.filter(|r| is_in_sync(r.partition)).map(|r| (r.partition, r.high_watermark.0)).collect()
 }
 
-/// Returns the local high watermarks, and those of the other partitions with offsets whose leaders answer in time.
+/// Returns the local high watermarks, plus those requested from the leaders of other partitions with committed offsets.
+/// Partitions whose leader times out are omitted.
 pub(super) async fn gather(snapshot: &Snapshot) -> HighWatermarks {
     let (image, mut known) = (&*snapshot.image, local(snapshot));
     let mut missing: BTreeMap<NodeId, Partitions<'_>> = BTreeMap::new();
@@ -93,7 +95,8 @@ async fn list_offsets(
     Some(response)
 }
 
-/// Renders one series for each group and topic. A sum that lacks a partition would be too low, so it is left out.
+/// Renders one lag series per group and topic. A series is omitted if any partition's lag is unknown, because the
+/// sum would be too low.
 pub(super) fn render(snapshot: &Snapshot, high_watermarks: &HighWatermarks) -> String {
     let lag_of = |at: &GroupOffset| {
         let end = high_watermarks.get(&id_of(&snapshot.image, &at.topic, at.partition)?)?;

@@ -1,8 +1,8 @@
 //! Renders the metrics of the node in the text format of Prometheus (version 0.0.4).
 //!
-//! Everything but the process statistics and other nodes' high watermarks is a function of a [`Snapshot`]. Metric
-//! families are entries of tables, so a new counter is one line. At most [`PARTITIONS_MAX`] partitions are listed one
-//! by one, however many the node has.
+//! All values come from a [`Snapshot`], except process statistics and other nodes' high watermarks. Metric families are
+//! declared in tables, so a new counter is one line. At most [`PARTITIONS_MAX`] partitions are listed one by one,
+//! however many the node has.
 
 mod lag;
 mod peers;
@@ -322,12 +322,12 @@ const PARTITION: [Family<PartitionStats>; 3] = [
     gauge("partition_log_end_offset", "The offset of the next record.", |p| p.log_end.0),
 ];
 
-/// Renders all metric families of the node. The lag of groups covers the topics that this node replicates in full.
+/// Renders all metric families of the node. Consumer lag is reported only for topics that this node fully replicates.
 pub(crate) fn render_now(snapshot: &Snapshot) -> String {
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &lag::local(snapshot))
 }
 
-/// Like [`render_now`], but asks other nodes for the high watermarks that the lag of groups needs.
+/// Like [`render_now`], but also requests high watermarks from other nodes to compute consumer lag.
 pub(super) async fn scrape(snapshot: &Snapshot) -> String {
     let high_watermarks = lag::gather(snapshot).await;
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &high_watermarks)

@@ -40,7 +40,7 @@ const PEER: [Family<PeerStats>; 11] = [
     }),
 ];
 
-/// A reason why a call got no answer, with its counter.
+/// A reason why a call got no response, with its counter.
 type CallFailure = (&'static str, fn(&ClassStats) -> u64);
 
 const CALL_FAILURES: [CallFailure; 4] = [

@@ -58,8 +58,8 @@ use crate::swim::{
 pub(in crate::runtime) use self::names::Names;
 pub use self::socket::bind;
 
-/// Maximum number of datagrams handled before timers run. It exceeds the socket buffer's capacity, so a turn covers all
-/// datagrams that were pending when it began.
+/// Maximum number of datagrams handled before timers run. It exceeds the socket buffer's capacity, so one pass covers
+/// all datagrams that were pending when it began.
 const TURN_DATAGRAMS_MAX: usize = 8192;
 /// Maximum number of datagrams that are handled before the resulting outputs are sent.
 const BATCH_DATAGRAMS_MAX: usize = 64;
@@ -85,11 +85,10 @@ pub struct Swim {
     started: Clock,
     events: VecDeque<Event>,
     is_gone: bool,
-    /// Whether the last turn ended at [`TURN_DATAGRAMS_MAX`], so that more datagrams may wait in the socket.
+    /// Whether the last receive loop stopped at [`TURN_DATAGRAMS_MAX`], so that the socket may hold more datagrams.
     has_more: bool,
     send_failures: u64,
-    /// The buffer for received datagrams. It is one byte longer than
-    /// the longest valid datagram, so that a longer one is noticed.
+    /// The receive buffer. It is one byte longer than the longest valid datagram, to detect oversized datagrams.
     buffer: Box<[u8; DATAGRAM_BYTES_MAX + 1]>,
 }
 
@@ -122,9 +121,8 @@ impl Swim {
         })
     }
 
-    /// Receives, sends and runs timers until a member's state changes, and returns that change.
-    /// Returns `None` once this member has left. The future may be dropped at any time and
-    /// created again without losing an event, but this member is silent while nobody awaits it.
+    /// Receives, sends and runs timers until a member's state changes, and returns that change. Returns `None` once
+    /// this member has left. The future is cancel-safe, but this member sends nothing unless it is awaited.
     pub async fn next(&mut self) -> Option<Event> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -154,8 +152,8 @@ impl Swim {
         }
     }
 
-    /// Announces that this member leaves. The first announcements are sent before the call
-    /// returns. [`Self::next`] returns `None` as soon as all other members should know.
+    /// Announces that this member leaves. The first announcements are sent before the call returns. [`Self::next`]
+    /// returns `None` once the announcement should have reached all other members.
     pub fn leave(&mut self) {
         self.input(Input::Leave);
     }

@@ -32,7 +32,7 @@ pub(in crate::runtime) struct Names {
 
 struct Name {
     at: HostPort,
-    /// The addresses from the last lookup that found the name. They are kept while the name is not found.
+    /// The addresses from the last successful lookup. They are kept when later lookups fail.
     found: Vec<SocketAddr>,
 }
 
@@ -50,7 +50,7 @@ impl Names {
         all
     }
 
-    /// Replaces the names. Names that stay keep their addresses. Returns whether anything changed.
+    /// Replaces the host names, keeping the resolved addresses of unchanged names. Returns whether anything changed.
     pub(in crate::runtime) fn replace(&mut self, names: Vec<HostPort>) -> bool {
         if self.names.iter().map(|name| &name.at).eq(&names) {
             return false;

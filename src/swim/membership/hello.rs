@@ -1,5 +1,5 @@
-//! Makes every new boot (process start) of a member prove that it is live, by echoing a challenge. Also
-//! sends join requests to the seeds.
+//! The handshake by which a newly started peer process (a "boot") proves that it is live: it echoes a challenge. This
+//! module also sends join requests to the seeds.
 //!
 //! Control core, pure. A challenge is computed from the sender, a secret of this process and the
 //! time, so no state is kept for senders that never answer.
@@ -23,7 +23,7 @@ use crate::{GREETED_MAX, SEEDS_MAX};
 
 /// How often the challenges change. A challenge is valid for the rest of its period and for the next one.
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(10);
-/// Maximum number of boots whose echoes are accepted within two challenge periods. Others have to retry later.
+/// Maximum number of peer processes that can pass a challenge within two challenge periods. Others must retry later.
 const PROVEN_MAX: usize = 8192;
 
 #[derive(Debug)]
@@ -33,13 +33,13 @@ pub(crate) struct Hello {
     /// Nonces of the pending join requests, oldest first.
     asked: Vec<u128>,
     due: Option<Instant>,
-    /// Sequence number of the last datagram that was sent to an unknown boot. A new session continues from this number.
+    /// Sequence number of the last datagram sent to an unknown peer process. New sessions continue from this number.
     number: u64,
     nonces: u64,
     greeted: Vec<Greeted>,
     greetings: u64,
-    /// `(challenge period, datagram sequence number)` of each boot's valid echo. A replayed echo is refused,
-    /// because its number is not higher.
+    /// `(challenge period, datagram sequence number)` of each peer process's accepted challenge response. A replayed
+    /// response is rejected, because its sequence number is not higher.
     proven: Map<(Id, u64), (u64, u64)>,
 }
 
@@ -50,7 +50,7 @@ struct Greeted {
     boot: u64,
     addr: SocketAddr,
     session: Session,
-    /// The peer's position in greeting order. A full list evicts the peer with the lowest position.
+    /// The order in which the peer passed its challenge. A full list evicts the peer with the lowest value.
     greeting: u64,
 }
 
@@ -95,8 +95,8 @@ impl Hello {
         (peer.id, peer.boot, peer.addr, &mut peer.session)
     }
 
-    /// Removes a greeted peer from the list, because it became a member,
-    /// and returns its session. `None` if this boot is not in the list.
+    /// Removes a peer that became a member from the list of verified non-members, and returns its session. Returns
+    /// `None` if `(id, boot)` is not in the list.
     pub(crate) fn adopt(&mut self, id: Id, boot: u64) -> Option<Session> {
         self.greeted(id, boot).map(|at| self.greeted.swap_remove(at).session)
     }
@@ -125,7 +125,7 @@ impl Hello {
         self.greeted.len() - 1
     }
 
-    /// Whether this echo proves that its sender is live: it has to answer a valid challenge and must not be a replay.
+    /// Whether a challenge response proves that its sender is live: it must echo a valid challenge and not be a replay.
     fn accept_echo(&mut self, now: Instant, opened: &Opened<'_>, addr: SocketAddr, challenge: u128) -> bool {
         let period = period(now);
         let mut good = [period, period.saturating_sub(1)].into_iter();
@@ -217,13 +217,13 @@ impl Membership {
         self.hello.due = Some(now + self.jittered(usual));
     }
 
-    /// Returns a random time between half of `time` and all of it.
+    /// Returns a random duration between `time / 2` and `time`.
     pub(crate) fn jittered(&mut self, time: Duration) -> Duration {
         let nanos = usize::try_from(nanos(time)).unwrap_or(usize::MAX);
         Duration::from_nanos((nanos / 2 + below(&mut self.rng, nanos / 2 + 1)) as u64)
     }
 
-    /// Answers a join with a challenge. Joins are addressed to any member that receives them.
+    /// Responds to a join request with a challenge. A join request names no receiver, so any member can accept it.
     pub(crate) fn on_join(
         &mut self,
         now: Instant,
@@ -243,8 +243,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Handles an authentic datagram from an unknown boot (process start). Its content
-    /// is ignored until the boot has proven that the datagram is not a replay.
+    /// Handles an authentic datagram from an unknown peer process. The content is ignored until the sender has proven
+    /// that the datagram is not a replay.
     pub(crate) fn on_stranger(
         &mut self,
         now: Instant,
@@ -322,8 +322,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Sends this member's record to a peer that has proven that it is live. If the table has another boot (process
-    /// start) of the peer, the peer also gets that boot's record.
+    /// Sends this member's record to a peer that has passed its challenge. If the member table has a record from
+    /// another run of the peer's process, sends that record too.
     pub(crate) fn welcome(&mut self, peer: Peer) {
         auth::begin(&mut self.packet);
         Message::Records.write(&mut self.packet);
@@ -339,7 +339,7 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Looks up the peer again after applying its updates, which may have made it a member or replaced its boot.
+    /// Looks up the peer again after applying its updates, which may have made it a member or recorded its restart.
     pub(crate) fn settled(&self, peer: Peer, id: Id, boot: u64) -> Option<Peer> {
         match peer {
             Peer::Member(slot) => self.members.same(slot, id).then_some(peer),

@@ -74,7 +74,7 @@ pub struct Membership {
     pub(crate) reconnect_due: Option<Instant>,
     pub(crate) leaving: bool,
     pub(crate) stats: SwimStats,
-    /// Source and key id of the last datagram under a key that is not installed. The address is not authenticated.
+    /// Source address and key id of the last datagram with an unknown key. The address is not authenticated.
     foreign_key: Option<(SocketAddr, u8)>,
     /// The datagram that is being written.
     pub(crate) packet: Vec<u8>,
@@ -246,7 +246,7 @@ impl Membership {
         self.on_body(now, peer, opened.body)
     }
 
-    /// Returns the datagram's sender, or `None` if the sender's boot (process start) is unknown. Rejects replays.
+    /// Returns the datagram's sender, or `None` if the sending process is unknown. Rejects replays.
     fn session_of(&mut self, opened: &auth::Opened<'_>) -> Result<Option<Peer>, Reject> {
         let slot = self.members.find(opened.from).filter(|slot| {
             let member = self.members.get(*slot);

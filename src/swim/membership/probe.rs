@@ -24,7 +24,7 @@ const PASSED_OVER_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
-    /// Probes in flight: at most one regular probe and [`OUT_OF_TURN_MAX`] second opinions.
+    /// Probes in flight: at most one regular probe and [`OUT_OF_TURN_MAX`] extra probes of new suspects.
     under_way: Vec<Probe>,
     /// When the current regular probe ends and the next one begins.
     next_at: Option<Instant>,
@@ -39,7 +39,7 @@ struct Probe {
     slot: Slot,
     id: Id,
     nonce: u32,
-    /// Whether this is the regular probe of an interval. Otherwise it is a second opinion on a new suspect.
+    /// Whether this is the regular probe of an interval. Otherwise it is an extra probe of a new suspect.
     in_turn: bool,
     began: Instant,
     /// When to request indirect probes; `None` once they were requested.
@@ -165,8 +165,9 @@ impl Membership {
         ends_at
     }
 
-    /// Returns the next member for a regular probe. Suspects that this member or enough others have accused are
-    /// skipped, because probing them could not shorten the suspicion. They are only notified of the suspicion.
+    /// Returns the next target of a regular probe. Skips a suspect if this member already suspects it or the
+    /// suspicion is fully confirmed, because a probe could not shorten the timeout. Skipped suspects are
+    /// notified of the suspicion.
     fn next_in_turn(&mut self) -> Option<Slot> {
         let limits = self.limits();
         for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {

@@ -1,9 +1,9 @@
 //! Applies membership updates ("news") from other members, and gossips them on.
 //!
-//! Control core, pure. An accusation counts only if it names the known incarnation of the accused. For an older
-//! incarnation, this member replies with the known incarnation. For a newer incarnation, it requests the accused's
-//! record from the sender. It must not apply such an accusation, because a forged incarnation could override all
-//! future updates from the accused.
+//! Control core, pure. An accusation (a claim that a member is suspect, dead or has left) applies only if it names that
+//! member's known incarnation. For an older incarnation, this member replies with the known incarnation. For a newer
+//! incarnation, it requests the accused's record from the sender. It must not apply such an accusation, because a
+//! forged incarnation could override all future updates from the accused.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::suspicion::Suspicion;
 use crate::wire::{Message, News, Reader, Record};
 use crate::{NEW_PER_DATAGRAM_MAX, NEW_PER_SECOND_MAX};
 
-/// When this many queue entries have not fitted into a datagram, no more are tried.
+/// Filling a datagram stops after this many queued updates were too large for the remaining space.
 const MISFITS_MAX: usize = 4;
 
 /// A token bucket that limits how many new members are accepted per second.
@@ -57,7 +57,7 @@ impl Allowance {
     }
 }
 
-/// The effects of one datagram's news, apart from the changes to the table of members.
+/// The side effects of one datagram's membership updates, other than changes to the member table.
 #[derive(Default)]
 struct Effects {
     new_members: usize,
@@ -66,7 +66,7 @@ struct Effects {
 }
 
 impl Membership {
-    /// Applies news from a peer. `merge` is true if the news comes from comparing tables, and so need not be passed on.
+    /// Applies a peer's membership updates. `merge` marks updates from anti-entropy, which need not be gossiped on.
     pub(crate) fn on_news(
         &mut self,
         now: Instant,
@@ -246,7 +246,7 @@ impl Membership {
         }
     }
 
-    /// Applies the news that a member is suspect or dead, or has left.
+    /// Applies an update reporting that a member is suspect or dead, or has left.
     fn on_accusation(
         &mut self,
         now: Instant,
@@ -303,8 +303,8 @@ impl Membership {
         }
     }
 
-    /// Suspects a live member, or confirms the suspicion against it. Without an
-    /// accuser, the suspicion comes from another member's table and confirms nothing.
+    /// Suspects a live member, or confirms an existing suspicion. `accuser` is `None` for a suspicion learned through
+    /// anti-entropy, which does not count as a confirmation.
     pub(crate) fn suspect(&mut self, now: Instant, slot: Slot, accuser: Option<Id>) {
         // Neither the accused itself nor an unknown or dead member counts as an accuser.
         let accuser = accuser
@@ -392,7 +392,7 @@ impl Membership {
         self.suspects_due = self.suspects.iter().filter_map(|slot| deadline(&self.members, *slot)).min();
     }
 
-    /// Reacts to an authentic datagram that came directly from the member in `slot`.
+    /// Reacts to an authentic datagram that came directly from the member at table index `slot`.
     pub(crate) fn on_sign_of_life(&mut self, now: Instant, slot: Slot) {
         match self.members.get(slot).status {
             Status::Suspect if self.config.extensions.evidence_veto => {
@@ -490,8 +490,8 @@ impl Membership {
         self.gossip_due = Some(now + self.config.gossip_interval);
     }
 
-    /// Fills the datagram with news. An accusation of the receiver
-    /// comes first, and then the news that was sent least often.
+    /// Piggybacks membership updates on the datagram: first any accusation against the receiver, then the updates that
+    /// were sent least often.
     pub(crate) fn add_news(&mut self, peer: Peer, packet: &mut Vec<u8>) {
         let most = self.config.datagram_bytes_max - TAG_BYTES;
         if let Peer::Member(slot) = peer {

@@ -11,14 +11,14 @@ use highwater_shards::time::Instant;
 
 use super::Membership;
 
-/// Silence begins to count after this many ping intervals without a datagram.
+/// Number of ping intervals without any datagram after which this member assumes a local fault.
 const USUAL_INTERVALS: u32 = 2;
 
 #[derive(Debug)]
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// Suspicions are already postponed for the silence up to this time.
+    /// The end of the silent period by which suspicion timers have already been extended.
     waited: Instant,
 }
 
@@ -31,7 +31,8 @@ impl Silence {
         self.heard = now;
     }
 
-    /// Postpones both times by the length of a stall, because a stall is not silence.
+    /// Shifts `heard` and `waited` by the length of a process stall, so that the stall does not
+    /// count as network silence.
     pub(crate) fn postpone(&mut self, by: Duration) {
         self.heard = self.heard + by;
         self.waited = self.waited + by;
@@ -52,8 +53,8 @@ impl Silence {
 }
 
 impl Membership {
-    /// Whether no datagram has arrived after the time `then`. Returns `false`
-    /// if the silence lasts for so long that the other members must be gone.
+    /// Whether no datagram has arrived since `then`. Returns `false` once the silence has lasted so long that the other
+    /// members are presumed dead.
     pub(crate) fn is_silent_since(&self, then: Instant, now: Instant) -> bool {
         let heard = self.silence.heard;
         self.counts_silence() && heard < then && now < heard + self.usual_silence() + self.longest_silence()
@@ -79,7 +80,7 @@ impl Membership {
         self.config.ping_interval * USUAL_INTERVALS
     }
 
-    /// Returns the longest time by which silence postpones suspicions: the length of a suspicion that nobody confirms.
+    /// Returns the maximum time by which network silence postpones suspicions: the timeout of an unconfirmed suspicion.
     fn longest_silence(&self) -> Duration {
         self.limits().timeout(0)
     }

@@ -18,12 +18,12 @@ use crate::member;
 use crate::members::{Members, below};
 use crate::wire::{self, BUCKETS, Message, Numbers, PAGE_ENTRY_BYTES, PAGE_FIXED_BYTES, PULL_FIXED_BYTES};
 
-/// Maximum number of pages in answer to one list of hashes.
+/// Maximum number of pages of member entries sent in response to a peer's bucket hashes.
 const PAGES_MAX: usize = 4;
-/// Maximum number of datagrams with records in answer to one page or pull.
+/// Maximum number of datagrams of member records sent in response to one `Page` or `Pull` message.
 const RECORD_DATAGRAMS_MAX: usize = 10;
-/// Number of ping intervals between two comparisons while only a few updates are queued. Those updates spread
-/// by gossip, so there is no hurry.
+/// Number of ping intervals between anti-entropy rounds while only a few updates are queued. Those updates spread by
+/// gossip, so there is no hurry.
 const PATIENCE_INTERVALS: u32 = 10;
 const FEW_NEWS: usize = 16;
 
@@ -46,7 +46,7 @@ impl Sync {
 }
 
 impl Membership {
-    /// Schedules a comparison of tables if `view`, the hash of the peer's table, differs from this member's.
+    /// Schedules anti-entropy if `view`, the hash of the peer's member table, differs from the local table's hash.
     pub(crate) fn compare_views(&mut self, now: Instant, peer: Peer, view: u32) {
         if view == self.members.view() || self.sync.due.is_some() || self.leaving {
             return;
@@ -97,8 +97,8 @@ impl Membership {
         self.send(peer, Message::Hashes(wire::list(&bytes)), false);
     }
 
-    /// Answers the hashes of a peer's table: lists this member's entries in the buckets that differ. The
-    /// list begins at a random bucket, so that the limit on pages does not always omit the same ones.
+    /// Responds to a peer's bucket hashes with the local entries of the buckets that differ. Starts at a random bucket,
+    /// so that the page limit does not always cut off the same buckets.
     pub(crate) fn on_hashes(&mut self, peer: Peer, theirs: Numbers<'_, 4>) {
         let mut differing = [false; BUCKETS];
         for (bucket, (ours, theirs)) in self.members.hashes().zip(theirs.hashes()).enumerate() {

@@ -13,8 +13,8 @@
 //! | `key NUMBER HEX` | a key of 32 bytes; there is one line for each key |
 //! | `end` | the end of the file, which is missing if the file was cut off |
 //!
-//! If the cluster's secret was changed in the configuration, and its
-//! key is not in the file, then the file is out of date and is removed.
+//! If the configured cluster secret has changed and the file lacks the key derived from the new secret, the file is out
+//! of date and is removed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};

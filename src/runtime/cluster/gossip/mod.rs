@@ -42,14 +42,14 @@ pub(in crate::runtime) struct GossipSetup {
     pub data_dir: PathBuf,
 }
 
-/// The gossip of this node, from its entry into a cluster until it stops.
+/// This node's gossip service, which runs from when the node joins a cluster until the node stops.
 pub(super) struct Gossip {
     state: State,
     keys: KeyFile,
     seeds: Vec<HostPort>,
     /// The gossip port of all nodes. `None` if each node gossips on its TCP port number.
     port: Option<u16>,
-    /// The endpoints of the image's nodes at the time when the seeds were last set.
+    /// The node endpoints that the cluster metadata listed when the seeds were last set.
     nodes: Vec<Endpoint>,
     /// When this node last warned that other nodes use unknown keys.
     warned_of_keys: Option<Instant>,
@@ -92,9 +92,9 @@ impl Start {
 /// A change of the keys with which gossip datagrams are sealed.
 #[derive(Debug)]
 pub enum KeyChange {
-    /// Derives a key from the secret, and also accepts datagrams under that key.
+    /// Derives a key from the secret, and adds it to the keys accepted on incoming datagrams.
     Install(KeySecret),
-    /// Sends datagrams under the installed key with this id.
+    /// Makes the installed key with this id the sending key.
     Use(u8),
     /// Removes the key with this id. The key must not be in use for sending.
     Remove(u8),
@@ -182,7 +182,7 @@ impl Gossip {
         HostPort { host: node.host.clone(), port: self.port.unwrap_or(node.port) }
     }
 
-    /// Waits for the next hint about another node. The future is cancel-safe, but datagrams are received and
+    /// Waits for the next liveness hint about another node. The future is cancel-safe, but datagrams are received and
     /// sent only while it is awaited.
     pub async fn next(&mut self) -> Hint {
         loop {
@@ -235,8 +235,8 @@ impl Gossip {
         }
     }
 
-    /// Adds the nodes of the image to the seeds, because this node
-    /// may have joined through other nodes than its configured seeds.
+    /// Adds all nodes in the cluster metadata to the seeds, because this node may not have joined
+    /// through a configured seed.
     pub fn know(&mut self, image: &Image) {
         let State::Running(swim) = &mut self.state else { return };
         let known = || image.nodes.values().map(|node| &node.cluster);

@@ -1,9 +1,9 @@
 //! Connections between shards of different nodes. This code opens the connections that a
 //! shard requests, accepts those that other nodes open, and hands both to the shard's driver.
 //!
-//! This code runs on the control core. The handshake decides who may connect, based on the
-//! registrations in the metadata image, which [`Cluster::learn`] passes to it. A shard
-//! gets exactly one answer to each of its requests, and decides itself when to try again.
+//! This code runs on the control core. The handshake decides who may connect, based on the registrations in the cluster
+//! metadata, supplied by [`Cluster::learn`]. A shard gets exactly one response to each of its requests, and decides
+//! itself when to try again.
 
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::{Adopted, ToDriver};
@@ -17,7 +17,7 @@ use crate::runtime::fronts::Fronts;
 pub(super) const DIALS_MAX: usize = 1024;
 
 impl Cluster {
-    /// Passes the registrations of the image's nodes to `peers`, which checks them in handshakes.
+    /// Passes the node registrations in the cluster metadata to `peers`, which checks them in handshakes.
     pub fn learn(&mut self, image: &Image) {
         let Some(peers) = &self.peers else { return };
         let nodes = || {
