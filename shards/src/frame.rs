@@ -1,11 +1,11 @@
 //! Splits a byte stream into frames. Each frame is preceded by its length as 4
 //! bytes, big-endian. Clients and peers both use this framing.
 //!
-//! Floor 0, pure: it never touches a socket. A frame that lies whole within a received slice is copied once.
-//! Small frames that follow each other share one allocation, because pipelined requests arrive by the hundred in
-//! one slice, and an allocation for each would take longer than the rest of the driver's work on them. If much
-//! of a large frame is still missing, the driver takes the half-filled body out ([`FrameAssembler::take_body`]),
-//! receives straight into it and puts it back, so that its bytes are not copied a second time.
+//! Pure: it never touches a socket. A frame that lies whole within a received slice is copied once. Small frames that
+//! follow each other share one allocation, because pipelined requests arrive by the hundred in one slice, and an
+//! allocation for each would take longer than the rest of the driver's work on them. If much of a large frame is still
+//! missing, the driver takes the half-filled body out ([`FrameAssembler::take_body`]), receives straight into it and
+//! puts it back, so that its bytes are not copied a second time.
 //!
 //! The memory that a frame takes depends on the bytes received, never on the announced
 //! length: a body's capacity is at most 64 KiB or four times the bytes in it, whichever
@@ -108,7 +108,7 @@ enum State {
     Body(Body),
     /// The driver has taken out the body of the unfinished frame, to receive into it.
     Taken,
-    /// There are no frames: all bytes are handed out as they come.
+    /// Framing is disabled: bytes are passed through as they arrive.
     Raw,
 }
 

@@ -1,8 +1,8 @@
 //! The interface between a shard and the client protocol that it serves.
 //!
-//! Floor 2, pure. A shard keeps one session per client connection and passes frames, answers and timeouts to
-//! it. The session responds with actions, through [`Cx`]. It lives on the core on which its connection
-//! arrived. It never touches a partition itself, but submits operations to the shard that owns the partition.
+//! Pure. A shard keeps one session per client connection and passes frames, operation results and timeouts to it. The
+//! session responds with actions, through [`Cx`]. It lives on the core on which its connection arrived. It never
+//! touches a partition itself, but submits operations to the shard that owns the partition.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::time::Instant;
 pub trait Front: Sized + 'static {
     /// The protocol's state for one client connection.
     type Session;
-    /// The immutable image of the cluster's metadata. It is cheap to clone and always replaced as a whole.
+    /// The immutable snapshot of the cluster's metadata. It is cheap to clone and always replaced as a whole.
     type View: Clone + Debug + Send + 'static;
     /// A session's request to the control core.
     type Request: Debug + Send + 'static;
@@ -34,8 +34,8 @@ pub trait Front: Sized + 'static {
     /// answered once, in order, or the connection closes.
     fn on_frame(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frame: Bytes);
 
-    /// Handles the answer to the operation that the session submitted with
-    /// `token`. The session must ignore the answer if it no longer waits for it.
+    /// Handles the result of the operation that the session submitted with `token`. The session must ignore results
+    /// that it no longer waits for.
     fn on_answer(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token, answer: Answer);
 
     /// Handles the control core's reply to the request that the session sent with `token`.
@@ -50,8 +50,8 @@ pub trait Front: Sized + 'static {
     /// Handles the expiry of a timer that the session set with [`Act::SetTimer`].
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token);
 
-    /// Handles the end of the connection. The session must end its watches
-    /// with [`Op::Unwatch`], and can no longer send anything to the client.
+    /// Handles the end of the connection. The session must cancel its long-polling reads with [`Op::Unwatch`], and can
+    /// no longer send anything to the client.
     fn on_closed(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session);
 
     /// Returns the number of in-flight requests on this connection. The shard stops reading from the connection
@@ -80,18 +80,19 @@ pub trait Front: Sized + 'static {
         false
     }
 
-    /// Whether the embedding program has a session without a socket, [`ConnId::INSIDE`]. The session gets an empty
-    /// frame after each metadata change and each call of `Gate::knock`. Bytes that it sends are discarded.
+    /// Whether the shard opens an in-process session for the embedding program, under the id [`ConnId::INSIDE`].
+    /// The session gets an empty frame after each metadata change and each call of `Gate::knock`. Bytes that it
+    /// sends are discarded.
     fn has_inside(&self) -> bool {
         false
     }
 
-    /// Called with each new metadata view, before any session sees that view.
+    /// Called with each new metadata snapshot, before any session sees it.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_view(&mut self, now: Instant, view: &Self::View) {}
 
-    /// Whether clients can be served with this view of the metadata. Requests wait for the
-    /// first view that is ready; later views are not checked. By default every view is ready.
+    /// Whether this metadata snapshot suffices to serve clients. Requests wait for the first snapshot that does; later
+    /// snapshots are not checked. The default returns `true`.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn is_ready(&self, view: &Self::View) -> bool {
         true
@@ -118,7 +119,7 @@ pub struct Cx<'a, F: Front> {
     pub shard: ShardId,
     /// The session's connection.
     pub conn: ConnId,
-    /// The latest metadata image that the shard has applied.
+    /// The latest metadata snapshot that the shard has applied.
     pub view: &'a F::View,
     /// The session's requested actions, which the shard executes in order after the call.
     pub acts: &'a mut Vec<Act<F>>,
@@ -150,7 +151,7 @@ pub enum Act<F: Front> {
         /// The bytes to write, including any length prefixes.
         parts: Vec<Bytes>,
     },
-    /// Sets or moves a timer of the session. Its expiry calls [`Front::on_timeout`].
+    /// Sets or reschedules a timer of the session. Its expiry calls [`Front::on_timeout`].
     SetTimer {
         /// Identifies the timer within the session.
         token: Token,
@@ -164,7 +165,7 @@ pub enum Act<F: Front> {
     },
     /// Closes the connection once everything sent before has been written, or once the idle timeout has passed.
     Close {
-        /// The reason under which the closed connection is counted.
+        /// The reason recorded in the metrics of closed connections.
         reason: CloseReason,
     },
 }
@@ -199,7 +200,7 @@ impl<F: Front> Cx<'_, F> {
         self.acts.push(Act::Send { parts });
     }
 
-    /// Sets or moves the timer `token`, so that [`Front::on_timeout`] is called at the time `at`.
+    /// Sets or reschedules the timer `token`, so that [`Front::on_timeout`] is called at the time `at`.
     pub fn set_timer(&mut self, token: Token, at: Instant) {
         self.acts.push(Act::SetTimer { token, at });
     }
@@ -220,7 +221,7 @@ impl<F: Front> Cx<'_, F> {
 pub enum CloseReason {
     /// The peer closed the connection, or the network broke it.
     Peer,
-    /// No bytes moved during the idle timeout, or the client waited too long for the node to be ready.
+    /// There was no traffic during the idle timeout, or the client waited too long for the node to be ready.
     Idle,
     /// A frame announced a length that is negative or above the limit.
     FrameTooLarge,

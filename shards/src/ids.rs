@@ -1,6 +1,6 @@
 //! Newtypes for identities and positions, so that one kind cannot be passed for another by mistake.
 //!
-//! Floor 0. An absent value is `None`, never a sentinel such as the -1 of the wire protocol.
+//! An absent value is `None`, never a sentinel such as the -1 of the wire protocol.
 
 use std::fmt;
 

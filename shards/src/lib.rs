@@ -1,6 +1,6 @@
 //! The data plane of Highwater: everything that a pinned shard core owns and runs.
 //!
-//! The modules form floors, and each imports only lower ones:
+//! The modules form layers, and each imports only lower ones:
 //! - 0, vocabulary: [`ids`], [`time`], [`batch`], [`frame`], [`mail`], [`stats`], and [`stream`] (the replication
 //!   protocol between shards of different nodes)
 //! - 1, pure: [`partition`] (one replica's role, offsets and fencing, its producers and waiters) and

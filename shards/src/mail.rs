@@ -1,7 +1,7 @@
 //! Messages between cores: operations on partitions with their answers, and messages to and from the control core.
 //!
-//! Floor 0. The shard that owns a partition executes the operations on it. If the client is connected to that shard,
-//! the operation is passed in a function call, otherwise in a message. Record bytes are passed as shared [`Bytes`].
+//! The shard that owns a partition executes the operations on it. If the client is connected to that shard, the
+//! operation is passed in a function call, otherwise in a message. Record bytes are passed as shared [`Bytes`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,7 +77,7 @@ pub enum Op {
         /// this replica stops serving the partition.
         watch_below_bytes: u32,
     },
-    /// Ends the watch that the [`Self::Read`] with the same token began. There is no answer.
+    /// Cancels the long poll (watch) registered by the [`Self::Read`] with the same token. There is no response.
     Unwatch,
     /// Looks up an offset by timestamp or at an end of the log, as for ListOffsets.
     Locate {
@@ -126,7 +126,7 @@ pub enum Answer {
     Appended(Result<Appended, PartitionError>),
     /// The result of [`Op::Read`].
     Read(Result<ReadOut, ReadError>),
-    /// Ends a read's watch: more records can be read, or this replica no longer serves the partition.
+    /// Wakes a long-polling read: more records can be read, or this replica no longer serves the partition.
     Readable,
     /// The result of [`Op::Locate`]; `None` if no committed record matches.
     Located(Result<Option<Located>, PartitionError>),
@@ -170,7 +170,7 @@ pub struct ReadOut {
     pub log_start: Offset,
     /// Complete record batches in order, one per element.
     pub records: Vec<Bytes>,
-    /// Whether the read has begun a watch, so that an [`Answer::Readable`] follows.
+    /// Whether the read registered a long poll (watch), so that an [`Answer::Readable`] follows.
     pub watching: bool,
     /// An in-sync follower that is nearer to the client and holds
     /// the offset. The client should read from it instead (KIP-392).
@@ -409,8 +409,8 @@ pub struct IsrChange {
     pub isr: Vec<(NodeId, RegistrationEpoch)>,
 }
 
-/// Why an [`IsrChange`] was refused (R9, R10). Only definite refusals are reported. While the outcome is
-/// uncertain, the leader continues to count the members of the proposed ISR, until an [`Assignment`] arrives.
+/// Why an [`IsrChange`] was refused (R9, R10). Only definite refusals are reported. If the outcome is uncertain, the
+/// high watermark keeps waiting for the members of the proposed ISR until an [`Assignment`] arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IsrRefusal {
     /// A proposed member is fenced or stopping, or its node has a later registration than the proposal names.
@@ -419,16 +419,17 @@ pub enum IsrRefusal {
     NotAttempted,
 }
 
-/// Messages from the control core to a shard, in the order of metadata revisions. `V` is the
-/// immutable image from which sessions answer, and `R` is the reply to a session's request.
+/// Messages from the control core to a shard, in the order of metadata revisions. `V` is the immutable metadata
+/// snapshot that sessions read, and `R` is the reply to a session's request.
 #[derive(Clone, Debug)]
 pub enum FromControl<V, R> {
-    /// A committed metadata change: the new image, and the changed assignments of this shard's partitions. The shard
-    /// confirms it with [`ToControl::Applied`]. It ignores a delta whose revision is not above that of the last one.
+    /// A committed metadata change: the new snapshot, and the changed assignments of this shard's partitions.
+    /// The shard confirms it with [`ToControl::Applied`]. It ignores a delta whose revision is not above the
+    /// last applied revision.
     Delta {
         /// The metadata revision after the change.
         revision: Revision,
-        /// The complete metadata image at `revision`.
+        /// The complete metadata snapshot at `revision`.
         view: V,
         /// The partitions that are new to the shard, or whose metadata has changed.
         assign: Vec<Assignment>,
@@ -458,7 +459,7 @@ pub enum FromControl<V, R> {
     },
     /// An operation of the control core on a partition of this shard. The answer is [`ToControl::Answer`].
     Op {
-        /// A correlation id that the control core chooses and the answer repeats.
+        /// A correlation id that the control core chooses and the response echoes.
         number: u64,
         /// The partition that the operation targets.
         partition: PartitionId,
@@ -470,9 +471,9 @@ pub enum FromControl<V, R> {
         /// The time at which the lease expires.
         until: Instant,
     },
-    /// Asks the shard for its statistics. It answers with [`ToControl::Stats`] and the same `id`.
+    /// Requests the shard's statistics. The shard responds with [`ToControl::Stats`] and the same `id`.
     Stats {
-        /// A correlation id that the control core chooses and the answer repeats.
+        /// A correlation id that the control core chooses and the response echoes.
         id: u64,
     },
     /// Requests a shutdown: the shard stops accepting connections and records, flushes, and then sends

@@ -1,6 +1,6 @@
 //! Counters that a shard keeps about itself.
 //!
-//! Floor 0, values only. The control core asks for a snapshot by message, so that no counter is shared between cores.
+//! Values only. The control core requests a snapshot by message, so that no counter is shared between cores.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub struct ShardStats {
     pub batches_appended: u64,
     /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
-    /// The refused appends that found no room in the log in time, because the disk was too slow.
+    /// Appends refused because the disk was too slow to make room in the log in time; part of `appends_refused`.
     pub appends_overloaded: u64,
     /// Appends whose response throttled the producer.
     pub appends_throttled: u64,
@@ -199,7 +199,7 @@ pub struct StorageStats {
     pub unmoved_bytes: u64,
     /// Checkpoints completed since the start.
     pub checkpoints: u64,
-    /// Bytes of batches that became part of a segment without being written again.
+    /// Bytes of batches that reached a segment without a copy, by hard-linking their journal file.
     pub adopted_bytes: u64,
     /// Segments deleted by retention, or because a client deleted all their records.
     pub segments_deleted: u64,

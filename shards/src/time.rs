@@ -1,6 +1,6 @@
 //! An [`Instant`], which drivers read from the clock and pure code only compares, and a table of timers.
 //!
-//! Floor 0. Nothing here reads a clock.
+//! Nothing here reads a clock.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -92,7 +92,7 @@ impl<K> Default for TimerTable<K> {
 }
 
 impl<K: Copy + Ord + Hash> TimerTable<K> {
-    /// Sets or moves the deadline of `key`.
+    /// Sets or replaces the deadline of `key`.
     pub fn set(&mut self, key: K, at: Instant) {
         if let Some(old) = self.by_key.insert(key, at) {
             self.by_time.remove(&(old, key));

@@ -1,8 +1,8 @@
 //! Builds fillers: batches without records that take up offsets. They fill the gaps that compaction has
 //! left in a log. A leader sends them to its followers, because a follower's log may not have gaps.
 //!
-//! Floor 0. Unlike a gap, a filler carries the leader epoch of its offsets. A replica that assigned a gap to the wrong
-//! epoch would report a wrong end offset for that epoch.
+//! Unlike a gap, a filler carries the leader epoch of its offsets. A replica that assigned a gap to the wrong epoch
+//! would report a wrong end offset for that epoch.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

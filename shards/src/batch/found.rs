@@ -1,4 +1,4 @@
-//! Searches a stored batch for a timestamp, or for its largest timestamp. Floor 0, pure.
+//! Searches a stored batch for a timestamp, or for its largest timestamp. Pure.
 //!
 //! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. If that fails, or if no record has the timestamp
 //! given in the header, each function returns its documented fallback.
@@ -42,9 +42,9 @@ pub fn max_timestamp_ms(header: &BatchHeader, batch: &[u8]) -> i64 {
 /// Returns the first record of the stored `batch` that is at or after `from` and has a timestamp of at least
 /// `timestamp_ms`. `None` means that all timestamps in the batch are smaller, or that compaction left no record.
 ///
-/// The header may announce such a timestamp although no record has it. The result is then the first offset of
-/// the batch at or after `from`, so that a reader who begins with it misses nothing. The returned timestamp
-/// is that of the batch's first record, or the batch's largest one if compaction has changed the batch.
+/// The header's max timestamp may match although no record does. The result is then the first offset of the batch at or
+/// after `from`, so that a consumer that starts there misses nothing. The returned timestamp is that of the batch's
+/// first record, or the batch's largest one if compaction has changed the batch.
 pub fn first_at_or_after(
     header: &BatchHeader,
     batch: &[u8],

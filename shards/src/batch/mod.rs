@@ -1,7 +1,7 @@
 //! Parses and checks record batches of Kafka's format version 2 in place.
 //!
-//! Floor 0. On the way from a producer to its consumers, the bytes of a batch are copied once, by
-//! [`put_patched`] into the journal's block. Compressed records are decompressed only for these purposes:
+//! On the way from a producer to its consumers, the bytes of a batch are copied once, by [`put_patched`] into the
+//! journal's block. Compressed records are decompressed only for these purposes:
 //!
 //! - to find records without a key in a compacted topic
 //! - to search for a timestamp

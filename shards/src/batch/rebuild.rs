@@ -1,7 +1,7 @@
 //! Rewrites a stored batch with fewer records, for compaction.
 //!
-//! Floor 0. Base offset, last offset delta, leader epoch, producer and sequence are preserved, so the new batch covers
-//! the same offsets and yields the same producer state.
+//! Base offset, last offset delta, leader epoch, producer and sequence are preserved, so the new batch covers the same
+//! offsets and yields the same producer state.
 
 use super::{Attributes, CRC_AT, HEADER_BYTES, OUTSIDE_CRC_BYTES, PREFIX_BYTES};
 

@@ -1,4 +1,5 @@
-//! Writes a record batch in one pass: each record goes straight to its place, and the header is filled in at the end.
+//! Writes a record batch in one pass: each record is encoded directly into the batch's buffer, and the header is
+//! filled in at the end.
 
 use bytes::{BufMut, Bytes};
 
@@ -6,7 +7,7 @@ use super::rebuild::set_crc;
 use super::record::{put_varint, varint_bytes};
 use super::{Attributes, BatchProducer, HEADER_BYTES, MAGIC, PREFIX_BYTES};
 
-/// A batch that records are added to. Its base offset will be 0 and its leader epoch -1, as a producer sends it.
+/// A batch under construction. Like a producer's batch, it will have base offset 0 and leader epoch -1.
 #[derive(Clone, Debug)]
 pub struct BatchWriter {
     /// Room for the header, then the records.

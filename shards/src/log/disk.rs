@@ -1,7 +1,7 @@
 //! Disk operations as data: the operations that the log requests from a driver, and their results.
 //!
-//! Floor 1, pure. Operations of one shard may complete in any order. Where order matters, the log waits for the event
-//! of one operation before it issues the next.
+//! Pure. Operations of one shard may complete in any order. Where order matters, the log waits for the event of one
+//! operation before it issues the next.
 //!
 //! A shard uses two folders. Its own folder holds the checkpoint and the journal files, which are preallocated
 //! and written in whole sectors with direct I/O. All shards of the node share the `partitions` folder, which
@@ -15,7 +15,8 @@
 //! partitions/<topic id>-<partition index>/<base offset>-<generation>.index
 //! ```
 //!
-//! An [adopted](super::adopted) segment is a hard link to a journal file. Its generation reads `j` and 8 hex digits.
+//! An [adopted](super::adopted) segment is a hard link to a journal file. In its file name, the generation is `j`
+//! followed by 8 hex digits.
 
 use std::fmt;
 
@@ -49,7 +50,8 @@ impl FileNo {
     }
 }
 
-/// The bit of a generation that marks an [adopted](super::adopted) segment. The other bits identify its journal file.
+/// The generation bit that marks an [adopted](super::adopted) segment, which is a hard link to a journal file. The
+/// other bits identify that file.
 pub const ADOPTED: u32 = 1 << 31;
 
 /// Identifies a segment by its partition, its base offset and how often it was compacted.
@@ -59,13 +61,13 @@ pub struct SegmentName {
     pub partition: PartitionId,
     /// The segment's base offset: the segment holds no record before it.
     pub base: Offset,
-    /// Compaction generation of the segment: 0 if it was never compacted, and higher after each compaction.
-    /// An adopted segment has the bit [`ADOPTED`] instead.
+    /// Compaction generation of the segment: 0 if it was never compacted, and higher after each compaction. A segment
+    /// that is a hard link to a journal file has the [`ADOPTED`] bit set instead.
     pub generation: u32,
 }
 
 impl SegmentName {
-    /// Whether the segment is a journal file under a second name. Such a file is never written.
+    /// Whether the segment is a hard link to a journal file. Such a file is never written.
     pub fn is_adopted(&self) -> bool {
         self.generation >= ADOPTED
     }
@@ -181,18 +183,19 @@ pub enum DiskOp {
         /// Size of the new file, in bytes.
         size: u64,
     },
-    /// Gives a full journal file a second name in a partition's folder, which must exist. The file is never written
-    /// while it has that name. When [`DiskEvent::Done`] arrives, the name is not durable yet.
+    /// Hard-links a full journal file into a partition's folder, which must exist. The file is never written while the
+    /// link exists. When [`DiskEvent::Done`] arrives, the link is not durable yet.
     Link {
         /// Identifies the operation in its completion event.
         op: OpNo,
-        /// The journal file to adopt.
+        /// The journal file to link.
         file: FileNo,
-        /// The new name, which is an adopted one.
+        /// The segment name of the new link. Its generation has the `ADOPTED` bit set.
         segment: SegmentName,
     },
-    /// Renames an adopted segment back into the journal's folder. Fails with [`DiskError::NotReusable`] if the file has
-    /// another name or another size. When [`DiskEvent::Done`] arrives, a crash may still leave either name, or both.
+    /// Renames a segment that was once a journal file back into the journal's folder, for reuse. Fails with
+    /// [`DiskError::NotReusable`] if the file has another hard link or the wrong size. When [`DiskEvent::Done`]
+    /// arrives, a crash may still leave either name, or both.
     Return {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -203,9 +206,9 @@ pub enum DiskOp {
         /// Size that the file must have, in bytes.
         size: u64,
     },
-    /// Renames a journal file that is no longer needed, so that it can be reused under a new number. Its bytes
-    /// stay as they are. When [`DiskEvent::Prepared`] arrives, the new name is durable. No file with the
-    /// number `to` may exist before. Fails with [`DiskError::NotReusable`] if the file has a second name.
+    /// Renames a journal file that is no longer needed, so that it can be reused under a new number. Its bytes stay as
+    /// they are. When [`DiskEvent::Prepared`] arrives, the new name is durable. No file with the number `to` may exist
+    /// before. Fails with [`DiskError::NotReusable`] if the file has another hard link.
     Recycle {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -388,7 +391,7 @@ pub enum DiskEvent {
         /// The file's whole content, or `None` if the file does not exist.
         result: Result<Option<Bytes>, DiskError>,
     },
-    /// The result of an operation that replaces, truncates, links, returns or removes a file, or removes a folder.
+    /// The result of an operation that replaces, truncates, links, renames or removes a file, or removes a folder.
     Done {
         /// The number of the completed operation.
         op: OpNo,
@@ -440,7 +443,7 @@ pub enum DiskError {
     /// The file does not exist.
     #[error("there is no such file")]
     Missing,
-    /// The file cannot serve as a journal file again, and was left as it is.
+    /// The file cannot be reused as a journal file, and was left unchanged.
     #[error("the file has a second name or another size")]
     NotReusable,
     /// Any other I/O error, with its `errno`.

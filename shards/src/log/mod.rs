@@ -1,9 +1,9 @@
 //! The log of one shard: a pure state machine that issues [`disk`] operations and handles their results.
 //!
-//! Floor 1; owned by its shard. Start reading at [`storage`], which the shard calls: it
-//! appends to the [`journal`], moves batches into the partitions' [`segment`] files,
-//! writes a [`checkpoint`], reads through [`reader`] and compacts with [`compaction`].
-//! Bulk is not moved: its journal files are [`adopted`] as segments.
+//! Owned by its shard. Start reading at [`storage`], which the shard calls: it appends to the [`journal`], copies
+//! batches into the partitions' [`segment`] files, writes a [`checkpoint`], reads through [`reader`] and compacts
+//! with [`compaction`]. High-volume partitions skip the copy: full journal files are hard-linked as their
+//! segments ([`adopted`]).
 //!
 //! The table lists the versions of the on-disk formats. A release can read the files of every earlier release that
 //! contains the commit in the last column. A new format version needs a new line in this table and a migration.

@@ -1,4 +1,4 @@
-//! The leader-epoch cache of one partition: where each leader's records begin. Floor 1, pure.
+//! The leader-epoch cache of one partition: where each leader's records begin. Pure.
 //!
 //! The cache gives the end offset of each leader epoch. A follower uses that offset to find where its log diverges from
 //! the leader's, and a consumer to detect that records it has read were truncated (KIP-101, KIP-279, KIP-320).
@@ -45,15 +45,15 @@ impl EpochCache {
         cache
     }
 
-    /// Forgets the epochs that begin at or after `end`, the new end of the log.
+    /// Removes the epochs that begin at or after `end`, the new end of the log.
     pub fn cut(&mut self, end: Offset) {
         while self.entries.last().is_some_and(|last| last.start >= end) {
             self.entries.pop();
         }
     }
 
-    /// Forgets the epochs that ended at or before `start`, the new start
-    /// of the log. The epoch that contains `start` now begins at `start`.
+    /// Removes the epochs that ended at or before `start`, the new start of the log. The epoch that contains `start`
+    /// now begins at `start`.
     pub fn start_at(&mut self, start: Offset) {
         let after = self.entries.partition_point(|e| e.start <= start);
         if let Some(gone) = after.checked_sub(1) {

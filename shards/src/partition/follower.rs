@@ -1,5 +1,4 @@
-//! The follower's part of a replica: its position, the batches that it
-//! accepts, and where it truncates its log. Floor 1, pure.
+//! The follower's part of a replica: its position, the batches that it accepts, and where it truncates its log. Pure.
 //!
 //! A follower truncates by leader epochs and never to its high watermark, because
 //! committed records may lie above its high watermark (KAFKA-6361, KIP-101).

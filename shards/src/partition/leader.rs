@@ -1,5 +1,4 @@
-//! The leader's part of a replica: it accepts followers, tracks their
-//! progress, and decides what is committed. Floor 1, pure.
+//! The leader's part of a replica: it accepts followers, tracks their progress, and decides what is committed. Pure.
 
 use std::time::Duration;
 
@@ -97,7 +96,7 @@ impl Partition {
         }
     }
 
-    /// Forgets the progress that `node` acknowledged under registrations before `registration`.
+    /// Discards the progress that `node` acknowledged under broker epochs older than `registration`.
     pub fn forget_before(&mut self, node: NodeId, registration: RegistrationEpoch) {
         if let Role::Leader(leader) = &mut self.role {
             leader.in_sync.forget_before(node, registration);

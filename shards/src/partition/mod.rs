@@ -1,4 +1,4 @@
-//! The state of one replica of one partition: its role, its offsets and its pending requests. Floor 1, pure.
+//! The state of one replica of one partition: its role, its offsets and its pending requests. Pure.
 //!
 //! One shard owns this state exclusively. The replica decides whether an append or a read is allowed;
 //! the log stores the records, and the shard sends the responses. `leader.rs` implements the leader
@@ -53,7 +53,7 @@ pub struct Partition {
     high_watermark: Offset,
     /// The produce and fetch requests that wait for the high watermark to advance.
     pub waiters: Waiters,
-    /// A place for the subscriptions of a program that replicates partitions itself. A shard leaves it empty.
+    /// Follower subscriptions, for embedding programs that implement replication themselves. A shard leaves this empty.
     pub audience: Audience,
 }
 
@@ -320,8 +320,8 @@ impl Partition {
         first.then(|| self.producers.next_expiry().unwrap_or(now + producers::EXPIRY))
     }
 
-    /// Forgets producers that were idle for too long. Returns the time
-    /// at which to call this again, or `None` if no producer is left.
+    /// Expires producers that were idle for too long. Returns the time at which to call this again, or `None` if
+    /// no producer is left.
     pub fn expire_producers(&mut self, now: Instant) -> Option<Instant> {
         self.producers.expire(now);
         let next = self.producers.next_expiry();

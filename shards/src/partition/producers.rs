@@ -1,8 +1,8 @@
 //! The idempotent producer state of one partition, used to detect duplicate and out-of-order batches.
 //!
-//! Floor 1, pure; owned by the partition's shard. This module reads batch headers, never records. A checkpoint
-//! saves the state, and recovery replays the batches after the checkpoint. As long as a batch may still be
-//! truncated, the state that it replaced is kept too. So the state matches the log after every truncation.
+//! Pure; owned by the partition's shard. This module reads batch headers, never records. A checkpoint saves the state,
+//! and recovery replays the batches after the checkpoint. As long as a batch may still be truncated, the state that it
+//! replaced is kept too. So the state matches the log after every truncation.
 //!
 //! The rules are those of KIP-98, KIP-360 and Apache Kafka's `ProducerStateManager`.
 //! Kafka keeps no replaced states, and reads the log again after a truncation instead.
@@ -19,10 +19,10 @@ use crate::time::Instant;
 /// Number of recent batches per producer whose retries are recognised as duplicates. A
 /// client has at most this many batches in flight.
 pub const BATCHES_KEPT: usize = 5;
-/// A producer that sent nothing for this long is forgotten.
+/// Idle time after which a producer's state expires.
 pub const EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The largest number of producers that one partition remembers, at about 200
-/// bytes each. Beyond it, the producer that was idle longest is forgotten.
+/// Maximum number of producers tracked per partition, at about 200 bytes each. Beyond it, the longest-idle
+/// producer is evicted.
 pub const PRODUCERS_MAX: usize = 10_000;
 /// Number of recent batches that a truncation can undo exactly, at about 120 bytes each. After a deeper truncation, a
 /// producer's state may be reduced to its next expected sequence number.
@@ -242,8 +242,8 @@ impl Producers {
         });
     }
 
-    /// Restores the state that a producer had before a truncated batch.
-    /// A producer that was forgotten after the batch stays forgotten.
+    /// Restores the state that a producer had before a truncated batch. A producer that has since expired or been
+    /// evicted is not restored.
     fn put_back(&mut self, undo: Undo) {
         let Some(known) = self.by_id.get_mut(&undo.id) else { return };
         match undo.before {
@@ -255,24 +255,24 @@ impl Producers {
         }
     }
 
-    /// Forgets the producers that sent nothing for [`EXPIRY`], with a precision of one second.
+    /// Expires the producers that sent nothing for [`EXPIRY`], with a precision of one second.
     pub fn expire(&mut self, now: Instant) {
         while self.by_idleness.first().is_some_and(|&(noted, _)| now - noted >= EXPIRY) {
             self.forget_idlest();
         }
     }
 
-    /// Returns the earliest time at which [`Self::expire`] may have a producer to forget.
+    /// Returns the earliest time at which [`Self::expire`] may have a producer to remove.
     pub fn next_expiry(&self) -> Option<Instant> {
         self.by_idleness.first().map(|&(noted, _)| noted + EXPIRY)
     }
 
-    /// Returns the number of producers that the partition remembers.
+    /// Returns the number of producers that the partition tracks.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Whether the partition remembers no producer.
+    /// Whether the partition tracks no producer.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
     }
@@ -301,7 +301,7 @@ impl Producer {
         ProducerState { id, epoch: self.epoch, batches }
     }
 
-    /// Forgets the producer's batches at or after `end`, and returns the first of these.
+    /// Removes the producer's batches at or after `end`, and returns the first removed batch.
     fn cut(&mut self, end: Offset) -> Option<Kept> {
         let mut first = None;
         while self.kept > 0 && self.batches[self.kept - 1].base_offset >= end {

@@ -1,5 +1,5 @@
-//! The pending requests of one partition: produce requests wait for the high watermark, and fetch
-//! requests wait for new records. Floor 1, pure.
+//! The pending requests of one partition: produce requests wait for the high watermark, and fetch requests wait
+//! for new records. Pure.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,9 @@
 //! The sleep and wake protocol between cores. A sender wakes the
 //! receiver only if the receiver has announced that it sleeps.
 //!
-//! Each receiving core has one bell, which all its senders share. The receiver sets `asleep`, executes a fence, and
-//! checks all its rings once more. It parks only if they are empty. A sender pushes, executes a fence, and wakes
-//! the receiver if `asleep` is set. It also clears the flag, so that no other sender wakes the receiver again.
+//! Each receiving core has one `Bell`, a sleep flag that all its senders share. The receiver sets `asleep`, executes a
+//! fence, and checks all its rings once more. It parks only if they are empty. A sender pushes, executes a fence, and
+//! wakes the receiver if `asleep` is set. It also clears the flag, so that no other sender wakes the receiver again.
 //!
 //! No wake-up is lost, because one of the two fences comes first in their total order.
 //! So either the receiver's second check finds the push, or the sender finds the flag.

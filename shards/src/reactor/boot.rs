@@ -1,5 +1,5 @@
-//! Starts the shards of a process: binds their sockets, pins their threads, and
-//! connects all cores by mailboxes. The control core gets its ends of these mailboxes.
+//! Starts the shards of a process: binds their sockets, pins their threads, and connects all cores by message queues
+//! (mailboxes). The control core gets its ends of these mailboxes.
 //!
 //! [`start`] waits until every shard is set up. If one of them fails, it returns the first error and leaves no shard
 //! running. Any thread can be the control core, because it only has to sleep on [`Shards::doorbell`], an eventfd.
@@ -146,9 +146,9 @@ impl Drop for Exits {
     }
 }
 
-/// The control core's ends of the two mailboxes between it and one shard.
+/// The control core's ends of the two message queues between it and one shard.
 pub struct ControlLink<F: Front> {
-    /// The shard at the other end of the mailboxes.
+    /// The shard at the other end of the link.
     pub shard: ShardId,
     to: Sender<ToDriver<F>>,
     from: Receiver<ToControl<F::Request>>,
@@ -187,15 +187,15 @@ impl<F: Front> ControlLink<F> {
 }
 
 impl<F: Front> Shards<F> {
-    /// Whether the control core may sleep on the doorbell. If the result is
-    /// `false`, a link has a message, so all links must be checked again.
+    /// Whether the control core may sleep on its eventfd. If the result is `false`, a link has a message, so all links
+    /// must be checked again.
     #[must_use = "sleeping without leave loses wake-ups"]
     pub fn may_sleep(&self) -> bool {
         self.doorbell.may_sleep(|| self.links.iter().all(ControlLink::is_empty))
     }
 
-    /// Returns a shard that has ended, and how it ended, or `None` if no
-    /// further shard has ended. The doorbell rings for each shard that ends.
+    /// Returns a shard that has ended, and how it ended, or `None` if no further shard has ended. Each exit wakes the
+    /// control core through `doorbell`.
     pub fn try_exit(&mut self) -> Option<(ShardId, ShardExit)> {
         self.exits.channel.try_recv().ok()
     }
@@ -319,7 +319,7 @@ impl Starting {
         self.set_up.recv().unwrap_or(Err(StartError::NotRun { shard: self.shard }))
     }
 
-    /// Lets the shard serve.
+    /// Signals the shard to start serving.
     fn go(self, rings: Vec<RawFd>) {
         // A shard that was cancelled meanwhile has reported its exit.
         let _ = self.go.as_ref().map(|go| go.send(rings));
@@ -348,7 +348,7 @@ fn raise_open_files() -> usize {
 
 type Ends<F> = (Vec<Mailboxes<F>>, Vec<ControlLink<F>>);
 
-/// Creates one ring for each ordered pair of cores.
+/// Creates one message queue for each ordered pair of cores.
 fn connect<F: Front>(doorbells: &[Arc<Doorbell>], control: &Arc<Doorbell>) -> Ends<F> {
     let count = doorbells.len();
     let mut to: Vec<Vec<Option<Sender<ShardMail>>>> = Vec::new();

@@ -1,5 +1,5 @@
-//! A mailbox carries messages from one core to another. It consists of a bounded
-//! lock-free ring, the receiver's bell, and the eventfd that wakes the receiver.
+//! A mailbox carries messages from one core to another. It consists of a bounded lock-free ring, the receiver's sleep
+//! flag, and the eventfd that wakes the receiver.
 //!
 //! A push that finds the ring full returns the message; it never waits. Each ordered pair of cores has a ring of its
 //! own, so a slow receiver fills only its own rings. Only the receiver drains a ring.
@@ -19,8 +19,8 @@ use super::bell::Bell;
 #[error("the mailbox is full: its core does not keep up; try again later")]
 pub struct Full<T>(pub T);
 
-/// Lets a receiving core sleep until a sender wakes it. It holds the core's
-/// bell, and an eventfd for senders that wake the core by a system call.
+/// Lets a receiving core sleep until a sender wakes it. It holds the core's sleep flag, and an eventfd for senders that
+/// wake the core by a system call.
 #[derive(Debug)]
 pub struct Doorbell {
     bell: Bell,
@@ -114,7 +114,8 @@ pub fn mailbox<T: Send>(slots: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, R
 }
 
 impl<T> Sender<T> {
-    /// Puts a message into the ring without waking the receiver. Ring [`Self::doorbell`] once after a batch of pushes.
+    /// Puts a message into the ring without waking the receiver. Wake it through [`Self::doorbell`] once
+    /// after a batch of pushes.
     ///
     /// # Errors
     ///

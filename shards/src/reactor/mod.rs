@@ -1,7 +1,7 @@
 //! The drivers: threads pinned to cores, the mailboxes between them, and the io_uring loop that drives one shard.
 //!
-//! Floor 3. A driver owns sockets, files, timers and rings, and contains no protocol logic. It only executes the
-//! outputs of its [`crate::shard::Machine`].
+//! A driver owns sockets, files, timers and rings, and contains no protocol logic. It only executes the outputs of its
+//! [`crate::shard::Machine`].
 
 mod bell;
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Lets other threads of this process use a shard's partitions without a socket.
 //!
-//! A thread sends operations through a [`Visitor`]. The answers come back by a callback on the shard's thread, so the
-//! shard itself wakes a waiting thread. The shard treats these operations as mail from the reserved shard [`OUTSIDE`].
+//! A thread sends operations through a [`Visitor`]. The answers come back by a callback on the shard's
+//! thread, so the shard itself wakes a waiting thread. The shard treats these operations as messages from the
+//! reserved shard [`OUTSIDE`].
 
 #![expect(clippy::disallowed_types, reason = "driver: a lock for the start and the end of visitors")]
 
@@ -15,14 +16,14 @@ use super::mailbox::Doorbell;
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, ReplyTo, ShardMail, Token};
 
-/// The reserved shard id from which all visitors' operations appear to come.
+/// The reserved shard id used as the sender of operations from non-shard threads.
 pub(super) const OUTSIDE: ShardId = ShardId(u16::MAX);
 
-/// Maximum number of messages from other threads that a shard handles per event loop turn.
+/// Maximum number of messages from other threads that a shard handles per event loop iteration.
 const TURN_MAX: usize = 1024;
 
-/// Receives the answers to a visitor's operations. Every method is
-/// called on a shard's thread, so it must return soon, and never wait.
+/// Receives the results of operations that another thread submitted through a `Visitor`. Every method is called on a
+/// shard's thread, so it must return soon, and never wait.
 pub trait Answers: Send + Sync {
     /// Handles the answer to the operation that was submitted with `token`.
     fn on_answer(&self, token: Token, answer: Answer);
@@ -53,7 +54,7 @@ struct Door {
     doorbell: Arc<Doorbell>,
     last: AtomicU64,
     has_ended: AtomicBool,
-    /// The answer handlers of all visitors, which are notified when the shard ends.
+    /// The result callbacks of all in-process clients, which are notified when the shard ends.
     inside: Mutex<Vec<Weak<dyn Answers>>>,
 }
 
@@ -78,7 +79,7 @@ impl Gate {
         }))
     }
 
-    /// Registers a visitor, whose answers are delivered to `answers`.
+    /// Registers an in-process client, whose operation results are delivered to `answers`.
     pub fn enter(&self, answers: Arc<dyn Answers>) -> Visitor {
         let conn = ConnId(self.0.last.fetch_add(1, Ordering::Relaxed));
         let mut inside = self.0.inside.lock().unwrap_or_else(PoisonError::into_inner);
@@ -103,7 +104,7 @@ impl Gate {
         self.0.doorbell.ring();
     }
 
-    /// Notifies all visitors that the shard has ended.
+    /// Notifies all in-process clients that the shard has ended.
     pub(super) fn end(&self) {
         self.0.has_ended.store(true, Ordering::SeqCst);
         let inside = std::mem::take(&mut *self.0.inside.lock().unwrap_or_else(PoisonError::into_inner));
@@ -164,7 +165,8 @@ impl Visitors {
         self.gate.0.messages.is_empty()
     }
 
-    /// Returns the next input. A visitor's operation is returned as mail from the shard [`OUTSIDE`].
+    /// Returns the next input. An in-process client's operation appears as a message from the
+    /// reserved shard [`OUTSIDE`].
     fn next(&mut self) -> Option<FromOutside> {
         loop {
             match self.gate.0.messages.pop()? {
@@ -184,7 +186,7 @@ impl Visitors {
         }
     }
 
-    /// Delivers an answer addressed to [`OUTSIDE`] to its visitor, unless the visitor was dropped.
+    /// Delivers a result addressed to [`OUTSIDE`] to the `Visitor` that submitted the operation, unless it was dropped.
     pub fn answer(&self, mail: ShardMail) {
         let ShardMail::Answer { conn, token, answer } = mail else {
             unreachable!("visitors are asked nothing")

@@ -22,7 +22,7 @@ pub(super) struct Clients<F: Front> {
     /// The number of unsent bytes of all clients together.
     unsent_bytes: usize,
     closed: BTreeMap<CloseReason, u64>,
-    /// Whether the shard has received a view of the metadata from which clients can be served.
+    /// Whether the shard has received a metadata snapshot from which clients can be served.
     is_ready: bool,
     /// `(deadline, connection)` for each client that connected before the shard was ready, in arrival order.
     early: VecDeque<(Instant, ConnId)>,
@@ -234,8 +234,8 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    /// Checks whether the view of the metadata now suffices to serve clients. If it
-    /// does, opens the sessions of the clients that wait, and handles their frames.
+    /// Checks whether the metadata snapshot now suffices to serve clients. If it does, opens the sessions of the
+    /// clients that wait, and handles their frames.
     pub(super) fn look_whether_ready(&mut self) {
         if self.clients.is_ready || !self.view.as_ref().is_some_and(|view| self.front.is_ready(view)) {
             return;

@@ -32,14 +32,14 @@ pub struct ReplicationConfig {
     pub stream_credit_bytes: u32,
     /// The limit on one stream's queued bytes that the kernel has not accepted yet. Above it, the stream stops sending.
     pub unsent_bytes_max: usize,
-    /// The number of record bytes of one partition that are sent before it is the next partition's turn.
+    /// The round-robin quantum: the record bytes sent for one partition before the next partition is served.
     pub turn_bytes: usize,
     /// The limit on record bytes in flight on one stream to followers outside the ISR. Records are in flight until the
     /// follower acknowledges receiving them or, under `Durability::Fsync`, flushing them.
     ///
     /// The limit exists because catch-up records in a follower's journal delay later records that producers wait for.
-    /// At the limit, each follower outside the ISR still gets an occasional turn. A turn sends a quarter of the limit,
-    /// capped at `turn_bytes`. If a follower's lag does not shrink, its limit grows up to sixteenfold.
+    /// At the limit, each follower outside the ISR is still served occasionally. Each such send carries a quarter of
+    /// the limit, capped at `turn_bytes`. If a follower's lag does not shrink, its limit grows up to sixteenfold.
     pub catch_up_in_flight_max: usize,
     /// While this many segment reads are in progress on a stream, the stream's followers outside the ISR must wait.
     pub reads_in_flight_max: usize,

@@ -113,7 +113,7 @@ pub enum PeerInput {
     },
 }
 
-/// What a shard asks its driver to do.
+/// An action that a shard requests from its driver.
 #[derive(Debug)]
 pub enum Output<F: Front> {
     /// Sends a message to the control core.

@@ -1,4 +1,4 @@
-//! The state machine of one core: its partitions, their logs, and its connections. Floor 2, pure.
+//! The state machine of one core: its partitions, their logs, and its connections. Pure.
 //!
 //! The shard owns all of this state, so that none of it is locked or shared. Read its parts
 //! in this order: `clients.rs` has the sessions of clients, `replicas/` the partitions and
@@ -36,7 +36,7 @@ use clients::Clients;
 use replicas::{Replicas, Topics};
 use replication::Replication;
 
-/// The longest time between two calls of [`Machine::set_wall_clock`] while a machine runs.
+/// The longest time between two calls of [`Machine::set_wall_clock`] while a state machine runs.
 pub const WALL_CLOCK_EVERY: Duration = Duration::from_secs(1);
 
 /// A state machine that a driver runs: it takes inputs and is drained for outputs.
@@ -44,12 +44,11 @@ pub const WALL_CLOCK_EVERY: Duration = Duration::from_secs(1);
 /// A driver hands over a batch of inputs, then drains the outputs, then waits for the next completion or for
 /// `poll_timeout`, whichever is first. The engine runs [`Shard`]; tests of drivers use smaller machines.
 pub trait Machine {
-    /// The client protocol that the machine serves.
+    /// The client protocol that the state machine serves.
     type Front: Front;
 
-    /// Tells the machine that the wall clock reads `wall_ms` (since the epoch) at `now`. A
-    /// driver does so before the first input, and at least every [`WALL_CLOCK_EVERY`]
-    /// while it runs, because the wall clock may be set at any time.
+    /// Sets the wall-clock time at `now` to `wall_ms`, in ms since the epoch. A driver calls this before the first
+    /// input, and at least every [`WALL_CLOCK_EVERY`] while it runs, because the wall clock may be set at any time.
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         let _ = (now, wall_ms);
     }
@@ -148,7 +147,7 @@ enum Stop {
     Done,
 }
 
-/// A view of the metadata, for the parts of the shard that do not know the client protocol.
+/// Wraps the metadata snapshot for the parts of the shard that do not know the client protocol.
 struct Seen<F: Front>(F::View);
 
 impl<F: Front> Topics for Seen<F> {
@@ -271,8 +270,7 @@ impl<F: Front> Shard<F> {
         self.replicas.on_timeout();
     }
 
-    /// Handles all events that the log has reported, and the appends that it now has room for.
-    /// Returns whether there were any.
+    /// Handles the log's pending events, and runs the queued appends that now fit. Returns whether it did any work.
     fn drain_storage(&mut self) -> bool {
         let mut is_any = false;
         while let Some(event) = self.replicas.storage.poll_event() {

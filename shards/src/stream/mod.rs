@@ -1,5 +1,5 @@
 //! The messages of the replication protocol, and their bytes. Two shards of different nodes speak this protocol when
-//! one of them follows partitions that the other leads. Floor 0, pure; it knows nothing of the state of partitions.
+//! one of them follows partitions that the other leads. Pure; it knows nothing of the state of partitions.
 //!
 //! A stream is a connection that the follower has opened. A frame ([`crate::frame`])
 //! holds one message after the other. A message consists of its kind (one byte) and

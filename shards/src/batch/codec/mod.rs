@@ -1,8 +1,8 @@
 //! Compresses and decompresses the records of a batch.
 //!
-//! Floor 0. Compressed records come from a client, perhaps a hostile one, so the caller limits the size
-//! of the result. In addition, a codec allocates memory for its window: at most 2^[`ZSTD_WINDOW_LOG_MAX`]
-//! bytes for zstd, and 8 MiB for the others. Records are written in formats that every client can read:
+//! Compressed records come from a client, perhaps a hostile one, so the caller limits the size of the result. In
+//! addition, a codec allocates memory for its window: at most 2^[`ZSTD_WINDOW_LOG_MAX`] bytes for zstd, and 8 MiB for
+//! the others. Records are written in formats that every client can read:
 //!
 //! | codec | read | written |
 //! |---|---|---|

@@ -1,4 +1,4 @@
-//! The codecs themselves, see [`super`].
+//! The gzip, snappy, lz4 and zstd implementations behind [`super`].
 
 use std::io::{self, Read, Write};
 

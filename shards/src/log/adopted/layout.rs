@@ -1,7 +1,8 @@
-//! Where the batches of an adopted segment lie in its file. Floor 1, pure.
+//! Locates the batches of an adopted segment, which is a journal file reused as a segment. Pure.
 //!
-//! The layout is stored as the segment's `.index` file. Like any index it is never synced: if it is missing or damaged,
-//! a scan of the segment finds it again. All numbers are big-endian.
+//! The layout is stored as the segment's `.index` file. Like any index it is never synced: if it is missing or
+//! damaged, a scan of the segment rebuilds it. The *view* is the virtual segment file that readers see. All
+//! numbers are big-endian.
 //!
 //! | bytes | field |
 //! |---:|---|
@@ -22,10 +23,10 @@ use crate::log::segment::scan::FIRST_FRAME;
 
 const MAGIC: [u8; 4] = *b"HWLY";
 const EXTENT_BYTES: usize = 48;
-/// Largest part of a file that one disk read can return, in bytes.
+/// Maximum length of one disk read, in bytes.
 pub(super) const READ_BYTES_MAX: u64 = 1 << 30;
 
-/// Consecutive chunks of the file that are read together.
+/// Consecutive journal chunks that are fetched with one disk read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Extent {
     pub offsets: Range<Offset>,
@@ -34,11 +35,11 @@ pub(super) struct Extent {
     pub in_file: Range<u64>,
 }
 
-/// The places of an adopted segment's batches.
+/// Maps a segment's offsets to byte ranges of the journal file that stores its batches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
     pub(super) header: SegmentHeader,
-    /// The extents, which cover the view from its first frame on without a gap.
+    /// The extents, which cover all frames of the virtual segment file without a gap.
     pub(super) extents: Vec<Extent>,
 }
 
@@ -47,13 +48,13 @@ impl Layout {
         Self { header, extents: Vec::new() }
     }
 
-    /// Returns the offset after the last batch, and the length of the view.
+    /// Returns `(end offset, length of the virtual segment file)`.
     pub(super) fn end(&self) -> (Offset, u64) {
         self.extents.last().map_or((self.header.name.base, FIRST_FRAME), |e| (e.offsets.end, e.in_view.end))
     }
 
-    /// Adds the next batch, which has `len` bytes, ends before offset `next` and lies in the part `chunk` of the file.
-    /// An extent of several chunks spans at most `extent_bytes` of the file.
+    /// Adds the next batch: `len` is its size in bytes, `next` its end offset, and `chunk` the byte range of its
+    /// journal chunk. An extent of several chunks spans at most `extent_bytes` of the file.
     pub(in crate::log) fn push(
         &mut self,
         chunk: Range<u64>,
@@ -82,7 +83,7 @@ impl Layout {
         }
     }
 
-    /// Describes the segment as it was when it was adopted.
+    /// Returns the segment's metadata as of the time when its journal file became a segment.
     pub fn segment(&self) -> SegmentMeta {
         let SegmentHeader { name, begun_ms } = self.header;
         let (end, bytes) = self.end();
@@ -90,7 +91,7 @@ impl Layout {
         SegmentMeta { base: name.base, end, generation: name.generation, bytes, max_timestamp_ms, begun_ms }
     }
 
-    /// Returns an ordinary index file for the view.
+    /// Builds an ordinary sparse index file for the virtual segment file that readers see.
     pub(super) fn index(&self) -> Bytes {
         let name = &self.header.name;
         let (mut builder, seed) = (IndexBuilder::new(), IndexSeed::of(name));
@@ -105,7 +106,7 @@ impl Layout {
         out.freeze()
     }
 
-    /// Encodes the layout's file.
+    /// Encodes the layout as the content of the segment's `.index` file.
     pub fn to_bytes(&self) -> Bytes {
         let mut out = BytesMut::from(&format::put(MAGIC, &self.header.name, self.header.begun_ms)[..]);
         for extent in &self.extents {
@@ -120,7 +121,8 @@ impl Layout {
         out.freeze()
     }
 
-    /// Parses the layout of the segment `name`. Returns `None` if the file is incomplete, damaged or another segment's.
+    /// Parses the layout of the segment `name`. Returns `None` if the file is incomplete, is damaged, or
+    /// belongs to another segment.
     pub fn parse(name: &SegmentName, bytes: &[u8]) -> Option<Self> {
         let (bytes, crc) = bytes.split_last_chunk()?;
         let (named, begun_ms) = format::parse(MAGIC, bytes).ok()?;

@@ -1,11 +1,12 @@
-//! Adopted segments: full journal files that serve as segments under a second name. Floor 1, pure.
+//! Adopted segments: full journal files that are hard-linked into a partition's folder as segments. Pure.
 //!
-//! An adopted file stays a journal file, bit for bit, and may hold batches of other logs. The rest of the log never
-//! sees that. [`Views`] answers each read with the bytes that an ordinary segment of the same batches would have, the
-//! *view*. So reads, searches, truncations, compaction and rebuilds know one format, and a segment's size counts only
-//! its own batches.
+//! An adopted file stays a journal file, bit for bit, and may hold batches of other logs. [`Views`] hides this
+//! by serving reads from a *view*: a virtual file with the segment's batches in the ordinary segment format. So
+//! reads, searches, truncations, compaction and rebuilds handle only one format, and a segment's size counts
+//! only its own batches.
 //!
-//! A [`Layout`] says where each part of the view lies in the file. `storage/adoption.rs` decides what is adopted.
+//! A [`Layout`] maps byte ranges of the view to the journal file. `storage/adoption.rs` decides
+//! which files are adopted.
 
 mod layout;
 mod scan;
@@ -17,8 +18,8 @@ pub(super) use views::{Progress, Views};
 
 use super::disk::{ADOPTED, FileNo};
 
-/// Returns the generation of the segments that adopt this journal file. Every chunk names the same three values, so a
-/// read notices when the file holds anything else.
+/// Returns the generation number for segments hard-linked to this journal file, derived from a CRC of the arguments.
+/// Every chunk header stores these three values, so a read detects content from any other file.
 pub(super) fn generation(journal: u64, incarnation: u64, file: FileNo) -> u32 {
     let origin = [journal, incarnation, file.0].map(u64::to_be_bytes);
     ADOPTED | crc_fast::crc32_iscsi(origin.as_flattened())

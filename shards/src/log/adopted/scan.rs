@@ -1,4 +1,4 @@
-//! Finds the batches of an adopted segment among the chunks of its file, and checks every bit of them. Floor 1, pure.
+//! Extracts and fully verifies one partition's batches from a journal file that serves as a segment. Pure.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use crate::ids::Offset;
 use crate::log::disk::{SECTOR, SegmentName};
 use crate::log::journal::chunk::{Body, ChunkHeader, read_entries};
 
-/// A position in the file of an adopted segment.
+/// A cursor over the chunks of a journal file that serves as a segment.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkScan {
     name: SegmentName,
@@ -23,9 +23,9 @@ pub struct ChunkScan {
 /// Why [`ChunkScan::scan`] has stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stopped {
-    /// The scan goes on with a window of at least this many bytes.
+    /// The scan needs a buffer of at least this many bytes to continue.
     Needs(usize),
-    /// No valid chunk of the adopted file begins here. The segment has ended, or the file is damaged.
+    /// No valid chunk begins at the scan position: either the segment has ended or the file is damaged.
     NoChunk,
 }
 
@@ -36,7 +36,7 @@ impl ChunkScan {
     }
 
     /// Scans `window`, which holds the file from [`Self::position`] on. Calls `found` for each batch of the segment,
-    /// with the place of its chunk in the file.
+    /// with the byte range of its chunk in the file.
     pub fn scan(
         &mut self,
         mut window: Bytes,

@@ -1,8 +1,9 @@
-//! Answers reads of adopted segments and their indexes as if they were ordinary files. Floor 1, pure.
+//! Presents adopted segments (hard-linked journal files) and their indexes as virtual files in the
+//! ordinary format. Pure.
 //!
-//! One read of a view takes any number of disk reads, one after the other and under its own operation number. The
-//! content behind an adopted name never changes, so nothing that is cached here can become stale. A damaged chunk
-//! reads as zeros up to the end of its extent, which every reader of segments reports as damage.
+//! One read request may need several disk reads, which run sequentially and reuse the request's operation number.
+//! Adopted segments are immutable, so cached data never becomes stale. A damaged chunk reads as zeros up to the end of
+//! its extent, which every reader of segments reports as damage.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,10 +22,10 @@ use crate::log::segment::scan::FIRST_FRAME;
 const LAYOUTS_MAX: usize = 256;
 /// Size of the first read of a layout's file, in bytes. A longer file is read again with four times the size.
 const LAYOUT_READ_BYTES: u32 = 16 * 1024;
-/// A longer file is not a layout.
+/// Maximum size of a valid layout file, in bytes.
 const LAYOUT_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
-/// The reads of one shard's adopted segments.
+/// Serves one shard's reads of segments that are hard-linked journal files, converting them to the segment format.
 #[derive(Debug)]
 pub(in crate::log) struct Views {
     extent_bytes: u32,
@@ -32,8 +33,8 @@ pub(in crate::log) struct Views {
     reads: Map<OpNo, (ViewRead, Awaited)>,
     /// Recently loaded layouts, oldest first.
     layouts: VecDeque<Arc<Layout>>,
-    /// Recently read extents with their positions in the view, oldest first. A sequential reader continues in the
-    /// extent in which its last window ended.
+    /// Recently read extents as `(segment, position in the virtual segment file, frames)`, oldest first. They are
+    /// cached because a sequential read resumes in the extent where the previous read ended.
     cached: VecDeque<(SegmentName, u64, Bytes)>,
     cached_bytes: usize,
 }
@@ -43,7 +44,7 @@ struct ViewRead {
     op: OpNo,
     name: SegmentName,
     is_index: bool,
-    /// Position in the view of the first byte that `parts` lacks. `position <= end`.
+    /// Next position to read in the virtual segment file. `position <= end`.
     position: u64,
     end: u64,
     parts: Vec<Bytes>,
@@ -55,7 +56,7 @@ enum Awaited {
     Layout {
         len: u32,
     },
-    /// The next window of a scan that replaces a lost layout.
+    /// The next read of a segment scan that rebuilds a missing or damaged layout.
     Scan {
         scan: ChunkScan,
         layout: Layout,
@@ -64,14 +65,14 @@ enum Awaited {
     Extent(Arc<Layout>, Extent),
 }
 
-/// What a read of a view needs next.
+/// The next step of a read: issue a disk operation, or deliver the result.
 pub(in crate::log) enum Progress {
     Disk(DiskOp),
     Done(DiskEvent),
 }
 
 impl ViewRead {
-    /// Takes what the read wants of `bytes`, which begin at position `start` of the view.
+    /// Appends the requested part of `bytes` to the result. `start` is their position in the virtual segment file.
     fn take(&mut self, start: u64, bytes: &Bytes) {
         let end = self.end.min(start + bytes.len() as u64);
         if self.position < end {
@@ -98,7 +99,8 @@ impl Views {
         }
     }
 
-    /// Begins `op` if it reads an adopted segment or its index. Any other operation goes to the disk as it is.
+    /// Starts `op`. Only reads of an adopted segment (a hard-linked journal file) or its index are translated; other
+    /// operations pass through unchanged.
     pub fn begin(&mut self, op: DiskOp) -> Progress {
         let DiskOp::Read {
             op: number,

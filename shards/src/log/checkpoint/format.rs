@@ -1,4 +1,4 @@
-//! The bytes of a checkpoint file. Floor 1, pure.
+//! The bytes of a checkpoint file. Pure.
 //!
 //! The file consists of a header, one record for each log in any order, and a trailer. Numbers of
 //! fixed length are big-endian.
@@ -65,8 +65,8 @@ use crate::log::segment::SegmentMeta;
 /// The first bytes of a checkpoint file.
 pub const CHECKPOINT_MAGIC: [u8; 4] = *b"HWCP";
 const VERSION: u32 = 2;
-/// The version of a checkpoint that names an adopted segment. The fields are the same. Releases that would delete such
-/// a segment as an unknown file refuse this version.
+/// The format version of a checkpoint that references an adopted segment (a hard-linked journal file). No field
+/// changes: the version only stops older releases, which would delete such a segment as an unknown file.
 const VERSION_ADOPTED: u32 = 3;
 const HEADER_BYTES: usize = 32;
 /// Length of the part of a record before its varints, in bytes.
@@ -123,7 +123,7 @@ impl Encoder {
         }
     }
 
-    /// Changes the version to [`VERSION_ADOPTED`], and with it the chain of CRCs.
+    /// Sets the format version to [`VERSION_ADOPTED`] and recomputes the CRC chain.
     fn raise_version(&mut self) {
         self.names_adopted = true;
         self.full.push(self.part.split().freeze());

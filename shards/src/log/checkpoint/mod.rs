@@ -1,4 +1,4 @@
-//! A shard's checkpoint: the state of its segments, and the position where journal replay starts. Floor 1, pure.
+//! A shard's checkpoint: the state of its segments, and the position where journal replay starts. Pure.
 //!
 //! `format.rs` defines the bytes: [`Encoder`] writes them log by log, [`Checkpoint::parse`] reads them.
 
@@ -42,7 +42,8 @@ pub struct LogState {
     pub start: Offset,
     /// Offset after the last record in the segments.
     pub end: Offset,
-    /// The replica's high watermark as of `noted`. It may exceed `end`, which covers only the segments.
+    /// The replica's high watermark as of the journal position `noted`. It may exceed `end`, which
+    /// covers only the segments.
     pub high_watermark: Offset,
     /// Compaction has processed every record before this offset.
     pub cleaned: Offset,
@@ -52,8 +53,7 @@ pub struct LogState {
     pub epochs: Vec<(LeaderEpoch, Offset)>,
     /// The idempotent producers that the partition tracks, ordered by id.
     pub producers: Vec<ProducerState>,
-    /// Producer states to restore if the batches that replaced them are truncated, ordered by the
-    /// offsets of these batches.
+    /// The undo log that restores producer state after a truncation, ordered by batch offset.
     pub superseded: Vec<Superseded>,
 }
 

@@ -1,4 +1,4 @@
-//! Decides whether a log is due for compaction, and which part of it. Floor 1, pure.
+//! Decides whether a log is due for compaction, and which part of it. Pure.
 
 use super::super::segment::SegmentMeta;
 use crate::ids::Offset;

@@ -1,4 +1,4 @@
-//! A compaction job as it runs: two passes over the segments, with one disk operation at a time. Floor 1, pure.
+//! Runs a compaction job: two passes over the segments, with one disk operation at a time. Pure.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -48,8 +48,8 @@ pub struct Cleaning {
     under_way: Option<UnderWay>,
     is_cancelled: bool,
     scratch: Scratch,
-    /// Whether an earlier batch was kept with all its records, because they
-    /// could not be examined or rewritten. It may hold older values of any key.
+    /// Whether an earlier batch was copied uncompacted because it could not be read or rewritten. Such a batch may hold
+    /// older values of any key.
     is_behind_whole: bool,
     /// Bytes that the job may still process. If the number is negative,
     /// the job has processed too many and must wait for more credit.
@@ -62,7 +62,7 @@ pub struct Cleaning {
 
 #[derive(Debug)]
 enum Phase {
-    /// The first pass, which fills the map. `has_batch` says whether the map has all keys of at least one batch.
+    /// The first pass, which builds the key-to-offset map. `has_batch` is set once at least one batch is fully mapped.
     Map { has_batch: bool },
     /// The second pass, which writes the new segments.
     Copy,
@@ -82,7 +82,7 @@ struct Source {
     window: Bytes,
     /// Position in the file at which `window` begins.
     window_at: u64,
-    /// Size of the largest frame so far that did not fit a window, in bytes. Later windows have at least this size.
+    /// Size in bytes of the largest frame so far that exceeded the read size. Later reads are at least this large.
     need: usize,
     /// End offset of the last batch that was read.
     end: Offset,
@@ -115,7 +115,8 @@ enum Next {
 }
 
 impl Cleaning {
-    /// Creates a compaction with no credit yet. If no eligible segment is dirty, it ends with `Outcome::Nothing`.
+    /// Creates a compaction with an empty byte budget. If no eligible segment is dirty, it ends
+    /// with `Outcome::Nothing`.
     ///
     /// # Panics
     /// If the job's segments overlap or are out of order.
@@ -238,7 +239,7 @@ impl Cleaning {
         self.turn = self.window_bytes;
     }
 
-    /// Whether the job has used up its credit, so that it needs more bytes to go on.
+    /// Whether the job has exhausted its byte budget and needs more credit to continue.
     pub fn owes(&self) -> bool {
         self.credit <= 0
     }
@@ -292,7 +293,7 @@ impl Cleaning {
         }
     }
 
-    /// Processes the next batch, or goes on to the next window or segment.
+    /// Processes the next batch, or advances to the next disk read or segment.
     fn work(&mut self) {
         match &self.phase {
             Phase::Finish => {
@@ -328,7 +329,7 @@ impl Cleaning {
         }
     }
 
-    /// Returns the next step of the current pass. If this is a batch, its bytes share the memory of the window.
+    /// Returns the next step of the current pass. A returned batch shares the read buffer's memory.
     fn next(&mut self) -> Next {
         let segment = self.source_segment();
         let name = self.name(segment);

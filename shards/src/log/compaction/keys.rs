@@ -1,4 +1,4 @@
-//! Maps each key to the offset of its newest record, in a fixed amount of memory. Floor 1, pure.
+//! Maps each key to the offset of its newest record, in a fixed amount of memory. Pure.
 
 use siphasher::sip128::{Hash128, SipHasher13};
 

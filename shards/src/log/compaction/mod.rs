@@ -1,6 +1,6 @@
 //! Compaction of one log, which keeps only the newest record of each key.
 //!
-//! Floor 1, pure. The storage of the owning shard runs one [`Cleaning`] at a time and performs its disk operations.
+//! Pure. The storage of the owning shard runs one [`Cleaning`] at a time and performs its disk operations.
 //!
 //! A job takes whole closed segments and goes through them in two passes:
 //!
@@ -148,8 +148,8 @@ pub struct Done {
     pub records_in: u64,
     /// Number of records in the new segments.
     pub records_out: u64,
-    /// Number of batches that were kept whole because their records could not be read, or because they
-    /// would have become too large. Their content comes from clients, and is served as it was sent.
+    /// Number of batches that were copied uncompacted because their records could not be read, or because they would
+    /// have become too large. They are served as the client sent them.
     pub kept_whole: u64,
 }
 

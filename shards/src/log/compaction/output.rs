@@ -1,4 +1,4 @@
-//! Writes a new segment: its frames, its index, and the syncs that make them durable in the right order. Floor 1, pure.
+//! Writes a new segment: its frames, its index, and the syncs that make them durable in the right order. Pure.
 
 use std::collections::VecDeque;
 
@@ -31,7 +31,7 @@ impl Todo {
         }
     }
 
-    /// Returns how much credit the operation costs, in bytes.
+    /// Returns the bytes that the operation counts against the compaction's rate limit.
     pub fn bytes(&self) -> u64 {
         match self {
             Self::Read { len, .. } => u64::from(*len),

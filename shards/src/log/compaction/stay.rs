@@ -1,4 +1,4 @@
-//! Decides which records of a batch are kept, and makes the new batch. Floor 1, pure.
+//! Decides which records of a batch are kept, and makes the new batch. Pure.
 
 use super::super::segment::scan::Frame;
 use super::keys::KeyMap;
@@ -96,8 +96,8 @@ pub(super) fn records<'a>(
 }
 
 impl Rule {
-    /// Decides what happens to the batch in `frame`. If `header_stays`, at least its header is kept. `is_behind_whole`
-    /// means that an earlier batch was kept with all its records, and may hold older values of any key.
+    /// Decides whether to keep, rewrite or remove the batch in `frame`. If `header_stays`, at least its header is kept.
+    /// `is_behind_whole` means that an earlier batch was copied uncompacted and may hold older values of any key.
     pub fn fate(
         &self,
         frame: &Frame,

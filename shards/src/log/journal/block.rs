@@ -1,6 +1,6 @@
 //! Buffers for appended batches. A batch is copied into a buffer once; the disk write and readers share that copy.
 //!
-//! Floor 1. A block is one allocation of about 1 MiB. Pieces are split off its front in order, and each piece is
+//! A block is one allocation of about 1 MiB. Pieces are split off its front in order, and each piece is
 //! reference-counted from then on. Everything split off between two calls of [`Blocks::begin`] is contiguous in memory
 //! and starts at an address that is a multiple of [`SECTOR`].
 
@@ -17,7 +17,7 @@ const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of used-up blocks that are kept for reuse. Their pages are already mapped, and mapping the pages of a
 /// new block costs more than copying the batches into it.
 const USED_MAX: usize = 1024;
-/// While more than this many used-up blocks are kept, each switch to another block frees one block without readers.
+/// Number of pooled blocks above which the pool shrinks: each switch to a new block then frees one unreferenced block.
 const FREE_MAX: usize = 32;
 /// Maximum number of used-up blocks to check for reuse, oldest first. Checking several keeps one long-lived reader from
 /// preventing all reuse.
@@ -77,7 +77,7 @@ impl Blocks {
         self.current_bytes = bytes;
     }
 
-    /// Removes a block without readers from those kept for reuse, and returns it.
+    /// Takes an unreferenced block from the reuse pool.
     fn take_free(&mut self) -> Option<BytesMut> {
         let asked = self.used.len().min(ASKED_MAX);
         let free = (0..asked).find(|&i| self.used[i].try_reclaim(BLOCK_BYTES + SECTOR))?;

@@ -1,6 +1,6 @@
 //! The journal's bytes: writes and checks file headers, chunk headers and entries.
 //!
-//! Floor 1, pure functions over bytes. All numbers are big-endian; a chunk begins at a multiple of [`SECTOR`].
+//! Pure functions over bytes. All numbers are big-endian; a chunk begins at a multiple of [`SECTOR`].
 //!
 //! A journal file is a header of 64 bytes, zeros up to the first [`SECTOR`], then chunks one after the other. A file's
 //! first chunk is written together with the file's header.
@@ -52,8 +52,8 @@
 //! covers the entry header and the batch's first 21 bytes, which end with the batch's own CRC. The batch's CRC covers
 //! the rest. So every byte is covered, although writing an entry computes no CRC over its records.
 //!
-//! The body of a note has 8 bytes, and the entry's CRC covers all of them. They hold the log's new end offset
-//! (truncated), its new start offset (started) or zero (dropped).
+//! A note is an entry that changes a log without adding a batch. Its body has 8 bytes, and the entry's CRC covers all
+//! of them. They hold the log's new end offset (truncated), its new start offset (started) or zero (dropped).
 //!
 //! Each entry's CRC starts from the CRC of the entry before, and the chunk's header holds the last one. So a chunk is
 //! rejected if its header reached the disk but its entries are still those of an earlier incarnation.
@@ -76,7 +76,7 @@ pub(in crate::log) const CHUNK_HEADER_BYTES: usize = 64;
 /// Length of the header in front of an entry's body, in bytes.
 pub(in crate::log) const ENTRY_HEADER_BYTES: usize = 32;
 
-/// Length of the entry of a [`Note`] with its header, in bytes.
+/// Length of a [`Note`] entry (a truncation, new log start or log deletion) including its header, in bytes.
 pub(super) const NOTE_BYTES: usize = ENTRY_HEADER_BYTES + 8;
 
 const VERSION: u32 = 2;
@@ -253,8 +253,8 @@ pub(super) fn close_batch(entry: &mut [u8]) -> u32 {
     close_entry(entry, BATCH_COVERED_BYTES)
 }
 
-/// Writes the whole entry of a note into `out`, which must be empty. `before` is the CRC of the previous entry.
-/// Returns the CRC of the new one.
+/// Encodes a truncation, new log start or log deletion as an entry in `out`, which must be empty. `before` is the CRC
+/// of the previous entry. Returns the CRC of the new entry.
 pub(super) fn put_note(out: &mut BytesMut, before: u32, partition: PartitionId, note: Note) -> u32 {
     let (kind, offset) = match note {
         Note::Truncated { end } => (KIND_TRUNCATED, end.0),
@@ -378,7 +378,7 @@ mod tests {
         chunk_of(0)
     }
 
-    /// Returns a chunk of three batches and three notes. `value` affects only the records and the CRCs.
+    /// Returns a chunk of three batches and three `Note` entries. `value` affects only the records and the CRCs.
     fn chunk_of(value: u8) -> (ChunkHeader, Vec<u8>) {
         let mut out = BytesMut::new();
         let mut crc = ChunkHeader::seed(3, 9);

@@ -1,4 +1,4 @@
-//! The settings of a journal. Floor 1, pure.
+//! The settings of a journal. Pure.
 
 use std::time::Duration;
 

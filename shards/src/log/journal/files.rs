@@ -1,14 +1,14 @@
 //! The files of a running journal: which are needed, which can be reused, and which is created next.
 //!
-//! Floor 1, pure; owned by the writer. File numbers only grow. At any time, at most one file is being created and one
-//! removed. A file goes through these states:
+//! Pure; owned by the writer. File numbers only grow. At any time, at most one file is being created and one removed. A
+//! file goes through these states:
 //! - *ready*: chunks may be written to it.
 //! - *begun*: it holds a chunk.
 //! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.
 //!
-//! A file that a log has adopted is removed instead of recycled, which leaves it to its other names. Retention may
-//! return it later, as a spare under its old number. Adoptions of earlier incarnations are not known here, so the
-//! driver also refuses to recycle a file with a second name.
+//! A file that is hard-linked as a segment (*adopted*) is unlinked instead of recycled, so the segment keeps its data.
+//! Retention may return it later, as a spare under its old number. Links made before a restart are not known here, so
+//! the driver also refuses to recycle a file with another hard link.
 //!
 //! Each file header records the oldest file that was needed when the header was written. Recovery without a checkpoint
 //! starts at that oldest file. So a spare is recycled or removed only once a durable header points past it. Otherwise
@@ -25,8 +25,8 @@ use crate::time::Instant;
 /// Delay after a failure before the next attempt to create a journal file.
 const MAKE_RETRY: Duration = Duration::from_secs(1);
 
-/// The size that is recorded for a file that must not be written again. Like any file of a wrong size,
-/// it is removed or replaced.
+/// Sentinel size for a file that must not be written again. Like any file of the wrong size, the file is then
+/// removed or replaced.
 pub(super) const UNUSABLE: u64 = 0;
 
 /// A journal file that holds at least one chunk.
@@ -55,11 +55,12 @@ pub(super) struct FoundFiles {
 pub(super) struct Files {
     bytes: u64,
     spares_max: usize,
-    /// Whether logs are adopting files.
+    /// Whether full journal files are currently being hard-linked as segments instead of recycled.
     pub is_adopting: bool,
-    /// Whether chunks had to wait for the last new file. The next one is then not zeroed.
+    /// Whether writes had to wait for the last file creation. If so, the next file is not zero-filled.
     pub was_late: bool,
-    /// The fully allocated files that are not spares, with their sizes in bytes. They include the files in `begun`.
+    /// The fully allocated files that are in use or ready for use, with their sizes in bytes. They include
+    /// the files in `begun`.
     ready: BTreeMap<FileNo, u64>,
     /// The files that hold chunks, ordered by number, with their sizes in bytes.
     begun: VecDeque<(Begun, u64)>,
@@ -71,11 +72,11 @@ pub(super) struct Files {
     spares: BTreeMap<FileNo, u64>,
     /// Files that hold chunks but whose headers may not be durable yet, ordered by number.
     announced: VecDeque<Begun>,
-    /// Spares before this file may be reused or removed, because even recovery without a checkpoint starts at
+    /// Released files below this number may be reused or removed, because even recovery without a checkpoint starts at
     /// this file or a later one.
     free_below: FileNo,
     /// Numbers of files that may exist but are unusable. Only [`DiskOp::Prepare`] can replace such a file, since a
-    /// spare cannot be renamed to a number that is taken.
+    /// recycled file cannot be renamed to a number that is taken.
     misfits: BTreeSet<FileNo>,
     making: Option<Making>,
     removing: Option<(OpNo, FileNo)>,
@@ -152,7 +153,8 @@ impl Files {
         (self.ready.len() + self.spares.len()) as u64
     }
 
-    /// Returns how many files are kept ready after the current one. Bulk fills a file faster than a busy disk creates one.
+    /// Returns how many files to preallocate after the current file. Heavy traffic can fill a file faster than a busy
+    /// disk creates the next.
     pub fn ahead(&self) -> u64 {
         // A failed attempt is repeated even if adoption has ended since.
         if self.is_adopting || self.cannot_be_made() { 2 } else { 1 }
@@ -163,7 +165,7 @@ impl Files {
         *self.ready.get_mut(&file).expect("a file is adopted before it is released") = UNUSABLE;
     }
 
-    /// Whether there is room for another spare, and the number `file` is free.
+    /// Whether a former journal file can be taken back for recycling: the pool has room and the number `file` is free.
     pub fn wants_back(&self, file: FileNo) -> bool {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
@@ -193,7 +195,7 @@ impl Files {
         self.begun.push_back((begun, self.size_of(begun.file)));
     }
 
-    /// Records that every chunk up to sequence `flushed` is durable. This may allow spares to be reused.
+    /// Records that every chunk up to sequence `flushed` is durable. This may allow released files to be recycled.
     pub fn on_flushed(&mut self, flushed: u64) {
         while let Some(begun) = self.announced.front()
             && begun.sequence <= flushed
@@ -213,7 +215,7 @@ impl Files {
         Some(Resume::From { file: begun.file, sequence: begun.sequence })
     }
 
-    /// Turns the files before `file` into spares, because recovery no longer needs them.
+    /// Marks the files before `file` for recycling or removal, because recovery no longer needs them.
     pub fn release(&mut self, file: FileNo) {
         while let Some(&(begun, bytes)) = self.begun.front()
             && begun.file < file
@@ -267,8 +269,8 @@ impl Files {
         None
     }
 
-    /// Returns how to create `file`. Returns `None` while a spare is about to become reusable, because zeroing a new
-    /// file takes longer than waiting for the spare.
+    /// Chooses how to create `file`. Returns `None` while a released file is about to become recyclable, because
+    /// waiting for it is faster than zero-filling a new file.
     fn way_to_make(&self, file: FileNo) -> Option<Way> {
         if self.misfits.contains(&file) {
             return Some(Way::Prepare);
@@ -287,15 +289,15 @@ impl Files {
         free.find(|&(_, &bytes)| suits(bytes, self.bytes)).map(|(&file, _)| file)
     }
 
-    /// Returns a spare to remove: one of the wrong size, or the oldest if there are too many.
+    /// Returns a released file to remove: one of the wrong size, or the oldest if there are too many.
     fn surplus(&self) -> Option<FileNo> {
         let misfit = self.free_spare(|bytes, full| bytes != full);
         let is_too_many = self.usable_spares() > self.spares_max;
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 
-    /// Whether a spare becomes reusable as soon as a pending file header is durable. The headers of `wanted` and of
-    /// later files do not count, since they are not written before `wanted` exists.
+    /// Whether a released file becomes recyclable as soon as a pending file header is durable. The headers of `wanted`
+    /// and of later files do not count, since they are not written before `wanted` exists.
     fn frees_soon(&self, wanted: FileNo) -> bool {
         let on_its_way = self.announced.iter().rev().find(|begun| begun.file < wanted);
         on_its_way

@@ -1,4 +1,4 @@
-//! Records where the chunks of each file lie, so that logs can adopt a full file without reading it. Floor 1, pure.
+//! Tracks the chunk positions in each journal file, so that a full file can become a segment without being read. Pure.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -6,13 +6,13 @@ use std::ops::{Range, RangeInclusive};
 use super::LogPosition;
 use crate::log::disk::{FileNo, SECTOR};
 
-/// The chunks of a file that this incarnation has written from its start.
+/// The chunk positions of a journal file that was written entirely since the last restart.
 #[derive(Debug)]
 pub(in crate::log) struct FilledFile {
     pub file: FileNo,
     /// Sequence of the file's first chunk.
     first: u64,
-    /// The position after each chunk.
+    /// The end position of each chunk in the file.
     ends: Vec<u64>,
 }
 
@@ -22,14 +22,14 @@ impl FilledFile {
         self.first..=self.first + self.ends.len() as u64 - 1
     }
 
-    /// Returns the part of the file that holds the chunk `sequence`.
+    /// Returns the byte range of the file that holds the chunk `sequence`.
     pub fn place(&self, sequence: u64) -> Range<u64> {
         let at = (sequence - self.first) as usize;
         at.checked_sub(1).map_or(SECTOR as u64, |before| self.ends[before])..self.ends[at]
     }
 }
 
-/// The files that are being filled, or are full and not yet taken, oldest first.
+/// The files that are being filled, or are full and not yet returned by `take_full`, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Filling(VecDeque<FilledFile>);
 
@@ -44,14 +44,14 @@ impl Filling {
         }
     }
 
-    /// Takes the oldest *full* file. A file is full once the first chunk of the next one is durable: from then on no
-    /// recovery continues the journal in it.
+    /// Removes and returns the oldest full file. A file is full once the next file's first chunk is durable, because
+    /// recovery then never resumes writing in the older file.
     pub fn take_full(&mut self, flushed: u64) -> Option<FilledFile> {
         self.0.get(1).filter(|next| next.first <= flushed)?;
         self.0.pop_front()
     }
 
-    /// Forgets the files before `file`.
+    /// Stops tracking the files before `file`.
     pub fn release(&mut self, file: FileNo) {
         self.0.retain(|filled| filled.file >= file);
     }

@@ -1,4 +1,4 @@
-//! The parts of the journal format that inspection tools may read. Floor 1, pure.
+//! The parts of the journal format that inspection tools may read. Pure.
 //!
 //! Chunks and entries are not exposed. A tool feeds the files to a [`super::Journal`] instead, which reports
 //! what recovery would find at a start.

@@ -1,4 +1,4 @@
-//! The arguments, results and events of a journal. Floor 1, pure.
+//! The arguments, results and events of a journal. Pure.
 
 use bytes::Bytes;
 
@@ -33,7 +33,7 @@ pub enum Urgency {
     Lazy,
 }
 
-/// An appended batch and its place in the journal.
+/// An appended batch and its position in the journal.
 #[derive(Clone, Debug)]
 pub struct Placed {
     /// The batch as it is stored, with its base offset and leader epoch. It shares the memory that is written to disk.
@@ -44,16 +44,16 @@ pub struct Placed {
     pub lsn: Lsn,
 }
 
-/// The place of an appended [`Note`] in the journal.
+/// The journal position of an appended [`Note`]: a truncation, new log start or log deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Noted {
-    /// The note is durable once [`JournalEvent::Flushed`] reports this marker or a higher one.
+    /// The entry is durable once [`JournalEvent::Flushed`] reports this marker or a higher one.
     pub marker: Marker,
-    /// The note's position in the journal.
+    /// The entry's position in the journal.
     pub lsn: Lsn,
 }
 
-/// Why a batch or a note was not appended.
+/// Why a journal entry was not appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AppendRefused {
@@ -71,8 +71,7 @@ pub enum AppendRefused {
 /// An event that the journal reports to its owner through `Journal::poll_event`.
 #[derive(Clone, Debug)]
 pub enum JournalEvent {
-    /// Recovery has read a batch from the journal. Batches and notes are replayed in the order in
-    /// which they were appended.
+    /// Recovery has read a batch from the journal. Entries are replayed in the order in which they were appended.
     Replayed {
         /// The partition that the batch was appended to.
         partition: PartitionId,
@@ -85,14 +84,14 @@ pub enum JournalEvent {
         /// The whole batch as it is stored, including its header.
         bytes: Bytes,
     },
-    /// Recovery has read a [`Note`] from the journal. Notes and batches are replayed in the order in
-    /// which they were appended.
+    /// Recovery has read a [`Note`] (a truncation, new log start or log deletion) from the journal. Entries are
+    /// replayed in the order in which they were appended.
     ReplayedNote {
-        /// The partition whose log the note changes.
+        /// The partition whose log the entry changes.
         partition: PartitionId,
         /// The truncation, new log start or deletion to apply.
         note: Note,
-        /// The note's position in the journal.
+        /// The entry's position in the journal.
         lsn: Lsn,
     },
     /// Recovery has ended. All replayed entries are durable, and new ones can be appended.
@@ -123,7 +122,7 @@ pub struct RecoveryReport {
     pub batches: u64,
     /// Total size of the replayed batches, in bytes.
     pub bytes: u64,
-    /// Number of notes replayed: truncations, log start changes and log deletions.
+    /// Number of truncations, log start changes and log deletions replayed.
     pub notes: u64,
     /// Where recovery truncated the journal; `None` if it found no torn write or damage.
     pub cut: Option<Cut>,
@@ -140,8 +139,8 @@ pub struct Cut {
     pub position: u64,
     /// Why the bytes at `position` were rejected.
     pub reason: CutReason,
-    /// Total size of the chunks after the cut that have readable
-    /// headers, in bytes. Old content of recycled files does not count.
+    /// Total size of the chunks after the truncation point that have readable headers, in bytes. Old content of
+    /// recycled files does not count.
     pub bytes_after: u64,
     /// Whether acknowledged batches were lost. This is possible only with
     /// [`OnDamage::Truncate`](super::OnDamage::Truncate).

@@ -1,8 +1,8 @@
 //! The journal of one shard: one sequence of chunks for all its partitions, in preallocated files.
 //!
-//! Floor 1, pure; owned by its shard. It opens no file and reads no clock: it issues disk operations ([`DiskOp`]) and
-//! handles their results ([`DiskEvent`]). It reports nothing as flushed before the disk has confirmed it, and after a
-//! failed write or sync it reports only [`JournalEvent::Fatal`].
+//! Pure; owned by its shard. It opens no file and reads no clock: it issues disk operations ([`DiskOp`]) and handles
+//! their results ([`DiskEvent`]). It reports nothing as flushed before the disk has confirmed it, and after a failed
+//! write or sync it reports only [`JournalEvent::Fatal`].
 //!
 //! Ordering: `flushed <= sealed <= appended`, counted in chunks ([`Marker`]). Appended batches gather in the open
 //! chunk. `poll_op` is the group commit point, where the open chunk is sealed and written (`writer.rs`). `chunk.rs`
@@ -226,8 +226,8 @@ impl Journal {
         Some(self.writer.as_ref()?.resume_from(lsn))
     }
 
-    /// Returns the fields of [`Resume::Clean`]: the position and the sequence of the
-    /// next incarnation's first chunk. Returns `None` until the journal has stopped.
+    /// Returns the fields of [`Resume::Clean`]: the position and the sequence of the first chunk to write after a
+    /// restart. Returns `None` until the journal has stopped.
     pub fn end(&self) -> Option<(LogPosition, u64)> {
         self.writer.as_ref()?.end()
     }
@@ -261,7 +261,7 @@ impl Journal {
         self.writer.as_ref().map_or(0, |writer| writer.journal_id())
     }
 
-    /// Returns the current incarnation of the journal. It is higher than every earlier incarnation that wrote anything.
+    /// Returns the journal's incarnation, a number higher than that of every earlier run that wrote to the journal.
     /// Returns 0 until the journal is recovered.
     pub fn incarnation(&self) -> u64 {
         self.writer.as_ref().map_or(0, |writer| writer.incarnation())
@@ -292,30 +292,33 @@ impl Journal {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())
     }
 
-    /// Returns the next file that has become full. Only files that this incarnation has begun are returned.
+    /// Returns the next file that has become full, skipping files first written before the last restart.
     pub(super) fn poll_full_file(&mut self) -> Option<FilledFile> {
         self.running()?.take_full_file()
     }
 
-    /// Says whether logs are adopting files. The journal then needs new ones all the time, and does not zero them.
+    /// Sets whether full files are being hard-linked as segments. If so, the journal constantly needs new files and
+    /// skips zero-filling them.
     pub(super) fn set_adopting(&mut self, is_adopting: bool) {
         if let Some(writer) = self.running() {
             writer.files.is_adopting = is_adopting;
         }
     }
 
-    /// Marks a full file before it gets a second name. The journal removes its own name later, and does not reuse the file.
+    /// Marks a full file that is about to be hard-linked as a segment. The journal later unlinks the file
+    /// instead of recycling it.
     pub(super) fn mark_adopted(&mut self, file: FileNo) {
         self.writer.as_mut().expect("a full file has a writer").files.mark_adopted(file);
     }
 
-    /// Returns the number under which the journal would take back the adopted file that begins with `sector`.
+    /// Checks whether the journal can recycle the file of a deleted segment, given the file's first `sector`. If so,
+    /// returns its original journal file number.
     pub(super) fn wants_back(&mut self, sector: &[u8]) -> Option<FileNo> {
         let (header, writer) = (chunk::FileHeader::parse(sector).ok()?, self.running()?);
         (header.journal == writer.journal_id() && writer.files.wants_back(header.file)).then_some(header.file)
     }
 
-    /// Adds a file that was adopted to the spares.
+    /// Adds a journal file that had served as a segment to the pool of recyclable files.
     pub(super) fn take_back(&mut self, file: FileNo) {
         if let Some(writer) = self.running() {
             writer.files.take_back(file);

@@ -1,4 +1,4 @@
-//! Types for positions in the journal, which its writer, its recovery and the checkpoint share. Floor 1, pure.
+//! Types for positions in the journal, which its writer, its recovery and the checkpoint share. Pure.
 
 use crate::log::disk::FileNo;
 

@@ -1,6 +1,6 @@
 //! Journal recovery: finds where the log begins and ends in the journal files, and replays what lies between.
 //!
-//! Floor 1, pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
+//! Pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
 //!
 //! The log extends from its beginning as long as the chunks are whole, their sequences are consecutive and their
 //! incarnations never decrease. It continues in the next file if that file begins with the expected chunk. It ends at
@@ -88,7 +88,7 @@ pub(super) struct Recovered {
     pub files: FoundFiles,
     /// Position at which the next chunk is written.
     pub end: LogPosition,
-    /// `true` if no later chunk records that the last chunk with entries is durable.
+    /// Whether the last non-empty chunk still lacks a later chunk that records it as durable.
     pub unconfirmed: bool,
     /// Whether an empty chunk must be durable before anything else is written.
     pub needs_barrier: bool,
@@ -122,7 +122,7 @@ pub(super) struct Recovery {
     /// Identifies the disk operation in progress.
     asked: Option<OpNo>,
     window: Window,
-    /// Entries of the current chunk. They are kept in order to reuse the allocation.
+    /// Buffer for the current chunk's entries, reused to avoid allocation.
     entries: Vec<Entry>,
     journal: Option<u64>,
     last: Last,
@@ -137,7 +137,7 @@ pub(super) struct Recovery {
     /// Files whose chunks may not be durable, each with the sequence of its last chunk.
     unsynced: VecDeque<(FileNo, u64)>,
     report: RecoveryReport,
-    /// Total size in bytes of the chunks after the log's end that carry their file's current number.
+    /// Total size in bytes of the chunks after the log's end, excluding stale content of recycled files.
     bytes_after: u64,
     /// End of the last chunk that counts in `bytes_after`.
     after: Place,
@@ -171,7 +171,7 @@ struct Place {
     position: u64,
 }
 
-/// The log's end position. `reason` is set if anything other than zeros or a leftover follows it.
+/// The log's end position. `reason` is set if anything other than zeros or stale content of a recycled file follows it.
 #[derive(Clone, Copy, Debug)]
 struct End {
     place: Place,
@@ -378,7 +378,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Sets `file` as the log's first file and turns earlier files into spares. Returns whether `file` exists.
+    /// Sets `file` as the log's first file and marks earlier files for recycling. Returns whether `file` exists.
     fn begin_with(&mut self, file: FileNo) -> bool {
         self.first = file;
         let before = self.files.partition_point(|&(f, _)| f < file);
@@ -621,8 +621,8 @@ impl Recovery {
         self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
     }
 
-    /// Handles the end of the valid chunks at `place` by checking whether the log continues in the next file. If that
-    /// check is what failed at `place`, the log ends in the previous file.
+    /// Handles the end of the valid chunks at `place` by checking whether the log continues in the next file. If
+    /// `place` is already in that next file, the log ends in the previous file.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0
@@ -725,7 +725,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Converts a place to a file number and position. A place after all files is the start of a new file.
+    /// Converts `place`, which indexes `files`, to a file number and position. An index past the last file maps to the
+    /// start of a new file.
     fn position(&self, place: Place) -> LogPosition {
         let new = || self.files.last().map_or(self.first, |&(last, _)| FileNo(last.0 + 1));
         let file = self.files.get(place.index).map_or_else(new, |&(file, _)| file);

@@ -1,8 +1,8 @@
 //! The writer of a running journal: packs entries into chunks, commits chunks in groups, and keeps
 //! files ready ahead.
 //!
-//! Floor 1. A chunk goes open -> sealed -> writing -> written -> syncing -> durable; a write with sync goes from
-//! writing straight to durable. Chunks become durable in any order, but are reported in the order of their sequence.
+//! A chunk goes open -> sealed -> writing -> written -> syncing -> durable; a write with sync goes from writing
+//! straight to durable. Chunks become durable in any order, but are reported in the order of their sequence.
 //!
 //! Group commit: the chunks up to the sequence `wanted` must become durable. When no group commit is in progress, they
 //! form the next group (`group`), and the open chunk is sealed if it is one of them. Later entries wait for the next
@@ -49,11 +49,11 @@ use crate::time::Instant;
 
 /// Once the entries with [`Urgency::Lazy`] add up to this many bytes, they are written without waiting for their flush.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
-/// A group commit covers about this many full chunks at most, and one more group is written meanwhile. The time of a
-/// flush grows with its bytes, so larger groups gain nothing and make producers wait in long bursts.
+/// Approximate maximum number of full chunks per group commit; the next group is written concurrently. Flush time grows
+/// with size, so larger groups gain nothing and stall producers in long bursts.
 const GROUP_CHUNKS: usize = 8;
-/// Bytes reserved for notes at the end of the last journal file while no new file can be created. Topic deletion and
-/// retention must write a note before they can free space for the next file.
+/// Bytes reserved at the end of the last journal file while no new file can be created. Topic deletion and retention
+/// use the reserve, because they must write a journal entry before they can free disk space.
 const KEPT_FOR_NOTES: u64 = 256 * 1024;
 /// Delay before retrying a write that failed because the disk was full.
 const ROOM_RETRY: Duration = Duration::from_secs(1);
@@ -93,12 +93,12 @@ pub(super) struct Writer {
     over_backlog: bool,
     refused_as_full: bool,
     stop: Stop,
-    /// `true` until a later chunk records that the last chunk with entries is durable.
+    /// Whether the last non-empty chunk still lacks a later chunk that records it as durable.
     unconfirmed: bool,
-    /// Whether the barrier, this incarnation's empty first chunk, has yet to be opened.
+    /// Whether the barrier, the empty chunk that is written first after recovery, has yet to be opened.
     barrier_due: bool,
-    /// Sequence of the empty chunk with which this incarnation begins. Later chunks are not
-    /// written until it is durable.
+    /// Sequence of the empty chunk that is written first after recovery. Later chunks are not written
+    /// until it is durable.
     barrier: u64,
     stats: JournalStats,
 }
@@ -106,7 +106,7 @@ pub(super) struct Writer {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// The appended entries are becoming durable.
+    /// The appended entries are being flushed.
     Draining,
     /// The final chunk is being written. It is empty and records for recovery that all earlier chunks are durable.
     Closing,
@@ -507,7 +507,7 @@ impl Writer {
     }
 
     /// Returns the first needed file that is not ready. The writer needs the files of unwritten chunks, the current
-    /// file and those that are kept ready ahead.
+    /// file and the preallocated files after it.
     fn missing_file(&self) -> Option<FileNo> {
         let waiting = self.chunks.get(self.issued).map(|c| c.file);
         let first = waiting.unwrap_or(self.next.file).0;

@@ -1,4 +1,4 @@
-//! Remembers where reads ended, so that a sequential reader is recognized when it continues there. Floor 1, pure.
+//! Remembers where reads ended, so that a sequential reader is recognized when it continues there. Pure.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Keeps the indexes of segments in memory, within a budget. Floor 1, pure.
+//! Keeps the indexes of segments in memory, within a budget. Pure.
 //!
 //! A cached index can gain entries that its file lacks: `note_moved` adds entries for newly written frames, and reads
 //! add the frames that they scan. So a missing or wrong index is rebuilt on demand, without scanning any frame twice.
@@ -63,8 +63,8 @@ impl Indexes {
         Some(&known.index)
     }
 
-    /// Makes `job` wait for an index that is not in memory. Returns `true` if no other job waits for the index, in
-    /// which case the caller must load it.
+    /// Registers `job` as waiting for an index that is not in memory. Returns `true` if no other job waits for the
+    /// index, in which case the caller must load it.
     pub fn wait(&mut self, name: SegmentName, serial: u64, job: JobId) -> bool {
         match self.all.get_mut(&name) {
             Some(State::Loading { waiters, .. }) => {
@@ -79,7 +79,7 @@ impl Indexes {
         }
     }
 
-    /// Whether the index is still being loaded by the disk read with the serial `wanted`.
+    /// Whether the index is still being loaded by the disk read whose serial number is `wanted`.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }

@@ -1,4 +1,4 @@
-//! The state of one read or timestamp search over a log's segments. Floor 1, pure.
+//! The state of one read or timestamp search over a log's segments. Pure.
 //!
 //! A job scans as far as the data in memory allows, and then reports what it needs.
 //!
@@ -36,9 +36,9 @@ const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 /// State that all jobs of a reader share: cached knowledge about the files, window sizes and counters.
 #[derive(Debug)]
 pub(super) struct Known {
-    /// Current window size of a sequential read that is not urgent, in bytes.
+    /// Current disk read size for non-urgent sequential reads, in bytes.
     pub read_bytes: u32,
-    /// Window size of an urgent sequential read, in bytes.
+    /// Disk read size for urgent sequential reads, in bytes.
     pub urgent_read_bytes: u32,
     pub windows: Windows,
     pub indexes: Indexes,
@@ -83,9 +83,9 @@ pub(super) struct Job {
     end_before: Option<Offset>,
     /// Whether the job continues where an earlier read ended.
     is_sequential: bool,
-    /// Whether the job has scanned a whole window and needs more.
+    /// Whether the job has scanned all bytes of one disk read and needs more.
     is_long: bool,
-    /// The last window that was scanned.
+    /// The read buffer that was scanned last.
     held: Option<Held>,
     batches: Vec<Bytes>,
     bytes: usize,
@@ -104,9 +104,9 @@ struct Held {
 #[derive(Debug)]
 pub(super) enum Walk {
     Done(Result<ReadOutput, ReadFault>),
-    /// The job needs a window at this place and of this length in bytes. The window was not requested yet.
+    /// The job needs a new disk read at this position, of this length in bytes.
     Window(Place, u32),
-    /// The job needs the window at this place, which was requested already.
+    /// The job must wait for the pending disk read at this position.
     Coming(Place),
     /// The job needs the index of this segment.
     Index(SegmentName),
@@ -177,12 +177,12 @@ impl Job {
         matches!(self.goal, Goal::Read { is_urgent: true, .. })
     }
 
-    /// Takes a window that the job waited for.
+    /// Delivers the result of the disk read that the job waited for.
     pub fn take(&mut self, place: Place, bytes: Bytes, is_short: bool) {
         self.held = Some(Held { place, bytes, is_short });
     }
 
-    /// Releases the window that the job holds, because the job must wait for its turn.
+    /// Releases the job's read buffer while the job is queued.
     pub fn rest(&mut self) {
         self.held = None;
     }
@@ -246,7 +246,7 @@ impl Job {
         }
     }
 
-    /// Returns the window to prefetch for the next read, if this job is a sequential read.
+    /// Returns the file range to prefetch for the next read, if this job is a sequential read.
     pub fn ahead(&self, known: &mut Known) -> Option<(Place, u32)> {
         let Goal::Read { bytes_max, .. } = self.goal else { return None };
         if !self.is_sequential || self.bytes == 0 || self.next >= self.below {
@@ -332,9 +332,9 @@ impl Job {
         Some(self.hint.map_or(FIRST_FRAME, |entry| entry.position))
     }
 
-    /// Whether the job has reached the offset `below`. The job neither expects nor
-    /// checks anything after this offset: the previous incarnation may have truncated
-    /// the file there, and the journal entry of that truncation may not be replayed yet.
+    /// Whether the job has reached the offset `below`. The job neither expects nor checks anything after this
+    /// offset: the file may have been truncated there before a restart, and the journal entry of that truncation may
+    /// not be replayed yet.
     fn is_through(&mut self) -> bool {
         let is_through = self.end_before.is_some_and(|end| end >= self.below);
         if is_through && self.batches.is_empty() {
@@ -353,7 +353,7 @@ impl Job {
         self.restarts = 0;
     }
 
-    /// Returns a window that holds at least the `need` bytes that start at `place`.
+    /// Returns a read buffer that holds at least the `need` bytes that start at `place`.
     fn window(&mut self, known: &mut Known, place: Place, need: usize) -> Result<Held, Found> {
         if let Some(held) = &self.held
             && held.place.0 == place.0
@@ -373,12 +373,12 @@ impl Job {
         }
     }
 
-    /// Returns the window size of a sequential read, in bytes.
+    /// Returns the disk read size of a sequential read, in bytes.
     fn read_bytes(&self, known: &Known) -> u32 {
         if self.is_urgent() { known.urgent_read_bytes } else { known.read_bytes }
     }
 
-    /// Returns the size of the next window to read, in bytes.
+    /// Returns the size of the next disk read, in bytes.
     fn window_len(&self, known: &Known) -> u32 {
         if self.is_sequential || self.is_long {
             return self.read_bytes(known);
@@ -391,7 +391,6 @@ impl Job {
         u32::try_from(wanted).unwrap_or(u32::MAX).min(self.read_bytes(known))
     }
 
-    /// Scans the frames of a window.
     fn scan(&mut self, known: &mut Known, segment: &SegmentMeta, position: u64, held: &Held) -> Next {
         let name = self.name(segment);
         let skipped = usize::try_from(position - held.place.1).expect("the window holds the position");

@@ -1,8 +1,8 @@
 //! Reads batches that are no longer in memory from segment files.
 //!
-//! Floor 1, pure; each shard's storage owns one [`Reader`]. A read first finds its position in the segment: from the
-//! sparse index, or from a *cursor*, which remembers where an earlier read ended. Then it reads the file in *windows*
-//! of up to a MiB and checks their frames one by one. The returned batches share the memory of the windows.
+//! Pure; each shard's storage owns one [`Reader`]. A read first finds its position in the segment: from the sparse
+//! index, or from a *cursor*, which remembers where an earlier read ended. Then it reads the file in *windows* of up to
+//! a MiB and checks their frames one by one. The returned batches share the memory of the windows.
 //!
 //! For a sequential reader, the next window is fetched before it is requested. Reads of windows yield to writes
 //! (`pace.rs`) unless they are urgent. Small reads do not wait for windows, and windows are read in the order in which
@@ -51,20 +51,20 @@ pub struct ReaderConfig {
     /// Size in bytes of a *window*, the part of a file that a sequential
     /// reader fetches with one disk read. A larger batch is read as a whole.
     pub read_bytes: u32,
-    /// Window size that replaces `read_bytes` while the shard writes, in bytes. It should be smaller, since a write may
-    /// have to wait for one such read at the disk. Urgent reads keep the full window size.
+    /// Disk read size that replaces `read_bytes` while the shard writes, in bytes. It should be smaller, since a write
+    /// may queue behind one such read. Urgent reads still use `read_bytes`.
     pub read_bytes_beside_writes: u32,
     /// Reads of at least this many bytes yield to writes.
     pub bulk_bytes_min: u32,
     /// Maximum pause between two bulk reads, which are the reads that yield to writes.
     pub bulk_pause_max: Duration,
-    /// Memory budget for cached and prefetched windows, in bytes. One log gets up to an eighth of it. 0 disables
+    /// Memory budget for cached and prefetched segment data, in bytes. One log gets up to an eighth of it. 0 disables
     /// caching and prefetching.
     pub ahead_bytes_max: usize,
     /// Memory budget for indexes, in bytes.
     pub index_bytes_max: usize,
-    /// Maximum number of reads that are served at the same time. Each holds up to one window, or one
-    /// batch if the batch is larger.
+    /// Maximum number of reads that are served at the same time. Each holds up to one read buffer, or one batch if
+    /// the batch is larger.
     pub reads_in_flight_max: usize,
     /// Maximum number of reads that wait to be served. Further reads end with [`ReadFault::Overloaded`].
     pub waiting_max: usize,
@@ -91,7 +91,7 @@ impl Default for ReaderConfig {
 pub struct SegmentRead<'a> {
     /// Identifies the read in its result ([`Done`]).
     pub ticket: u64,
-    /// The log's slot in the shard. Waiting requests are queued per slot.
+    /// Identifies the log within the shard. Waiting requests are queued per log.
     pub slot: Slot,
     /// The partition whose segments are read.
     pub partition: PartitionId,
@@ -115,7 +115,7 @@ pub struct SegmentRead<'a> {
 pub struct TimestampRead<'a> {
     /// Identifies the search in its result ([`Done`]).
     pub ticket: u64,
-    /// The log's slot in the shard. Waiting requests are queued per slot.
+    /// Identifies the log within the shard. Waiting requests are queued per log.
     pub slot: Slot,
     /// The partition whose segments are searched.
     pub partition: PartitionId,
@@ -201,11 +201,11 @@ pub struct ReaderStats {
     pub disk_reads: u64,
     /// Bytes that disk reads returned.
     pub disk_bytes: u64,
-    /// Windows that were already in memory when a read needed them.
+    /// File ranges that were already cached when a read needed them.
     pub window_hits: u64,
-    /// Windows that were prefetched.
+    /// File ranges that were prefetched.
     pub ahead_reads: u64,
-    /// Windows that were prefetched and then used by a reader.
+    /// File ranges that were prefetched and then used by a reader.
     pub ahead_hits: u64,
     /// Reads that continued where an earlier one had ended.
     pub cursor_hits: u64,
@@ -234,7 +234,7 @@ pub struct Reader {
     /// Queued bulk reads, which have a lower priority than writes.
     asked_bulk: VecDeque<Fetch>,
     pace: Pace,
-    /// Queued window prefetches, within the memory budget.
+    /// Queued prefetches, within the memory budget.
     asked_ahead: VecDeque<Fetch>,
     /// The disk reads in flight, at most `reads_in_flight_max`.
     in_flight: Map<OpNo, Fetch>,
@@ -243,7 +243,7 @@ pub struct Reader {
     done: VecDeque<Done>,
 }
 
-/// A disk read. The serial distinguishes it from later reads at the same place.
+/// A disk read. Its serial number distinguishes it from later reads at the same position.
 #[derive(Clone, Copy, Debug)]
 struct Fetch {
     what: What,
@@ -412,12 +412,12 @@ impl Reader {
         ReaderStats { ahead_hits: self.known.windows.ahead_hits, ..self.known.stats }
     }
 
-    /// Returns the memory that windows and indexes take up, in bytes, as charged to their budgets.
+    /// Returns the memory that cached segment data and indexes take up, in bytes, as charged to their budgets.
     pub fn bytes_kept(&self) -> usize {
         self.known.windows.bytes() + self.known.indexes.bytes()
     }
 
-    /// Whether no read or search is in progress or waits to be served. Windows may still be prefetched.
+    /// Whether no read or search is in progress or waits to be served. Prefetches may still be pending.
     pub fn is_idle(&self) -> bool {
         self.jobs.is_empty()
     }
@@ -655,8 +655,8 @@ impl Reader {
         self.pace.on_written(now);
     }
 
-    /// Records whether the shard is behind with moving batches from the journal
-    /// to the segments. While it is, disk reads that are not urgent pause longer.
+    /// Records whether the shard is behind in copying batches from the journal to the segments. While it is, disk reads
+    /// that are not urgent pause longer.
     pub fn note_behind(&mut self, is_behind: bool) {
         self.pace.note_behind(is_behind);
     }

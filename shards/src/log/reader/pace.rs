@@ -1,13 +1,13 @@
-//! Decides when bulk reads may be issued, so that they yield to writes. A bulk read is a large disk read that is not
-//! urgent. Floor 1, pure.
+//! Decides when bulk reads may be issued, so that they yield to writes. A bulk read is a large disk read that
+//! is not urgent. Pure.
 //!
 //! A single large read hardly slows the journal's writes. Several at a time fill the queue of the disk, and every write
 //! waits behind all of them. So while the shard writes, one bulk read is in flight at a time, followed by a pause. The
 //! pause is a multiple of the time that the read took, and is even longer if the read was slower than the fastest
 //! recent one. So there are few bulk reads while the disk is busy with writes.
 //!
-//! While the shard is behind with moving batches from the journal to the segments, each pause has the maximum length,
-//! so reads slow down but never stop. While there are no writes, only the reader's limits apply.
+//! While the shard is behind in copying batches from the journal to the segments, each pause has the maximum length, so
+//! reads slow down but never stop. While there are no writes, only the reader's limits apply.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(super) struct Pace {
     writes: usize,
     /// When the last write began or ended.
     written_at: Option<Instant>,
-    /// Whether the shard is behind with moving batches from the journal to the segments.
+    /// Whether the shard is behind in copying batches from the journal to the segments.
     is_behind: bool,
     /// Number of bulk reads in flight.
     reads: usize,

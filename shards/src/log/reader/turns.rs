@@ -1,4 +1,4 @@
-//! Schedules waiting reads: round-robin across logs, and FIFO within each log. Floor 1, pure.
+//! Schedules waiting reads: round-robin across logs, and FIFO within each log. Pure.
 
 use std::collections::{BTreeMap, VecDeque};
 

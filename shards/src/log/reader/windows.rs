@@ -1,4 +1,4 @@
-//! The windows of segment files that are being read or kept in memory, within a budget. Floor 1, pure.
+//! The windows of segment files that are being read or kept in memory, within a budget. Pure.
 //!
 //! A *window* is the part of a segment file that one disk read returns. It begins at a frame. When memory is needed,
 //! windows that their readers have finished are dropped first, then the least recently used ones.
@@ -17,7 +17,7 @@ use crate::ids::PartitionId;
 
 /// Minimum bytes charged to the budget per window, since windows at the end of a log can be very small.
 const CHARGE_MIN: usize = 4096;
-/// The windows of one log may take up the whole budget divided by this number.
+/// One log may use at most 1 / `LOG_SHARE` of the cache budget.
 const LOG_SHARE: usize = 8;
 /// An unread prefetched window is protected from eviction for this many accesses to other windows.
 const UNREAD_KEPT_USES: u64 = 1024;
@@ -157,7 +157,7 @@ impl Windows {
         true
     }
 
-    /// Returns the window that is being read at `place`, if it has this serial.
+    /// Returns the pending read at `place`, if its serial number is `serial`.
     pub fn coming(&mut self, place: Place, serial: u64) -> Option<&mut Coming> {
         match self.all.get_mut(&place)? {
             Window::Coming(coming) if coming.serial == serial => Some(coming),

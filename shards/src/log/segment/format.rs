@@ -1,7 +1,7 @@
 //! A segment's bytes: its header, and the frame header in front of each batch.
 //!
-//! Floor 1, pure functions over bytes. All numbers are big-endian. A segment file is a header, then frames one after
-//! the other without padding; `scan.rs` reads them.
+//! Pure functions over bytes. All numbers are big-endian. A segment file is a header, then frames one after the other
+//! without padding; `scan.rs` reads them.
 //!
 //! An index file (`index.rs`) begins with the same header as a segment, but with its own magic and zero as the time of
 //! the first batch. Header:

@@ -1,7 +1,7 @@
 //! A segment's sparse index: maps an offset or a timestamp to the position in the segment where reading begins.
 //!
-//! Floor 1, pure. The index is a hint. If it is incomplete or missing, readers only begin at an earlier position.
-//! Readers check the frame at an indexed position like any other, and rebuild an index that does not lead to a frame.
+//! Pure. The index is a hint. If it is incomplete or missing, readers only begin at an earlier position. Readers check
+//! the frame at an indexed position like any other, and rebuild an index that does not lead to a frame.
 //!
 //! An index file begins with the header of its segment (`format.rs`), but with the magic `HWIX` and zero as the time of
 //! the first batch. Entries of this form follow, strictly ascending:
@@ -99,7 +99,7 @@ impl IndexEntry {
     }
 }
 
-/// Chooses which batches of a active segment get an index entry.
+/// Chooses which batches of an active segment get an index entry.
 #[derive(Clone, Copy, Debug)]
 pub struct IndexBuilder {
     /// Position of the last indexed batch's frame, or of the segment's first frame if no batch is indexed.

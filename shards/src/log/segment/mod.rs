@@ -1,4 +1,4 @@
-//! The segments of a log: files that hold its batches in order, each with a sparse index. Floor 1, pure.
+//! The segments of a log: files that hold its batches in order, each with a sparse index. Pure.
 
 pub mod format;
 pub mod index;
@@ -29,7 +29,7 @@ pub struct SegmentMeta {
 }
 
 impl SegmentMeta {
-    /// Whether the segment is a journal file under a second name; see [`super::adopted`].
+    /// Whether the segment is a hard link to a journal file; see [`super::adopted`].
     pub fn is_adopted(&self) -> bool {
         self.generation >= super::disk::ADOPTED
     }

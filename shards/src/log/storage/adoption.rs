@@ -1,9 +1,10 @@
-//! Writes bulk once: decides which logs adopt a full journal file instead of copying their batches from it. Floor 1.
+//! Decides which logs *adopt* a full journal file: they hard-link it as a segment, so their batches
+//! are written only once.
 //!
-//! A full file is *offered* to the logs that hold a large share of it, if together they hold most of it and keep their
-//! records equally long. These logs are then *hot*: they are expected to fill the next file too, so their batches wait
-//! in memory until it is full. All other logs are moved as usual. A wait ends early for a stop, for lack of memory or
-//! of journal space, and after [`WAIT_MAX`].
+//! A full file is *offered* to the logs that hold a large share of it, if together they hold most of it and have the
+//! same retention settings. These logs are then *hot*: they are expected to fill the next file too, so their batches
+//! wait in memory until it is full. Batches of other logs are copied to segments as usual. The wait ends early on
+//! shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
 //!
 //! ```text
 //! file full, batches below the high watermark -> marked in the journal -> linked -> folder synced
@@ -25,44 +26,46 @@ use crate::log::segment::format::SegmentHeader;
 use crate::log::{Lsn, Slot};
 use crate::time::Instant;
 
-/// Each adopting log holds at least one such part of the file. Cold reads cost up to this many times their bytes.
+/// A log must fill at least 1 / `SHARES_MAX` of a journal file to use it as a segment. This also bounds the read
+/// amplification of uncached reads.
 const SHARES_MAX: u64 = 16;
-/// Longest time from one full file to the adoption of the next. Slower streams cost little to copy.
+/// Maximum time that logs wait to link the next journal file as a segment, counted from when the previous file filled.
+/// Slower traffic is cheap to copy.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Adoptions {
-    /// Full files of which logs may still have unmoved batches, oldest first.
+    /// Full journal files that may still hold batches not yet in a segment, oldest first.
     offers: VecDeque<Offer>,
-    /// The logs that the last full file was offered to.
+    /// The logs that qualified to link the last full journal file as a segment.
     hot: Vec<Slot>,
-    /// When the hot logs stop waiting.
+    /// When the logs in `hot` stop waiting for the next journal file.
     hot_until: Instant,
     /// Sequence of the last chunk of the last full file.
     full: u64,
-    /// The bytes that logs have appended after that chunk, as runs of `(chunk, log, bytes)`.
+    /// `(chunk, log, bytes)` for each run of appends after the chunk `full`.
     appended: VecDeque<(u64, Slot, u64)>,
-    /// Logs whose work is suspended until they can adopt a file.
+    /// Logs whose segment writes are suspended until they can link a journal file as a segment.
     waiting: Vec<Slot>,
-    /// Whether the file system has refused a link.
+    /// Whether the file system has refused a hard link.
     is_unsupported: bool,
 }
 
 #[derive(Debug)]
 struct Offer {
     file: FilledFile,
-    /// The logs that may adopt the file, each with the size of its batches in it.
+    /// `(log, bytes of its batches in the file)` for each log that may link the file as a segment.
     shares: Vec<(Slot, u64)>,
 }
 
-/// What becomes of a log's next unmoved batch.
+/// How a log's next batch gets from the journal into a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
-    /// It is copied, together with later batches up to this journal chunk.
+    /// The batch is copied, together with later batches up to this journal chunk.
     Copy(u64),
-    /// It waits for its file to become full, or for the high watermark.
+    /// The batch waits until its journal file is full, or until the high watermark advances.
     Wait,
-    /// Its file is adopted. The number is the index of the offer.
+    /// The batch's journal file is hard-linked as a segment. The number is an index into `Adoptions::offers`.
     Adopt(usize),
 }
 
@@ -74,7 +77,8 @@ impl Adoptions {
         }
     }
 
-    /// Returns the last chunk of the last full file, if later batches wait for their file to become full.
+    /// Returns the journal chunk after which batches are held back until their file is full, or `None` if none are. It
+    /// is the last chunk of the last full file.
     pub fn waits_after(&self) -> Option<u64> {
         (!self.hot.is_empty()).then_some(self.full)
     }
@@ -88,14 +92,15 @@ impl Adoptions {
     }
 }
 
-/// Returns the log's unmoved batches up to the end of `file`.
+/// Returns the log's batches that are not yet in a segment, up to the end of `file`.
 fn unmoved_in<'a>(log: &'a Log, file: &FilledFile) -> impl DoubleEndedIterator<Item = &'a TailBatch> {
     let end = log.tail.partition_point(|batch| batch.lsn.chunk <= *file.chunks().end());
     log.tail.range(log.tail_moved..end.max(log.tail_moved))
 }
 
 impl Storage {
-    /// Offers the files that have become full, and resumes the logs that no longer have to wait.
+    /// Picks the logs that may link each newly filled journal file as a segment, and resumes the
+    /// logs whose wait is over.
     pub(super) fn step_adoptions(&mut self, noted: &dyn Noted) {
         while let Some(file) = self.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
             self.offer(file);
@@ -132,7 +137,7 @@ impl Storage {
         self.adoptions.hot_until = self.now + WAIT_MAX;
     }
 
-    /// Returns the logs that may adopt `file`, with their shares in bytes.
+    /// Returns `(log, bytes of its batches in the file)` for each log that may link `file` as a segment.
     fn take_shares(&mut self, file: &FilledFile) -> Vec<(Slot, u64)> {
         let file_bytes = self.config.journal.file_bytes;
         let count = self.adoptions.appended.partition_point(|(chunk, ..)| chunk <= file.chunks().end());
@@ -167,7 +172,7 @@ impl Storage {
         shares.into_iter().map(|(slot, bytes, _)| (slot, bytes)).collect()
     }
 
-    /// Decides what becomes of the log's next unmoved batch.
+    /// Decides how the log's next batch gets from the journal into a segment.
     pub(super) fn route(&self, slot: Slot, noted: &dyn Noted) -> Route {
         let copy_all = Route::Copy(self.flushed);
         let Some(log) = self.live(slot).filter(|log| !log.config.compact && !self.adoptions.is_unsupported)
@@ -207,7 +212,7 @@ impl Storage {
         if left < share / 4 * 3 { Route::Copy(end) } else { Route::Adopt(at) }
     }
 
-    /// Whether memory and journal have room for batches that could be copied now.
+    /// Whether there is enough memory and journal space to postpone copying batches to segments.
     fn has_room_to_wait(&self) -> bool {
         let Some(journal) = &self.journal else { return false };
         self.stop == Stop::No
@@ -223,7 +228,8 @@ impl Storage {
         }
     }
 
-    /// Links the offered file into the log's folder and writes its layout. This work ends like a move.
+    /// Hard-links a full journal file into the log's folder as a segment, and writes its layout (index) file.
+    /// Completion is handled like an ordinary segment write.
     pub(super) fn begin_adoption(&mut self, slot: Slot, offer: usize) {
         let begun_ms = self.wall_ms();
         let filled = &self.adoptions.offers[offer].file;

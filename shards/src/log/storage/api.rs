@@ -1,4 +1,4 @@
-//! Configuration, events and results of a shard's log. Floor 1, pure.
+//! Configuration, events and results of a shard's log. Pure.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -147,10 +147,10 @@ pub enum FoundBatch {
 /// An event of a shard's log. Events come in the order in which they occurred.
 #[derive(Clone, Debug)]
 pub enum StorageEvent {
-    /// A log of an earlier incarnation was restored to the state of its segments. Its later entries follow as
-    /// [`Self::ReplayedBatch`] and [`Self::ReplayedNote`]. [`Self::Recovered`] follows after the entries of all logs.
+    /// Recovery has restored a log to the state of its segments. Its later entries follow as [`Self::ReplayedBatch`]
+    /// and [`Self::ReplayedNote`]. [`Self::Recovered`] follows after the entries of all logs.
     Restored {
-        /// The slot assigned to the restored log.
+        /// The shard-local id assigned to the restored log.
         slot: Slot,
         /// The log's state, from the checkpoint or from a scan of its segments.
         state: Box<LogState>,
@@ -168,7 +168,7 @@ pub enum StorageEvent {
     },
     /// Recovery has truncated a log, advanced its start or dropped it.
     ReplayedNote {
-        /// The log that was changed. After [`Note::Dropped`] the slot is invalid.
+        /// The log that was changed. After [`Note::Dropped`] this id is invalid.
         slot: Slot,
         /// The change that was applied.
         note: Note,
@@ -177,7 +177,7 @@ pub enum StorageEvent {
     },
     /// Recovery is complete: logs can be opened and appended to.
     Recovered(Box<StorageReport>),
-    /// Every entry up to this marker is durable.
+    /// Every journal entry up to `upto` is durable.
     Flushed {
         /// The end of the last durable journal chunk.
         upto: Marker,
@@ -220,7 +220,7 @@ pub enum Start {
     /// There was nothing to recover, because the log is new.
     #[default]
     New,
-    /// The clean checkpoint of an orderly stop. The journal held nothing after it.
+    /// The final checkpoint of a clean shutdown. The journal held nothing after it.
     Clean,
     /// A checkpoint, and the entries that the journal held after it.
     Checkpoint,

@@ -1,14 +1,14 @@
-//! Makes the checkpoints of one shard. Each checkpoint ends with the release of journal files. Floor 1.
+//! Makes the checkpoints of one shard. Each checkpoint ends with the release of journal files.
 //!
-//! 1. *Moving*: all entries up to the target are applied to the segments. The
-//!    target is the last entry that was flushed when the checkpoint began. While logs adopt files, it is the
-//!    end of the last full file.
+//! 1. *Moving*: all entries up to the target are applied to the segments. The target is the last entry that was
+//!    flushed when the checkpoint began. While journal files are being hard-linked as segments, the target is the end
+//!    of the last full file.
 //! 2. *Syncing*: for each log, the changed segments and the folder are synced. Then the state that the
 //!    log had before these syncs is encoded. Batches continue to be written to segments meanwhile.
 //! 3. *Flushing*: the journal is flushed up to the latest entry that an encoded log includes.
 //! 4. *Replacing*: the new checkpoint file replaces the previous one. Only then does the journal release files.
 //!
-//! The clean checkpoint of a stop takes the same steps, but its target is the end of the journal.
+//! The final checkpoint of a clean shutdown takes the same steps, but its target is the end of the journal.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::log::segment::SegmentMeta;
 use crate::log::{FatalReason, Lsn, Slot};
 use crate::time::Instant;
 
-/// Maximum number of logs that a checkpoint examines in one turn.
+/// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
 /// Limit on concurrent syncs while the journal has enough room, so that journal writes do not queue behind them at the
 /// disk. With 10,000 files, a journal flush took 5 times as long with 32 concurrent syncs as with none, but only 1.5
@@ -49,11 +49,11 @@ pub(super) struct Checkpoints {
     ended: Instant,
     /// When the next checkpoint is due even if the journal hardly grows; see [`REST_MAX`].
     rest_at: Option<Instant>,
-    /// Whether the checkpoint in progress is the clean one that ends a stop.
+    /// Whether the checkpoint in progress is the final checkpoint of a clean shutdown.
     is_last: bool,
     /// Whether appends are refused until the next checkpoint is complete.
     is_needed: bool,
-    /// Whether the clean checkpoint of a stop is complete.
+    /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
     /// Partitions whose log was dropped after the checkpoint in progress had encoded it. A new log of such a partition
     /// is not encoded in this checkpoint.
@@ -90,14 +90,14 @@ struct Syncing {
     replay_from: Lsn,
     encoder: Encoder,
     noted: Lsn,
-    /// Slot of the next log to examine.
+    /// Index in `Storage::logs` of the next log to examine.
     next: usize,
     /// Logs whose syncs are in flight.
     open: BTreeMap<Slot, Open>,
     /// Syncs that are not issued yet.
     todo: VecDeque<UnderWay>,
     under_way: usize,
-    /// Limit on `under_way`, as it was in the last turn.
+    /// Limit on syncs in flight (`under_way`), as of the last event loop iteration.
     syncs_max: usize,
     failed: bool,
 }
@@ -163,16 +163,16 @@ impl Checkpoints {
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Returns the files replaced by compaction whose records a [`Note`](crate::log::Note) deletes entirely: files that
-    /// begin at or after `end`, or end at or before `start`. They can be removed even if the last checkpoint still
-    /// references them, because recovery replays the note and so does not need them.
+    /// Returns the pre-compaction files that a journaled truncation or deletion ([`Note`](crate::log::Note)) makes
+    /// obsolete: files that begin at or after `end`, or end at or before `start`. They can be removed even if the last
+    /// checkpoint still references them, because recovery replays that journal entry and so does not need them.
     ///
     /// They must be removed now for two reasons:
     ///
     /// - New files after the log's end may get the same names.
-    /// - Files before the log start, and their replacements, must be durably deleted before the journal releases the
-    ///   note. If such a file reappeared, a rebuild without a checkpoint would mistake it for the beginning of the log,
-    ///   followed by a gap.
+    /// - Files before the log start, and their replacements, must be durably deleted before the journal releases that
+    ///   entry. If such a file reappeared, a rebuild without a checkpoint would mistake it for the beginning of the
+    ///   log, followed by a gap.
     pub fn take_doomed(
         &mut self,
         partition: PartitionId,
@@ -256,8 +256,8 @@ impl Storage {
         self.checkpoints.state = State::Moving { target };
     }
 
-    /// Whether the checkpoint may begin its syncs. A clean checkpoint guarantees that folders hold no leftover files,
-    /// so it waits for all pending file work.
+    /// Whether the checkpoint may begin its syncs. The checkpoint of a clean shutdown guarantees that folders hold no
+    /// leftover files, so it waits for all pending file work.
     fn may_sync(&self) -> bool {
         !self.checkpoints.is_last || (self.untidy.is_empty() && self.works == 0 && self.removing.is_empty())
     }
@@ -335,7 +335,7 @@ impl Storage {
         };
     }
 
-    /// Whether the next turn can continue the checkpoint without a result from the disk.
+    /// Whether the checkpoint can make progress without waiting for the disk.
     pub(super) fn checkpoint_has_turn(&self) -> bool {
         match &self.checkpoints.state {
             State::Syncing(s) => !s.failed && s.next < self.logs.len() && s.open.len() < s.syncs_max,
@@ -431,8 +431,8 @@ impl Storage {
         syncing.encoder.log(&state);
     }
 
-    /// Encodes the dropped partitions of which the journal may still hold entries. Each is
-    /// encoded as an empty log, with the position up to which its entries are obsolete.
+    /// Encodes the dropped partitions that may still have journal entries. Each is encoded as an empty log, with the
+    /// position up to which its entries are obsolete.
     fn encode_tombs(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
         let number = self.checkpoints.number;
         let unnoted = self.undropped.iter().filter_map(|&slot| self.log(slot));

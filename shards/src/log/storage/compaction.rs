@@ -1,4 +1,4 @@
-//! Schedules the compactions of a shard: which log is next, at what rate, and what happens to the files. Floor 1.
+//! Schedules the compactions of a shard: which log is next, at what rate, and what happens to the files.
 //!
 //! One job runs at a time. It only reads closed segments and writes new files beside them,
 //! so batches continue to be written to the same log. Before a truncation or a new log start
@@ -25,13 +25,13 @@ use crate::time::Instant;
 /// Bytes that a job may read, decompress and write in one slice, before it yields the core. Any overrun is deducted
 /// from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// The token bucket holds 1 / `BURST_PER_SECOND` seconds of bandwidth, but at least one slice.
+/// The token bucket holds 1 / `BURST_PER_SECOND` seconds of bandwidth, but at least `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
 /// Time after which a log is examined again if its records were not yet below the high watermark.
 const AGAIN_MS: i64 = 10_000;
 /// Delay before retrying a compaction after a disk error.
 const RETRY_MS: i64 = 60_000;
-/// Maximum number of logs that are examined for compaction in one turn.
+/// Maximum number of logs that are examined for compaction in one event loop iteration.
 const LOOKS_PER_TURN: usize = 256;
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) struct Compactions {
     /// Logs whose work waits for the end of a compaction or for the removal of replaced files.
     held: Vec<Slot>,
     bandwidth: Bandwidth,
-    /// Whether the running job has already received credit in this turn.
+    /// Whether the running job has already received a byte budget in this event loop iteration.
     is_turn_over: bool,
 }
 
@@ -68,7 +68,7 @@ enum Place {
 enum Look {
     Due(Due),
     Later(i64),
-    /// The log is not examined again until something happens to it.
+    /// The log needs no further compaction check until it changes.
     Nothing,
 }
 
@@ -114,7 +114,7 @@ impl Bandwidth {
         is_there
     }
 
-    /// Returns the time at which there are enough tokens for a slice.
+    /// Returns the time at which there are enough tokens for `SLICE_BYTES` of work.
     fn slice_at(&self) -> Instant {
         self.refilled + self.time_for(SLICE_BYTES.saturating_sub(self.tokens), true)
     }
@@ -184,7 +184,7 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Schedules the log to be examined for compaction, in this turn or the next one.
+    /// Schedules a compaction check of the log for this or the next event loop iteration.
     pub(super) fn compact_soon(&mut self, slot: Slot) {
         match self.live(slot) {
             Some(log) if log.config.compact => self.compactions.put_later(slot, i64::MIN),
@@ -201,7 +201,7 @@ impl Storage {
         }
     }
 
-    /// Whether compactions may run. They may not in recovery, on a full disk, or during a stop.
+    /// Whether compactions may run: `false` during recovery or shutdown, and while the disk is full.
     fn may_compact(&self) -> bool {
         self.is_running() && self.stop == Stop::No && self.no_space_until.is_none()
     }
@@ -224,7 +224,7 @@ impl Storage {
         Some(self.when_wall_reads(at))
     }
 
-    /// Whether a log was scheduled in this turn to be examined for compaction without delay.
+    /// Whether an immediate compaction check was scheduled in this event loop iteration.
     pub(super) fn has_new_looks(&self) -> bool {
         let is_new = |(at, _): &(i64, Slot)| *at == i64::MIN;
         self.may_compact()
@@ -328,7 +328,7 @@ impl Storage {
         }
     }
 
-    /// Gives the running job credit for its next step, at most once per turn.
+    /// Grants the running job the byte budget for its next step, at most once per event loop iteration.
     fn pay_compaction(&mut self) {
         let Compactions { job: Some(job), bandwidth, is_turn_over, .. } = &mut self.compactions else {
             return;
@@ -436,8 +436,8 @@ impl Storage {
         }
     }
 
-    /// Whether segments are removed or truncated when this [`Note`] is applied. A truncation always
-    /// counts, because new segments may then get the names of replaced files that wait to be removed.
+    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. A truncation always counts,
+    /// because new segments may then get the names of replaced files that wait to be removed.
     pub(super) fn changes_segments(&self, slot: Slot, note: Note) -> bool {
         match note {
             Note::Started { start } => {
@@ -485,7 +485,7 @@ impl Storage {
         }
     }
 
-    /// Whether a stop must still wait for a job, or for the removal of replaced files.
+    /// Whether shutdown must still wait for a compaction, or for the removal of replaced files.
     pub(super) fn is_cleaning_up(&self) -> bool {
         self.compactions.is_busy() || self.under_way.values().any(|what| is_removal(what, None))
     }

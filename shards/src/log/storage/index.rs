@@ -1,4 +1,4 @@
-//! The index file of a log's active segment: its state and its pending entries. Floor 1, pure.
+//! The index file of a log's active segment: its state and its pending entries. Pure.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

@@ -1,8 +1,8 @@
 //! The state of one log: its segments, its recent batches in memory,
 //! and the journal entries that are not applied to the segments yet.
 //!
-//! Floor 1; owned by its shard's storage. It performs no disk operations: it only knows which work is to be
-//! done, and records its results. An idle log costs no more memory than this struct and its list of segments.
+//! Owned by its shard's storage. It performs no disk operations: it only knows which work is to be done, and records
+//! its results. An idle log costs no more memory than this struct and its list of segments.
 
 use std::collections::VecDeque;
 
@@ -48,8 +48,8 @@ pub(super) struct Log {
     pub segment_bytes: u64,
     /// Whether batches may be appended to the last segment.
     pub is_growing: bool,
-    /// When the last segment write began: an upper bound on the arrival time of all records in the segments. Until this
-    /// incarnation writes to a segment, it is the time when the log was restored or first configured.
+    /// When the last segment write began: an upper bound on the arrival time of all records in the segments. Until the
+    /// first segment write since startup, it is the time when the log was restored or first configured.
     pub grown: Option<Instant>,
     /// The index file of the active segment.
     pub index: IndexState,
@@ -64,22 +64,21 @@ pub(super) struct Log {
     pub tidy: Tidy,
     /// Pending cleanup of any bytes that a failed write left in a file. It runs before any other work on the log.
     pub leftover: Option<Box<Amendment>>,
-    /// The work that is in progress on the log's files. There is only one piece of work at a time, so that the files
-    /// change in the right order.
+    /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
     pub work: Option<Box<Work>>,
     /// The log's key in `Storage::waiting` or `Storage::busy`:
     /// the value of [`Self::first_unmoved`] when it was inserted.
     pub key: Option<Lsn>,
-    /// Whether the log is queued in `Storage::ripe`.
+    /// Whether the log is queued for a segment update in `Storage::ripe`.
     pub is_ripe: bool,
     /// The log's key in `Storage::expiries`: the time at which its first segment expires, in ms since the epoch.
     pub expiry_ms: Option<i64>,
     /// Journal position of the log's [`Note::Dropped`], if any. Once it is set, lookups no longer return the log.
     pub dropped: Option<Lsn>,
-    /// Whether the log was dropped while the journal refused to take the [`Note::Dropped`].
+    /// Whether the log was dropped at a time when the journal could not accept its [`Note::Dropped`] entry.
     pub is_hidden: bool,
-    /// Number of [`Note`]s applied to the log's files. If the count changes during a sync, the file being synced may
-    /// have been removed.
+    /// Number of truncations and deletions ([`Note`]) applied to the log's files. If the count changes during a sync,
+    /// the file being synced may have been removed.
     pub changes: u32,
     /// Number of the last checkpoint that includes the log, or 0 if there is none.
     pub checkpointed: u64,
@@ -107,8 +106,8 @@ pub(super) struct PendingNote {
     pub note: Note,
 }
 
-/// The state of a log's segments. Every journal entry up to `lsn` is applied to them. No later entry is,
-/// except for an [early start](Log::early_start), which does no harm when it is replayed.
+/// The state of a log's segments, which reflect all journal entries up to `lsn`. The only later entry that they may
+/// reflect is a new log start that was [applied early](Log::early_start); replaying it is harmless.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moved {
     pub lsn: Lsn,
@@ -120,7 +119,7 @@ pub(super) struct Moved {
 /// Whether a log's folder is free of stray files, which belong to none of the log's segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Tidy {
-    /// The folder is as the previous incarnation left it. It has no stray files if that incarnation stopped cleanly.
+    /// The folder is unchanged since the previous run. It has no stray files if that run shut down cleanly.
     AsLeft,
     /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
@@ -197,15 +196,15 @@ impl Log {
         [batch, note].into_iter().flatten().min()
     }
 
-    /// Whether the first journal entry that is not applied to the segments is a [`Note`].
+    /// Whether the next journal entry to apply to the segments is a truncation or deletion ([`Note`]), not a batch.
     pub fn starts_with_note(&self) -> bool {
         let batch = self.tail.get(self.tail_moved).map(|batch| batch.lsn);
         self.notes.front().is_some_and(|note| batch.is_none_or(|batch| note.lsn < batch))
     }
 
-    /// Returns the first pending note if it lies in a chunk up to `flushed` and only deletes records that are in
-    /// segments. Such a note can be applied ahead of earlier batches, so retention does not force bulk to be copied,
-    /// and frees a disk that has no room for these batches.
+    /// Returns the first entry of `notes` if it is durable (in a chunk up to `flushed`) and only advances the log start
+    /// within the segments. Such an entry can be applied ahead of earlier batches. Retention then need not copy those
+    /// batches to segments first, and can free space even on a full disk.
     pub fn early_start(&self, flushed: u64) -> Option<PendingNote> {
         let first = self.notes.front().filter(|first| first.lsn.chunk <= flushed)?;
         matches!(first.note, Note::Started { start } if start <= self.moved.end).then_some(*first)

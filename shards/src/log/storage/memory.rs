@@ -1,4 +1,4 @@
-//! The memory that recent batches of all logs take up, and the order in which they are evicted, oldest first. Floor 1.
+//! The memory that recent batches of all logs take up, and the order in which they are evicted, oldest first.
 //!
 //! Batches share the memory blocks that the journal has written, which also contain headers
 //! and padding. A block is freed only when none of its batches is kept any more. So the memory

@@ -1,7 +1,7 @@
 //! The log of one shard: it stores the batches of all its partitions, first in the journal, then in segments.
 //!
-//! Floor 1, pure; owned by its shard. It reads no clock and touches no file: it
-//! issues disk operations and handles their results. Three rules keep records safe:
+//! Pure; owned by its shard. It reads no clock and touches no file: it issues disk operations and handles their
+//! results. Three rules keep records safe:
 //!
 //! - An entry is reported as durable only once the journal is flushed.
 //! - Only flushed entries are written to segments.
@@ -10,9 +10,9 @@
 //! A batch goes through these stages:
 //!
 //! 1. It is appended to the journal, kept in memory (`log.rs`, `memory.rs`) and flushed.
-//! 2. It is *moved*: written to the last segment of its log (`moves.rs`, `work.rs`). Only then
-//!    may it be evicted from memory. Reads take it from the segment afterwards (`reads.rs`).
-//!    Bulk is not written again: its whole journal file becomes a segment (`adoption.rs`, `returns.rs`).
+//! 2. It is *moved*: written to the last segment of its log (`moves.rs`, `work.rs`). Only then may it be evicted from
+//!    memory. Reads take it from the segment afterwards (`reads.rs`). High-volume logs skip this write: a whole journal
+//!    file is hard-linked as a segment (`adoption.rs`, `returns.rs`).
 //! 3. A *checkpoint* makes the segment durable (`checkpoints.rs`). After that the journal no longer needs the batch.
 //!
 //! A *note* is a journal entry that holds no batch, but truncates a log, advances its start, or drops it.
@@ -84,7 +84,7 @@ pub struct Storage {
     now: Instant,
     /// All logs, indexed by slot. A dropped log stays here until its folder is removed.
     logs: Vec<Option<Box<Log>>>,
-    /// Slot of each partition's log. Dropped logs are left out.
+    /// Maps each partition to its index in `logs`. Dropped logs are left out.
     by_id: Map<PartitionId, Slot>,
     /// The journal, or `None` until all logs are restored from the checkpoint or rebuilt from their segments.
     journal: Option<Box<Journal>>,
@@ -105,8 +105,8 @@ pub struct Storage {
     ripe: VecDeque<(u64, Slot)>,
     /// Logs whose folders must still be searched for leftover files.
     untidy: VecDeque<Slot>,
-    /// Whether the previous incarnation stopped cleanly. If so, the folders hold exactly the files that the checkpoint
-    /// references.
+    /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
+    /// checkpoint references.
     is_clean_start: bool,
     /// Logs whose work waits until the whole journal has been replayed, and the journal can create files.
     parked: Vec<Slot>,
@@ -126,10 +126,11 @@ pub struct Storage {
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
-    /// Adopted segments that are being deleted. Only the first has a disk operation in flight.
+    /// Deleted segments that were journal files, queued for recycling or removal. Only the first has a disk
+    /// operation in flight.
     returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
-    /// Disk reads with which `views` continues.
+    /// Queued follow-up disk reads for segments that are hard-linked journal files.
     view_reads: VecDeque<DiskOp>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
     expiries: BTreeSet<(i64, Slot)>,
@@ -155,7 +156,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// Pending `Dropped` notes, for which the journal had no room earlier, are being written.
+    /// Log deletion entries, for which the journal had no room earlier, are being written.
     Dropping,
     /// The journal is being flushed.
     Flushing,
@@ -166,8 +167,8 @@ enum Stop {
 /// The removal of a partition's folder, which is repeated for each dropped log of the partition.
 #[derive(Default, Debug)]
 struct Removing {
-    /// Dropped logs of the partition, oldest first. Their folders are removed in
-    /// this order. `None` stands for a folder that an earlier incarnation left.
+    /// Dropped logs of the partition, oldest first. Their folders are removed in this order. `None` stands for a folder
+    /// left over from an earlier run.
     logs: VecDeque<Option<Slot>>,
     /// The new log of the partition, if there is one. Its work waits until the old folders are removed.
     waits: Option<Slot>,
@@ -176,7 +177,7 @@ struct Removing {
 /// The purpose of a disk operation in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum UnderWay {
-    /// Writes batches to a segment, or links their journal file.
+    /// Writes batches to a segment, or hard-links their journal file as a segment.
     Put(Slot),
     /// Writes entries to the index file of a segment. If they are lost, reads are slower but correct.
     PutIndex(Slot),
@@ -258,12 +259,12 @@ impl Storage {
         }
     }
 
-    /// Returns the slot of the partition's log, or `None` if the shard has no log for the partition.
+    /// Returns the shard-local id of the partition's log, or `None` if the shard has no log for the partition.
     pub fn slot(&self, partition: PartitionId) -> Option<Slot> {
         self.by_id.get(&partition).copied()
     }
 
-    /// Returns the slot of the partition's log. Creates an empty log if there is none.
+    /// Returns the shard-local id of the partition's log. Creates an empty log if there is none.
     pub fn open(&mut self, partition: PartitionId) -> Slot {
         match self.slot(partition) {
             Some(slot) => slot,
@@ -286,7 +287,7 @@ impl Storage {
         self.live(slot).map(|log| log.partition)
     }
 
-    /// Returns the slots of all logs that are not dropped, in the order in which they were opened.
+    /// Returns the shard-local ids of all logs that are not dropped, in the order in which they were opened.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
         (0..).map(Slot).take(self.logs.len()).filter(|&slot| self.live(slot).is_some())
     }
@@ -384,13 +385,14 @@ impl Storage {
         self.evict();
     }
 
-    /// Whether an append of `len` bytes has to wait until the disk has caught up. If so, the log hurries to make room.
+    /// Whether an append of `len` bytes has to wait until the disk has caught up. If so, the log speeds up the
+    /// work that frees space.
     pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
         self.check_debt(len as u64) == Err(AppendRefused::Overloaded)
             || self.journal.as_ref().is_some_and(|journal| journal.is_overloaded(len))
     }
 
-    /// Returns the marker whose flush makes everything durable that was appended so far.
+    /// Returns the journal position that must be flushed to make all appends so far durable.
     pub(crate) fn last_marker(&self) -> Marker {
         Marker(self.journal.as_ref().map_or(0, |journal| journal.last_lsn().chunk))
     }
@@ -429,8 +431,8 @@ impl Storage {
         self.note(now, slot, Note::Started { start })
     }
 
-    /// Drops the log and deletes its files. After this call the slot is invalid, and the partition can be
-    /// opened again as an empty log. If the journal has no room for the [`Note::Dropped`], it is written later.
+    /// Drops the log and deletes its files. After this call `slot` is invalid, and the partition can be opened again as
+    /// an empty log. If the journal has no room for the [`Note::Dropped`], it is written later.
     ///
     /// # Errors
     /// Fails only if the shard is stopping, failed, or not recovered. The log is unchanged in these cases.
@@ -463,7 +465,7 @@ impl Storage {
         Ok(noted.marker)
     }
 
-    /// Applies a truncation, a new log start or a drop to the log in memory, after the journal has accepted the note.
+    /// Applies a truncation, a new log start or a drop to the log in memory, after the journal has accepted the entry.
     fn take_note(&mut self, slot: Slot, lsn: Lsn, note: Note) {
         let log = self.log_mut(slot).expect("the caller found it");
         let partition = log.partition;

@@ -1,4 +1,4 @@
-//! Chooses the log whose segments are brought up to date next, and begins this work. Floor 1.
+//! Schedules the work that applies journal entries to each log's segments.
 //!
 //! Work on a log begins in one of these cases:
 //!
@@ -76,8 +76,8 @@ impl Storage {
         if self.is_behind() || self.is_recovering() { max } else { max.min(WORKS_AT_EASE) }
     }
 
-    /// Whether work must speed up, because segments are far behind the
-    /// journal, too much is in memory, or a stop waits for the work.
+    /// Whether segment writes must speed up: they lag far behind the journal, memory use is too high, or shutdown
+    /// is waiting for them.
     fn is_behind(&self) -> bool {
         let is_memory_short = self.unmoved_bytes > self.config.unmoved_bytes_soft
             || self.memory.bytes() > self.config.tail_bytes_max;
@@ -246,7 +246,8 @@ impl Storage {
         false
     }
 
-    /// Begins to apply a flushed [`Note`] to the segments of its log. Returns `true` if that needed no disk operation.
+    /// Begins to apply a flushed truncation or deletion ([`Note`]) to the segments of its log. Returns `true` if that
+    /// needed no disk operation.
     fn begin_note(&mut self, slot: Slot, noticed: PendingNote) -> bool {
         let PendingNote { lsn, note } = noticed;
         if self.changes_segments(slot, note) && self.waits_for_compaction(slot) {

@@ -1,4 +1,4 @@
-//! Reads batches: immediately from memory, or asynchronously from segments. Floor 1.
+//! Reads batches: immediately from memory, or asynchronously from segments.
 //!
 //! Segments are read only below the offset at which the batches in memory begin. So
 //! truncated batches are never returned, even while their bytes are still in a file.
@@ -169,7 +169,6 @@ impl Storage {
         in_segments.max(in_memory)
     }
 
-    /// Handles the results of the reader.
     pub(super) fn drain_reader(&mut self) {
         while let Some(Done { ticket, result }) = self.reader.poll_done() {
             let pending = self.reads.pending.remove(&ticket).expect("each read ends once");

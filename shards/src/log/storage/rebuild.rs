@@ -1,4 +1,4 @@
-//! Rebuilds logs from their segments when there is no usable checkpoint. Floor 1.
+//! Rebuilds logs from their segments when there is no usable checkpoint.
 //!
 //! Every frame of every segment is read and checked. A segment ends before the first frame that is missing or damaged.
 //! There may be gaps between segments. Whether such a gap is damage is decided after the journal has been replayed.
@@ -53,7 +53,7 @@ struct Rebuilding {
     /// Segments that are still to be read, with their sizes. They are ordered by base offset, with
     /// the latest generation first.
     files: VecDeque<(SegmentName, u64)>,
-    /// The marks at which adopted segments were truncated.
+    /// Marker files that record where hard-linked journal files, which cannot be truncated, logically end.
     end_marks: Vec<SegmentName>,
     segment: Option<Segment>,
     holes: Vec<Hole>,
@@ -66,7 +66,8 @@ struct Segment {
     file_bytes: u64,
     meta: SegmentMeta,
     order: Order,
-    /// Upper bound on this segment's end offset: its end mark, or the base of the next uncompacted segment.
+    /// Upper bound on this segment's end offset: the offset in its truncation marker file, or the base of the next
+    /// uncompacted segment.
     limit: Option<Offset>,
     need: usize,
 }

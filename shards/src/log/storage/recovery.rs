@@ -1,4 +1,4 @@
-//! Recovers the logs of the previous incarnation from the checkpoint and the journal entries after it. Floor 1.
+//! Recovers the logs at startup, from the checkpoint and the journal entries after it.
 //!
 //! Each log is restored as its segments were at the checkpoint, without reading them. Then the journal is replayed.
 //! Each log takes the entries that its segments do not hold yet. These entries must follow without a gap.
@@ -27,14 +27,14 @@ use crate::log::disk::{DiskEvent, DiskOp, FileName};
 use crate::log::journal::{Journal, JournalStart, OnDamage, RecoveryReport};
 use crate::log::{FatalReason, Lsn, Note, Slot};
 
-/// Maximum number of logs that are restored in one turn.
+/// Maximum number of logs that are restored in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     stage: Stage,
     start: Start,
-    /// For each slot, the last journal entry reflected in the log's restored epochs, producers and high watermark.
+    /// For each log, the last journal entry reflected in the log's restored epochs, producers and high watermark.
     noted: Vec<Lsn>,
     /// Rebuilt logs for which at least one batch has been replayed from the journal.
     met: BTreeSet<Slot>,
@@ -61,8 +61,8 @@ impl Recovery {
         self.holes.entry(slot).or_default().push(hole);
     }
 
-    /// Updates the known gaps of a log after a [`Note`] was replayed.
-    /// Gaps that a truncation or a drop deletes no longer count.
+    /// Updates the known gaps of a log after a truncation or deletion ([`Note`]) was replayed. Gaps that a truncation
+    /// or a drop deletes no longer count.
     fn mend(&mut self, slot: Slot, note: Note) {
         let Some(holes) = self.holes.get_mut(&slot) else { return };
         match note {
@@ -392,16 +392,16 @@ impl Storage {
         self.events.push_back(StorageEvent::Recovered(Box::new(report)));
     }
 
-    /// Whether the partition was dropped in an earlier incarnation, which may have left the folder behind.
+    /// Whether the partition was dropped in an earlier run, which may have left the folder behind.
     fn is_ghost(&self, partition: &PartitionId) -> bool {
         self.slot(*partition).is_none() && !self.removing.contains_key(partition)
     }
 
-    /// Schedules the [`Note::Dropped`] of a partition once more, since the journal may have had no room for it.
-    /// The note is written before anything else is appended, and the folder is removed when the note is durable.
+    /// Queues a partition's deletion entry ([`Note::Dropped`]) again, since the journal may have had no room for it.
+    /// The entry is written before anything else is appended, and the folder is removed when the entry is durable.
     ///
-    /// If the note were missing, a rebuild without the checkpoint would find the
-    /// old log, and mistake the entries of a later log for its continuation.
+    /// If the entry were missing, a rebuild without the checkpoint would find the old log, and mistake the entries of a
+    /// later log for its continuation.
     fn drop_again(&mut self, partition: PartitionId) {
         let gone = self.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
         let slot = self.add(Log::new(partition, gone));

@@ -1,4 +1,4 @@
-//! Deletes old segments by the age of their newest record and by the size of the log. Floor 1.
+//! Deletes old segments by the age of their newest record and by the size of the log.
 //!
 //! Only whole segments are deleted, oldest first, and only up to the high watermark. First, the
 //! new log start is recorded in the journal. When this entry is flushed, the files are removed.

@@ -1,14 +1,14 @@
-//! Gives adopted files back to the journal when their logs delete them. Floor 1.
+//! Recycles deleted segments that were hard-linked journal files, by returning them to the journal.
 //!
-//! Writing over a file is faster than writing into new space. The file's header says which journal it came from. If
-//! that journal needs no spare, or the file has another name, the segment is removed like any other. Segments return
-//! one at a time, so that the last of several logs that share a file finds itself alone.
+//! Overwriting a file is faster than writing into new space. The file's header identifies the journal that it came
+//! from. If that journal needs no spare file, or the file has another hard link, the segment is removed like any other.
+//! Segments are processed one at a time, so that the last segment to share a file sees a link count of 1.
 
 use super::{Storage, UnderWay};
 use crate::log::Slot;
 use crate::log::disk::{DiskEvent, DiskOp, FileName, FileNo, SECTOR, SegmentName};
 
-/// The disk operation of the return in progress.
+/// The current step in returning a deleted segment's file to the journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReturnStep {
     ReadHeader,

@@ -1,4 +1,4 @@
-//! Drives the log: handles journal events, returns disk operations, and takes care of timeouts and the stop. Floor 1.
+//! Drives the log: handles journal events, returns disk operations, and takes care of timeouts and shutdown.
 
 use super::{Noted, Phase, Stop, Storage, StorageEvent, UnderWay};
 use crate::log::adopted::Progress;
@@ -19,7 +19,8 @@ impl Storage {
         op
     }
 
-    /// Returns the next operation on the files as they are on disk: reads of adopted segments go through their views.
+    /// Returns the next physical disk operation. Reads of segments that are hard-linked journal files are
+    /// translated by `views`.
     fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         while let Some(op) = self.poll_any_op(now, noted) {
             if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(UnderWay::Return(_))))
@@ -104,7 +105,8 @@ impl Storage {
         [journal, self.no_space_until, turn, self.adoptions.due()].into_iter().chain(others).flatten().min()
     }
 
-    /// Continues after an input. Handles the events of the journal and the reader, and advances a stop.
+    /// Continues after an input. Handles the events of the journal and the reader, and advances any
+    /// shutdown in progress.
     pub(super) fn go_on(&mut self) {
         if self.no_space_until.is_some_and(|at| at <= self.now) {
             self.no_space_until = None;
@@ -127,7 +129,6 @@ impl Storage {
         }
     }
 
-    /// Handles the journal's events.
     pub(super) fn pump(&mut self) {
         while let Some(event) = self.journal.as_mut().and_then(|journal| journal.poll_event()) {
             match event {
@@ -158,7 +159,7 @@ impl Storage {
         self.events.push_back(StorageEvent::Room);
     }
 
-    /// Writes the pending `Dropped` notes for which the journal had no room earlier. Fails if it still refuses a note.
+    /// Writes the log deletion entries for which the journal had no room earlier. Fails if it still refuses an entry.
     pub(super) fn write_drops(&mut self) -> Result<(), AppendRefused> {
         while let Some(&slot) = self.undropped.front() {
             let Some(log) = self.log_mut(slot) else {
@@ -232,7 +233,7 @@ impl Storage {
         }
     }
 
-    /// Ends the stop once the clean checkpoint is complete, or if it cannot be made.
+    /// Completes shutdown once the final checkpoint is written, or if it cannot be written.
     fn settle_stop(&mut self) {
         if self.stop != Stop::Settling || !self.is_running() || self.compactions.is_busy() {
             return;

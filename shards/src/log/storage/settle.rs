@@ -1,4 +1,4 @@
-//! Handles the results of the disk operations on a log's files. Floor 1.
+//! Handles the results of the disk operations on a log's files.
 
 use std::collections::VecDeque;
 
@@ -341,8 +341,8 @@ impl Storage {
         }
     }
 
-    /// Whether a pending [`Note`] removes data before `end`. If so, the previous incarnation may already have removed
-    /// that data from the files.
+    /// Whether a pending truncation or deletion ([`Note`]) removes data before `end`. If so, that data may already have
+    /// been removed from the files before the restart.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -384,7 +384,7 @@ impl Storage {
         }
     }
 
-    /// Repeats the search for a position from the beginning of the segment, since the index led to a wrong place.
+    /// Repeats the search for a position from the beginning of the segment, since the index entry was wrong.
     fn seek_without_hint(&mut self, slot: Slot) {
         let Work::Seek(seek) = self.work_mut(slot) else { unreachable!("the caller saw it") };
         seek.hint = None;
@@ -423,9 +423,9 @@ impl Storage {
         self.amend(slot, &removed, todo, then);
     }
 
-    /// Applies a truncation whose position is past the end of the file, because an earlier incarnation already
-    /// truncated the file further for a later [`Note`]. Nothing is written to the segment until that pending note
-    /// truncates it again.
+    /// Applies a replayed truncation whose position is past the end of the file. This happens if a later truncation
+    /// ([`Note`]) had already shortened the file before the restart. The segment accepts no writes until that later
+    /// truncation is applied again.
     fn cut_loosely(&mut self, slot: Slot, position: u64) {
         let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
         let Seek { lsn, end, at, .. } = *seek;

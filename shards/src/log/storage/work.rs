@@ -1,4 +1,4 @@
-//! The work in progress on one log's files. Floor 1, pure.
+//! The work in progress on one log's files. Pure.
 //!
 //! A log has at most one piece of work in progress. So its files are written, truncated and removed in the order of its
 //! journal entries. The result takes effect in memory when the whole piece is done. Until then the log is unchanged, so
@@ -20,7 +20,8 @@ const AMENDS_MAX: usize = 16;
 /// A piece of work on the files of one log, and its progress.
 #[derive(Debug)]
 pub(super) enum Work {
-    /// Batches are being written to the active segment or to a new one, or their journal file is being adopted.
+    /// Batches are being written to the active segment or to a new one, or their journal file is being
+    /// hard-linked as a segment.
     Move(Move),
     /// The folder is being listed.
     List,
@@ -32,7 +33,7 @@ pub(super) enum Work {
     Amend(Amend),
     RemoveFolder,
     /// The log has no disk operation in flight. It waits for the removal of an earlier log's folder, for a compaction,
-    /// for a journal file to adopt, or for the end of the replay.
+    /// for a journal file to link as a segment, or for the end of the replay.
     Wait,
 }
 
@@ -42,7 +43,7 @@ pub(super) struct Move {
     /// Position in the journal of the last batch that is written.
     pub upto: Lsn,
     pub end: Offset,
-    /// The segment as it will be after the move.
+    /// The segment's metadata as it will be after the write.
     pub segment: SegmentMeta,
     pub is_new: bool,
     pub index: GrowingIndex,
@@ -83,17 +84,19 @@ pub(super) struct Amend {
 pub(super) enum Amendment {
     Remove(FileName),
     Cut(FileName, u64),
-    /// Removes an adopted segment, and gives its file back to the journal if nobody else needs it.
+    /// Removes a segment that is a hard-linked journal file. If this is the last link, the journal
+    /// may recycle the file.
     Return(SegmentName),
-    /// Creates an [`end_mark`].
+    /// Creates an [`end_mark`], an empty file that records where a hard-linked journal file logically ends.
     MarkEnd(SegmentName),
 }
 
-/// Returns the name of a file of `bytes` bytes if the file is an *end mark*.
+/// Returns the segment name in `file` if the file, whose size is `bytes`, is an *end mark*.
 ///
-/// An adopted file cannot be truncated. Instead an empty index file, named after the segment's generation and its new
-/// end, tells a rebuild where to stop. Only the loss of committed records causes one, as in an unclean election. It
-/// stays as long as the folder, because a removed segment may reappear after a crash.
+/// A segment that is a hard-linked journal file cannot be truncated. An end mark records the truncation for rebuilds
+/// instead: it is an empty index file, named after the segment's generation and new end offset. A mark is needed only
+/// when committed records are lost, as in an unclean election. It is kept until the folder is deleted, because a
+/// removed segment may reappear after a crash.
 pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
     match file {
         FileName::Index(name) if name.is_adopted() && bytes == 0 => Some(name),

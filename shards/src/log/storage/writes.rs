@@ -1,5 +1,4 @@
-//! Prepares what is written to segments: batches with their frame
-//! headers, and index entries. Floor 1, pure functions of a log.
+//! Prepares what is written to segments: batches with their frame headers, and index entries. Pure functions of a log.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

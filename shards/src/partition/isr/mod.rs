@@ -1,5 +1,5 @@
-//! The in-sync replicas (ISR) of one partition, as its leader tracks them: each replica's progress, and when
-//! the ISR expands or shrinks. Floor 1, pure.
+//! The in-sync replicas (ISR) of one partition, as its leader tracks them: each replica's progress, and when the ISR
+//! expands or shrinks. Pure.
 //!
 //! The leader tracks its own replica like the others, so that the same
 //! rule moves the high watermark for one replica as for three (R11).
@@ -118,9 +118,9 @@ struct Replica {
     in_sync: bool,
     /// Whether the proposed ISR contains this replica. This equals `in_sync` while no proposal is pending.
     proposed: bool,
-    /// The replica's progress in this leader epoch, as acknowledged under
-    /// `registration`. Earlier progress does not count: records of an older epoch may
-    /// still be truncated, and an earlier incarnation of the node may have lost records.
+    /// The replica's progress in this leader epoch, as acknowledged under the broker epoch `registration`. Earlier
+    /// progress does not count: records of an older epoch may still be truncated, and an earlier incarnation of the
+    /// node may have lost records.
     ends: Ends,
     log_start: Offset,
     registration: Option<RegistrationEpoch>,
@@ -212,7 +212,7 @@ impl InSync {
         self.replicas.iter().any(|r| r.node == node)
     }
 
-    /// Whether the maximal ISR contains `node`, so that the node holds the high watermark back.
+    /// Whether `node` is in the committed or the proposed ISR, so that the high watermark waits for it.
     pub fn counts(&self, node: NodeId) -> bool {
         self.replicas.iter().any(|r| r.node == node && r.counts())
     }
@@ -222,7 +222,7 @@ impl InSync {
         self.replicas.iter().any(|r| r.node != self.this)
     }
 
-    /// Whether `node` has already subscribed under a later registration than `registration`.
+    /// Whether `node` has already subscribed under a later broker epoch than `registration`.
     pub fn is_stale(&self, node: NodeId, registration: RegistrationEpoch) -> bool {
         self.replicas.iter().any(|r| r.node == node && r.registration > Some(registration))
     }
@@ -258,8 +258,8 @@ impl InSync {
         }
     }
 
-    /// Applies the progress that a follower has acknowledged (R5).
-    /// The known ends of its log never go back within a subscription.
+    /// Applies the progress that a follower has acknowledged (R5). Its tracked end offsets never decrease
+    /// within a subscription.
     pub fn on_progress(
         &mut self,
         now: Instant,
@@ -286,7 +286,7 @@ impl InSync {
         replica.heard = Some((now, log_end));
     }
 
-    /// Forgets the progress that `node` acknowledged under registrations before `registration`.
+    /// Discards the progress that `node` acknowledged under broker epochs older than `registration`.
     pub fn forget_before(&mut self, node: NodeId, registration: RegistrationEpoch) {
         if let Some(replica) = self.get_mut(node)
             && replica.registration.is_some_and(|known| known < registration)
@@ -323,13 +323,14 @@ impl InSync {
         self.len() >= self.quorum(configured)
     }
 
-    /// Whether the maximal ISR is large enough to acknowledge committed records (R13). All its members have them.
+    /// Whether the maximal ISR (committed plus proposed members) is large enough to acknowledge committed records
+    /// (R13). Every member holds those records.
     pub fn has_maximal_quorum(&self, configured: u32) -> bool {
         self.replicas.iter().filter(|r| r.counts()).count() >= self.quorum(configured)
     }
 
-    /// Returns the smallest log end among the members of the
-    /// maximal ISR, in memory or on disk as `durability` requires.
+    /// Returns the smallest log end among the members of the committed and the proposed ISR, in memory or on disk as
+    /// `durability` requires.
     pub fn common_end(&self, durability: Durability) -> Option<Offset> {
         self.replicas.iter().filter(|r| r.counts()).map(|r| r.ends.of(durability)).min()
     }
@@ -342,7 +343,7 @@ impl InSync {
         (is_known && replica.log_start <= offset && offset <= replica.ends.log).then_some(replica.ends.log)
     }
 
-    /// Whether the logs of all followers in the maximal ISR begin at `start` or later.
+    /// Whether the logs of all followers in the committed or the proposed ISR begin at `start` or later.
     pub fn all_start_at(&self, start: Offset) -> bool {
         self.replicas.iter().all(|r| r.node == self.this || !r.counts() || r.log_start >= start)
     }

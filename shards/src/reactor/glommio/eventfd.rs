@@ -1,4 +1,4 @@
-//! Lets a task of a glommio executor wait for a doorbell.
+//! Lets a task of a glommio executor wait for a wake-up from another thread, through an eventfd.
 
 #![expect(unsafe_code, reason = "driver: glommio takes over a descriptor only by its number")]
 
@@ -9,7 +9,7 @@ use ::glommio::io::BufferedFile;
 
 use crate::reactor::mailbox::Doorbell;
 
-/// The eventfd of a doorbell as a file of the current executor.
+/// A `Doorbell`'s eventfd, opened as a file of the current executor.
 pub(super) struct Eventfd(BufferedFile);
 
 impl Eventfd {
@@ -19,7 +19,7 @@ impl Eventfd {
         Ok(Self(unsafe { BufferedFile::from_raw_fd(duplicate.into_raw_fd()) }))
     }
 
-    /// Waits until the doorbell has rung since the last read. A cancelled read may lose a wake-up.
+    /// Waits until the eventfd has been signalled since the last read. A cancelled read may lose a wake-up.
     pub async fn read(&self) {
         // An interrupted read is a spurious wake-up, which does no harm.
         let _ = self.0.read_at(0, size_of::<u64>()).await;

@@ -14,7 +14,7 @@ use crate::reactor::mailbox::Doorbell;
 /// Lets a glommio task await futures that other threads complete, such as those of producers and consumers.
 ///
 /// In glommio 0.9, dropping a task's waker on another thread can free the task while it is in use. A relay gives
-/// futures a waker of its own, which writes to an eventfd. Each task that waits needs its own relay.
+/// futures a substitute waker, which writes to an eventfd. Each task that waits needs its own relay.
 pub struct Relay {
     /// The waker that other threads get.
     foreign: Waker,

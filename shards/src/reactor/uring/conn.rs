@@ -27,7 +27,7 @@ use crate::time::Instant;
 /// If at least this many bytes of a frame are missing, they are received directly into the frame's body.
 const BULK: usize = 64 * 1024;
 
-/// An event of a connection, which is passed to the machine.
+/// An event of a connection, which is passed to the state machine.
 pub(super) enum Event {
     Client(ClientInput),
     Peer(PeerInput),
@@ -98,7 +98,7 @@ pub(super) struct Conn {
     pub recv: Recv,
     /// Whether the receive in flight was cancelled.
     pub cancelled: bool,
-    /// Whether the machine lets this connection receive, see [`crate::shard::Output::Receive`].
+    /// Whether the state machine lets this connection receive, see [`crate::shard::Output::Receive`].
     pub receive_on: bool,
     /// Whether the last frame was large, so that the next one is expected to be large too.
     pub bulky: bool,
@@ -106,7 +106,7 @@ pub(super) struct Conn {
     pub reserved: usize,
     pub send: SendQueue,
     pub closing: Option<Closing>,
-    /// Whether the connection is in the list of those that `Links::flush` has to handle.
+    /// Whether the connection is queued for `Links::flush`.
     pub dirty: bool,
     /// The last time at which bytes were received or sent.
     pub moved_at: Instant,
@@ -236,7 +236,7 @@ impl Conn {
         self.send.start(ring, std::os::fd::AsFd::as_fd(&self.socket), tag, may_at_once)
     }
 
-    /// Reports to the machine that the kernel accepted `bytes` of the queued bytes.
+    /// Reports to the state machine that the kernel accepted `bytes` of the queued bytes.
     pub fn sent(&mut self, now: Instant, bytes: usize, events: &mut Vec<Event>) {
         self.moved_at = now;
         events.push(self.whose.sent(self.id, bytes));

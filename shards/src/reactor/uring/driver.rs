@@ -1,10 +1,10 @@
-//! The event loop of one shard core: each turn takes in completions, runs the machine and submits its operations with
-//! one system call.
+//! The event loop of one shard core: each iteration (*turn*) takes in completions, runs the state machine and submits
+//! its operations with one system call.
 //!
-//! The loop runs on the thread that created it, and owns the shard's sockets, files and mailboxes.
-//! Each turn reads the clock once. It reaps the completions, passes all of them to the machine, drains
-//! the machine's outputs, and enters the kernel once. This submits the resulting operations and waits
-//! for the next completion. Only a few small sends are made earlier, by system calls of their own.
+//! The loop runs on the thread that created it, and owns the shard's sockets, files and mailboxes. Each turn reads the
+//! clock once. It reaps the completions, passes all of them to the state machine, drains the state machine's outputs,
+//! and enters the kernel once. This submits the resulting operations and waits for the next completion. Only a few
+//! small sends are made earlier, by system calls of their own.
 //!
 //! The loop contains no protocol logic and inspects only three messages. It stops accepting connections on `Stop`, adds
 //! the driver's counters to `Stats`, and exits on `Stopped`.
@@ -38,9 +38,9 @@ use crate::time::Instant;
 /// When a shard ends, it waits at most this long for the operations in flight.
 const TEARDOWN_MAX: Duration = Duration::from_secs(5);
 
-/// How many times a turn passes new events to the machine. Most sends complete immediately, so the
-/// second round reports the sends of the first, and the machine may send more. The number is limited
-/// because a client that reads as fast as the shard sends could otherwise occupy the core for ever.
+/// How many times one event loop iteration passes new events to the state machine. Most sends complete immediately, so
+/// the second round reports the sends of the first, and the state machine may send more. The number is limited because
+/// a client that reads as fast as the shard sends could otherwise occupy the core for ever.
 const ROUNDS: usize = 2;
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -50,7 +50,7 @@ struct LoopCounters {
     timeouts: u64,
 }
 
-/// Everything that a driver is made of, except the machine.
+/// Everything that a driver is made of, except the state machine.
 pub(super) struct Parts<M: Machine> {
     pub shard: ShardId,
     pub ring: Ring,
@@ -75,7 +75,7 @@ pub(super) struct Driver<M: Machine> {
     /// The memory into which the kernel writes the eventfd's count.
     eventfd_count: Box<u64>,
     eventfd_armed: bool,
-    /// When the machine's wall clock is next updated.
+    /// When the state machine's wall clock is next updated.
     wall_clock_due: Instant,
     exit: Option<ShardExit>,
     counters: LoopCounters,
@@ -110,7 +110,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Runs turns until the machine stops or fails, and sleeps in the ring between them.
+    /// Runs the event loop until the state machine stops or fails, sleeping in io_uring between iterations.
     pub fn run(&mut self) -> ShardExit {
         let mut now = clock::now();
         loop {
@@ -144,7 +144,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Runs one turn without entering the ring. Returns the exit if the machine has stopped or failed.
+    /// Runs one event loop iteration without calling `io_uring_enter`. Returns the exit if the state machine
+    /// has stopped or failed.
     pub fn turn(&mut self, now: Instant) -> Option<ShardExit> {
         self.counters.turns += 1;
         if self.wall_clock_due <= now {
@@ -192,7 +193,8 @@ impl<M: Machine> Driver<M> {
         self.completions = completions;
     }
 
-    /// Passes all new events to the machine. The outputs of the machine are drained only after the whole batch.
+    /// Passes all new events to the state machine. The outputs of the state machine are drained only
+    /// after the whole batch.
     fn feed(&mut self, now: Instant) {
         for event in self.files.events.drain(..) {
             self.machine.handle(now, Input::Disk(event));
@@ -254,8 +256,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Returns how long the core may sleep, possibly after spinning for a while. Unless
-    /// that is [`Wait::No`], other cores ring the doorbell until [`Self::wake_up`] is called.
+    /// Returns how long the core may sleep, possibly after spinning for a while. Unless that is [`Wait::No`], other
+    /// cores signal new messages with a wake-up until [`Self::wake_up`] is called.
     pub fn wait(&mut self, now: Instant) -> Wait {
         let deadline = [self.machine.poll_timeout(), self.links.next(), self.listeners.next()]
             .into_iter()
@@ -269,7 +271,7 @@ impl<M: Machine> Driver<M> {
         time.map_or(Wait::Forever, Wait::AtMost)
     }
 
-    /// Ends the sleep that began at `since`. Returns the time at which the next turn begins.
+    /// Ends the sleep that began at `since`. Returns the time at which the next event loop iteration begins.
     pub fn wake_up(&mut self, since: Instant) -> Instant {
         self.counters.parks += 1;
         self.post.doorbell().up();

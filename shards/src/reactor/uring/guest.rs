@@ -21,7 +21,8 @@ use crate::reactor::mailbox::Doorbell;
 use crate::shard::{FatalReason, Machine};
 use crate::time::Instant;
 
-/// A busy shard's time slice. When it expires, the shard finishes its turn and returns control to the executor.
+/// A busy shard's time slice. When it expires, the shard finishes its event loop iteration and returns
+/// control to the executor.
 const SLICE: Duration = Duration::from_micros(200);
 
 /// Fails if this host does not let the process use io_uring.
@@ -37,7 +38,7 @@ pub(crate) struct Guest<M: Machine> {
 }
 
 impl<M: Machine> Guest<M> {
-    /// Runs a shard until it ends. `rung` waits until the shard's doorbell is readable, and reads it.
+    /// Runs a shard until it ends. `rung` waits until the shard's wake-up eventfd is readable, and reads it.
     pub async fn run(start: Start<M>, rung: impl AsyncFn()) {
         let doorbell = Arc::clone(&start.mail.doorbell);
         let set_up = start.set_up(Sleep::InExecutor).and_then(|resources| {
@@ -103,7 +104,7 @@ impl<M: Machine> Drop for Guest<M> {
     }
 }
 
-/// The io_uring timeouts in flight. They are never cancelled; a stale timeout only costs an empty turn.
+/// The io_uring timeouts in flight. They are never cancelled; a stale timeout only costs an idle event loop iteration.
 #[derive(Default)]
 struct Alarms {
     /// The expiry times, in descending order.

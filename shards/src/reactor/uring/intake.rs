@@ -1,10 +1,10 @@
 //! Limits the memory of large client requests, from their first bytes until the shard has released them.
 //!
-//! The limit applies to one shard core. A connection reserves memory for a request before it receives
-//! the request's body. While the limit is reached, nothing is read from the connection. Its client
-//! waits, and the kernel holds at most one TCP window of its bytes. Below the limit, a request is
-//! admitted whatever its size, so that large ones get their turn too. So the memory in use is at most
-//! the limit plus one request. Apache Kafka limits its requests in the same way (KIP-72).
+//! The limit applies to one shard core. A connection reserves memory for a request before it receives the request's
+//! body. While the limit is reached, nothing is read from the connection. Its client waits, and the kernel holds at
+//! most one TCP window of its bytes. Below the limit, a request is admitted whatever its size, so that large
+//! requests do not starve. So the memory in use is at most the limit plus one request. Apache Kafka limits its
+//! requests in the same way (KIP-72).
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ pub(super) struct Intake {
     reserved: usize,
     /// Fully received requests that a shard may still reference.
     delivered: Vec<Bytes>,
-    /// Slots of the connections that wait to reserve memory.
+    /// Table indexes of the connections that wait to reserve memory.
     waiting: VecDeque<u32>,
 }
 
@@ -56,8 +56,8 @@ impl Intake {
         !self.waiting.is_empty()
     }
 
-    /// Stops counting the requests that nobody else references. Returns the slots of the connections
-    /// that may try again.
+    /// Stops counting the requests that nobody else references. Returns the table indexes of the
+    /// connections that may try again.
     pub fn freed(&mut self) -> impl Iterator<Item = u32> + use<> {
         self.delivered.retain(|frame| !frame.is_unique());
         let has_room = self.taken() < self.bytes_max;

@@ -1,15 +1,15 @@
 //! All connections of one shard, to clients and to shards of other nodes. This module splits received bytes into frames
-//! for the state machine, sends the machine's output, and closes connections.
+//! for the state machine, sends the state machine's output, and closes connections.
 //!
-//! The connections belong to one shard core. Each has at most one receive and one send in flight. It
-//! leaves its slot only when both have completed, so an operation never outlives the memory that it uses.
+//! The connections belong to one shard core. Each has at most one receive and one send in flight. It is freed only when
+//! both have completed, so an operation never outlives the memory that it uses.
 //!
 //! Client connections come from the listeners. Connections to shards of other nodes come from the control
 //! core, which has dialed or accepted them and authenticated both ends ([`crate::reactor::handover`]).
 //! Connections to other nodes have their own limits on their number and on the size of a frame. They have
 //! no idle timeout: the shards decide how long they keep a silent connection, and TCP detects a dead host.
 //!
-//! This module does not parse frames, and sends only the machine's output.
+//! This module does not parse frames, and sends only the state machine's output.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -124,11 +124,11 @@ pub(super) struct Links {
     buffers: Option<RecvBuffers>,
     spare: Vec<Box<[u8]>>,
     intake: Intake,
-    /// Idle deadlines of client connections, by slot.
+    /// Idle deadlines of client connections, by connection table index.
     idle: TimerTable<u32>,
-    /// The slots of the connections that [`Self::flush`] has to handle.
+    /// Table indexes of the connections that [`Self::flush`] has to handle.
     dirty: Vec<u32>,
-    /// Events for the machine, in order.
+    /// Events for the state machine, in order.
     pub events: Vec<Event>,
     pub counters: LinkCounters,
 }
@@ -217,7 +217,7 @@ impl Links {
     }
 
     /// Takes over a peer connection from the control core. On failure the socket is closed, which the peer notices, and
-    /// the machine gets `DialFailed` if it had requested the connection.
+    /// the state machine gets `DialFailed` if it had requested the connection.
     pub fn adopt(&mut self, now: Instant, adopted: Adopted) {
         let Adopted { socket, node, remote_shard, epoch, dialed } = adopted;
         let room = self.peers() < self.config.peers_max as usize && self.open() < 1 << SLOT_BITS;

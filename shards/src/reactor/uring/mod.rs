@@ -2,8 +2,8 @@
 //!
 //! `thread` sets a shard up and runs `driver`, the loop. `ring` submits operations to the kernel and reaps their
 //! completions. `accept`, `links`, `conn` and `send` are the sockets of clients and of other nodes' shards, and
-//! `intake` bounds the memory of large requests. `files` holds the journal's files and the segments, `post` the mail
-//! between cores. `spin` decides when to spin before sleeping, and `buffers` is memory shared with the kernel.
+//! `intake` bounds the memory of large requests. `files` holds the journal's files and the segments, `post` the
+//! messages between cores. `spin` decides when to spin before sleeping, and `buffers` is memory shared with the kernel.
 //! `guest` runs the same loop on a thread that belongs to an executor.
 //!
 //! Sockets and files are not registered with the ring: a multishot operation looks its socket up only once anyway, and

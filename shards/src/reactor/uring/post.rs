@@ -4,9 +4,9 @@
 //! This state belongs to one shard core. A batch of messages to another core costs at most one wake-up. If the kernel
 //! supports it, the wake-up is an operation of this core's io_uring, otherwise a write to the other core's eventfd.
 //!
-//! When a ring is full, messages are queued in order and retried in each turn. The queue is bounded, because each
-//! message belongs to an in-flight operation, and shards and the control core limit their in-flight operations.
-//! [`OVERFLOW_MAX`] is far above that bound, so only a bug can exceed it.
+//! When a ring is full, messages are queued in order and retried in each event loop iteration. The queue is bounded,
+//! because each message belongs to an in-flight operation, and shards and the control core limit their in-flight
+//! operations. [`OVERFLOW_MAX`] is far above that bound, so only a bug can exceed it.
 
 #![expect(unsafe_code, reason = "driver: operations of the ring")]
 
@@ -74,9 +74,9 @@ impl<T> Outbox<T> {
     }
 }
 
-/// One shard's ends of the mailboxes between it and all other cores.
+/// One shard's ends of the message queues between it and all other cores.
 pub(crate) struct Mailboxes<F: Front> {
-    /// The mailbox to each shard, indexed by shard. The entry of the shard itself is `None`.
+    /// The message queue to each shard, indexed by shard. The entry of the shard itself is `None`.
     pub to_shards: Vec<Option<Sender<ShardMail>>>,
     pub from_shards: Vec<Receiver<ShardMail>>,
     pub to_control: Sender<ToControl<F::Request>>,
@@ -147,8 +147,8 @@ impl<F: Front> Post<F> {
         self.counters.overflowed += u64::from(!self.to_control.overflow.is_empty());
     }
 
-    /// Calls `each` with every received message. It takes at most as many from a ring as the
-    /// ring has slots, so that one busy sender cannot keep this core from its other work.
+    /// Calls `each` with every received message. It takes at most one queue's capacity from each sender, so that one
+    /// busy sender cannot keep this core from its other work.
     pub fn drain(&mut self, mut each: impl FnMut(Came<F>)) {
         for ring in &self.from_shards {
             for mail in std::iter::from_fn(|| ring.pop()).take(ring.slots()) {

@@ -15,8 +15,8 @@ use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
 
 use crate::reactor::lifecycle::StartError;
 
-/// The size of the submission queue, which is the largest number of operations
-/// that one system call submits. Further operations wait for the next turn.
+/// The size of the submission queue, which is the largest number of operations that one system call submits. Further
+/// operations wait for the next event loop iteration.
 const SUBMISSIONS: u32 = 1024;
 
 /// The size of the completion queue. The kernel keeps further
@@ -63,9 +63,9 @@ pub(super) struct Kernel {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Tag {
     pub kind: Kind,
-    /// The slot of a connection, a listener or a file operation, or the number of a shard; at most 24 bits.
+    /// The table index of a connection, a listener or a file operation, or the number of a shard; at most 24 bits.
     pub slot: u32,
-    /// Lower 32 bits of the generation of the connection in the slot; 0 for all other operations.
+    /// Lower 32 bits of the generation of the connection at index `slot`; 0 for all other operations.
     pub generation: u32,
 }
 
@@ -156,8 +156,8 @@ pub(super) struct RingCounters {
 
 pub(super) struct Ring {
     uring: IoUring,
-    /// Operations waiting for room in the submission queue. The in-flight limits of
-    /// connections, files and mail bound their number.
+    /// Operations waiting for room in the submission queue. The in-flight limits of connections, files and cross-core
+    /// messages bound their number.
     backlog: VecDeque<squeue::Entry>,
     pub kernel: Kernel,
     pub counters: RingCounters,

@@ -1,13 +1,13 @@
 //! The send queue of one connection: parts in order, and at most one
 //! operation in flight, whose memory is kept until it has completed.
 //!
-//! If few connections have something to send, small sends are made immediately by a non-blocking system call.
-//! So the receiver wakes before this turn continues, and no completion costs this core another turn. A record
-//! that two followers acknowledge takes the leader three turns instead of five, which saves 4 % of its CPU
-//! time and about 3 % of the p50 latency. Three kinds of sends become operations of the ring instead:
+//! If few connections have something to send, small sends are made immediately by a non-blocking system call. So the
+//! receiver wakes before the event loop continues, and this core needs no extra loop iteration for a completion. A
+//! record that two followers acknowledge takes the leader three iterations instead of five, which saves 4 % of its CPU
+//! time and about 3 % of the p50 latency. Three kinds of sends become io_uring operations instead:
 //! - large sends
-//! - the sends of a turn in which many connections have something
-//!   to send, because one later turn handles all their completions
+//! - the sends of an iteration in which many connections have something to send, because one later iteration handles
+//!   all their completions
 //! - bytes for which the socket had no room
 //!
 //! The queue belongs to one shard core. Parts are sent in place by vectored writes. Only runs of small parts
@@ -35,8 +35,8 @@ const SMALL: usize = 4096;
 /// Maximum size of a coalesced part, in bytes.
 const RUN: usize = 64 * 1024;
 
-/// The largest number of bytes that are sent immediately by a system call. For larger sends,
-/// the additional turn costs little in comparison with the copy, and the socket is often full.
+/// The largest number of bytes that are sent immediately by a system call. For larger sends, the extra event loop
+/// iteration costs little in comparison with the copy, and the socket is often full.
 const AT_ONCE_MAX: usize = 16 * 1024;
 
 #[derive(Default)]
@@ -77,9 +77,9 @@ impl SendQueue {
         }
     }
 
-    /// Sends the queued parts unless an operation is in flight. If `may_at_once` is set and
-    /// there are few bytes, they are sent immediately by a system call. Whatever remains becomes
-    /// an operation of the ring. Returns the number of bytes that the system call has sent.
+    /// Sends the queued parts unless an operation is in flight. If `may_at_once` is set and there are few bytes, they
+    /// are sent immediately by a system call. Whatever remains becomes an io_uring operation. Returns the number of
+    /// bytes that the system call has sent.
     pub fn start(&mut self, ring: &mut Ring, socket: BorrowedFd<'_>, tag: Tag, may_at_once: bool) -> usize {
         let mut taken = 0;
         while !self.in_flight {

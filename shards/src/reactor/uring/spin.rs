@@ -30,9 +30,9 @@ pub enum Spin {
 }
 
 const BUDGET: Duration = Duration::from_micros(50);
-/// The lowest price of a spin, in credits.
+/// Lower bound on the number of short parks (credits) required before the core spins.
 const PRICE_MIN: u16 = 4;
-/// The highest price of a spin, in credits.
+/// Upper bound on the number of short parks (credits) required before the core spins.
 const PRICE_MAX: u16 = 1024;
 
 /// A longer gap than this between two consecutive clock readings means that the thread was preempted.

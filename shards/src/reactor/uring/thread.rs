@@ -67,19 +67,19 @@ impl<M: Machine> Start<M> {
         Ok((ring, journal, Partitions::open(&self.partitions_dir, self.open_files_max)?))
     }
 
-    /// Tells the starting thread whether the shard is set up.
+    /// Reports to the starting thread whether the shard is set up.
     pub(super) fn report(&self, set_up: Result<Resources, StartError>) -> Option<Resources> {
         let resources = set_up.map_err(|error| self.fail(error)).ok()?;
         self.ready.send(Ok(resources.0.fd())).ok().map(|()| resources)
     }
 
-    /// Tells the starting thread that the shard cannot be set up.
+    /// Reports to the starting thread that the shard cannot be set up.
     pub fn fail(&self, error: StartError) {
         // Sending fails only when the starting thread has given up, and then no shard starts.
         let _ = self.ready.send(Err(error));
     }
 
-    /// Creates the machine and its driver. `rings` are the io_uring descriptors of all shards.
+    /// Creates the state machine and its driver. `rings` are the io_uring descriptors of all shards.
     pub(super) fn begin(self, (ring, journal, partitions): Resources, rings: Vec<RawFd>) -> Running<M> {
         let parts = Parts {
             shard: self.shard,
@@ -98,7 +98,6 @@ impl<M: Machine> Start<M> {
     }
 }
 
-/// A running shard.
 pub(super) struct Running<M: Machine> {
     /// The driver is dropped only when no operation is in flight, so never after a panic.
     pub driver: ManuallyDrop<Driver<M>>,

@@ -14,7 +14,7 @@ use crate::partition::Admission;
 use crate::partition::waiters::Waiter;
 use crate::time::Instant;
 
-/// When and to whom an append is answered.
+/// An append's response address, `acks` setting and deadline.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub to: ReplyTo,
@@ -22,12 +22,12 @@ pub(super) struct Terms {
     pub deadline: Instant,
 }
 
-/// An answer to an append that is delayed until the disk has caught up.
+/// An append response that is delayed until the disk has caught up.
 #[derive(Debug)]
 pub(super) struct Held {
     to: ReplyTo,
     answer: Answer,
-    /// The flush after which the records are durable.
+    /// The journal position that must be flushed for the records to be durable.
     marker: Marker,
     deadline: Instant,
 }
@@ -100,7 +100,7 @@ impl Replicas {
         Ok((base_offset, self.partitions[slot].log_end()))
     }
 
-    /// Sets the timer that forgets idle producers of the partition, unless it is set already.
+    /// Sets the timer that expires idle producers of the partition, unless it is set already.
     pub fn arm_producers(&mut self, slot: Slot) {
         if let Some(at) = self.partitions[slot].arm_producers(self.now) {
             self.timers.set(Timer::Producers(slot), at);
@@ -151,8 +151,8 @@ impl Replicas {
         }
     }
 
-    /// Sends the delayed responses whose records are durable.
-    /// Followers and other producers may keep the backlog long for ever.
+    /// Sends the delayed responses whose records are durable. They cannot wait for the journal's backlog to clear,
+    /// because replication and other producers may keep it high indefinitely.
     pub(super) fn release_flushed(&mut self, upto: Marker) {
         while self.held.front().is_some_and(|held| held.marker <= upto)
             && let Some(held) = self.held.pop_front()

@@ -1,4 +1,4 @@
-//! The replicas of a shard with their logs, and the operations on them. Floor 2, pure.
+//! The replicas of a shard with their logs, and the operations on them. Pure.
 //!
 //! Clients and followers reach the replicas only through this module, which knows nothing of their connections. Answers
 //! are queued with the request's token. [`Replicas::changed`] lists the replicas with updates for their followers, and
@@ -38,7 +38,7 @@ pub enum Timer {
     Waiters(Slot),
     /// This partition's longest-idle producer may have expired.
     Producers(Slot),
-    /// The earliest deadline of the answers in `Replicas::held` has passed.
+    /// The earliest deadline of the delayed append responses in `Replicas::held` has passed.
     Held,
     /// The earliest deadline of the queued appends has passed.
     Queue,
@@ -48,7 +48,7 @@ pub enum Timer {
     Lease,
 }
 
-/// The replicas of a shard, see the module's header.
+/// A shard's partition replicas, with their logs and pending requests.
 pub struct Replicas {
     pub shard: ShardId,
     /// Size in bytes of the largest batch that any topic may allow.
@@ -64,8 +64,8 @@ pub struct Replicas {
     pub is_stopping: bool,
     /// Leadership lease expiry; `None` means no limit.
     lease: Option<Instant>,
-    /// Answers to appends that are delayed while the disk is behind. This slows producers down, which
-    /// limits how many records of partitions with `Durability::Replicated` a crash can destroy.
+    /// Append responses that are delayed while the disk is behind. This slows producers down, which limits how many
+    /// records of partitions with `Durability::Replicated` a crash can destroy.
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     deletions: VecDeque<Deletion>,
@@ -196,7 +196,7 @@ impl Replicas {
         self.answer(to, Answer::Located(result));
     }
 
-    /// Returns the slot of this shard's replica of a partition, if it has one.
+    /// Returns the log id of this shard's replica of a partition, if it has one.
     pub fn slot(&self, id: PartitionId) -> Option<Slot> {
         self.storage.slot(id).filter(|&slot| self.partitions.get(slot).is_some())
     }
@@ -211,7 +211,7 @@ impl Replicas {
         }
     }
 
-    /// Queues a partition whose log, log start or high watermark has changed.
+    /// Queues a follower update for a partition whose log, log start or high watermark has changed.
     pub fn mark(&mut self, slot: Slot) {
         let has_followers = self
             .partitions

@@ -1,7 +1,7 @@
-//! Appends that wait for room in the log, in the order in which they came.
+//! A FIFO queue of appends that wait for room in the log.
 //!
-//! A producer that outruns the disk waits here instead of being refused. The queue has a bound, and the memory of its
-//! requests counts against the shard's limit for requests, which stops the reading of sockets.
+//! A producer that outruns the disk waits here instead of being refused. The queue is bounded. Queued requests also
+//! count against the shard's request memory limit; at that limit, socket reads pause.
 
 use std::collections::VecDeque;
 
@@ -42,7 +42,7 @@ impl Replicas {
         None
     }
 
-    /// Takes the first queued append if the log has room for it, or will refuse it because the shard is stopping.
+    /// Dequeues the first append if the log has room for it. During shutdown it is dequeued regardless, to be refused.
     pub fn next_admitted(&mut self) -> Option<(ReplyTo, PartitionId, Op)> {
         let len = self.queue.appends.front()?.2.len();
         if !self.is_stopping && self.storage.is_overloaded(len) {

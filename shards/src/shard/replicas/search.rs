@@ -1,4 +1,4 @@
-//! Searches a log for a record by its timestamp, one batch at a time. Floor 2, pure.
+//! Searches a log for a record by its timestamp, one batch at a time. Pure.
 //!
 //! The log supports only one lookup: the first batch with a record at or after a given timestamp.
 //! - Finding the first record at or after a timestamp takes one lookup.

@@ -1,4 +1,4 @@
-//! The replicas of a shard, indexed by the slots of their logs.
+//! The replicas of a shard, indexed by log id (`Slot`).
 
 use std::collections::VecDeque;
 use std::ops::{Index, IndexMut};
@@ -11,7 +11,7 @@ use crate::log::storage::Noted;
 use crate::partition::Partition;
 use crate::stats::{PARTITIONS_MAX, PartitionStats};
 
-/// The replicas of a shard. Indexing panics if the slot holds no replica.
+/// The replicas of a shard, indexed by log id (`Slot`). Indexing panics if there is no such replica.
 pub struct Partitions {
     node: NodeId,
     slots: Vec<Option<Box<Partition>>>,

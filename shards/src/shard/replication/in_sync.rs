@@ -61,8 +61,8 @@ impl Replication {
         }
     }
 
-    /// Forgets the progress of earlier incarnations of all nodes, and checks whether
-    /// followers may enter the ISR now. Call this after the cluster's nodes have changed.
+    /// Discards the progress of earlier incarnations of all nodes, and checks whether followers may enter the ISR now.
+    /// Call this after the cluster's nodes have changed.
     pub(super) fn reconsider_all(&mut self, replicas: &mut Replicas) {
         for slot in replicas.partitions.taken() {
             let partition = &mut replicas.partitions[slot];

@@ -1,13 +1,13 @@
 //! The leader's side of replication streams: tracks subscriptions, and sends records and high watermarks to followers.
 //!
-//! A subscription is a position in a log, from which new records are pushed to the follower. In-sync
-//! followers come first. They get their records from memory, while the journal is still being written.
-//! If several partitions have records to send, they take turns of a limited size. Followers outside the
-//! ISR get the capacity that the in-sync followers leave over, and read from segments if necessary.
+//! A subscription is a position in a log, from which new records are pushed to the follower. In-sync followers come
+//! first. They get their records from memory, while the journal is still being written. If several partitions have
+//! records to send, they are served round-robin, up to a size limit each. Followers outside the ISR get the capacity
+//! that the in-sync followers leave over, and read from segments if necessary.
 //!
 //! Followers outside the ISR have a low in-flight limit, because catch-up records in a follower's journal delay later
 //! records that producers wait for. A follower whose log is busy lowers the limit further (see [`super::following`]).
-//! Each follower outside the ISR still gets an occasional turn. If its lag does not shrink, it gets priority, even at
+//! Each follower outside the ISR is still served occasionally. If its lag does not shrink, it gets priority, even at
 //! the cost of produce latency (see [`super::urgency`]). So no follower starves.
 //!
 //! Nothing is sent on a stream whose credit is used up or that has too
@@ -33,7 +33,7 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, Subscribe};
 use crate::time::Instant;
 
-/// After this long, a follower outside the ISR gets another turn even if more than its share is in flight.
+/// Interval after which a follower outside the ISR is served again even if its in-flight limit is exceeded.
 const CATCH_UP_TURN: Duration = Duration::from_millis(50);
 
 /// The leader's side of one stream: the remote shard's subscriptions and the flow-control state.
@@ -52,7 +52,7 @@ pub(super) struct Outflow {
     behind: VecDeque<Handle>,
     /// The time at which a subscription in `behind` was last served.
     caught_up_at: Instant,
-    /// The number of bytes in `Sub::under_way`, summed over all subscriptions.
+    /// Catch-up bytes in flight: the sum of `Sub::under_way` over all subscriptions.
     catching_up: usize,
     /// The number of segment reads in progress.
     reads: usize,
@@ -78,7 +78,7 @@ struct Sub {
 }
 
 impl Outflow {
-    /// Ends all subscriptions, and returns the slots of their partitions.
+    /// Ends all subscriptions, and returns the log ids of their partitions.
     pub fn leave(&mut self) -> Vec<Slot> {
         self.ready.clear();
         self.behind.clear();
@@ -103,8 +103,8 @@ impl Outflow {
         }
     }
 
-    /// Returns the next subscription that may be served, and
-    /// whether it comes from `behind`. Those in `ready` come first.
+    /// Returns the next subscription to serve, and whether its follower is outside the ISR. In-sync
+    /// followers come first.
     fn next(&mut self, now: Instant, may_catch_up: bool, in_flight_max: usize) -> Option<(Handle, bool)> {
         if self.credit <= 0 {
             return None;
@@ -254,7 +254,7 @@ impl Replication {
         }
     }
 
-    /// Ends a subscription without telling the follower.
+    /// Ends a subscription without notifying the follower.
     fn end_subscription(&mut self, conn: ConnId, handle: Handle) {
         let Some(sub) = self.out(conn).and_then(|out| out.remove(handle)) else { return };
         self.remove_subscribers(sub.slot, |s| (s.conn, s.handle) == (conn, handle));
@@ -270,7 +270,7 @@ impl Replication {
         }
     }
 
-    /// Ends all subscriptions to a partition, and tells the followers the reason.
+    /// Ends all subscriptions to a partition, and sends `reason` to the followers.
     pub fn dismiss(&mut self, slot: Slot, reason: Refusal) {
         for Subscriber { conn, handle, .. } in self.subscribers.remove(&slot).unwrap_or_default() {
             if let Some(out) = self.out(conn) {

@@ -35,8 +35,9 @@ use following::{Following, Inbox};
 pub use leading::StreamRead;
 use leading::{Outflow, Subscriber};
 
-/// Followers outside the ISR are sent records only while less than 1/`CATCH_UP_SHARE` of the stream's
-/// credit is in use. For urgent followers and for occasional turns, half of the credit may be in use.
+/// Followers outside the ISR are sent records only while less than 1/`CATCH_UP_SHARE` of the stream's credit is in
+/// use. The limit is half of the credit for followers with raised catch-up priority, and for the periodic sends
+/// that prevent starvation.
 const CATCH_UP_SHARE: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -395,7 +396,7 @@ impl Replication {
         }
     }
 
-    /// Sends the messages in the stream's encoder if they are enough for a frame.
+    /// Sends the stream's buffered messages once they reach the target frame size.
     fn flush_when_full(&mut self, conn: ConnId) {
         if self.streams.get(&conn).is_some_and(|stream| stream.encoder.len() >= FRAME_BYTES_WANTED) {
             self.flush_stream(conn);

@@ -1,4 +1,4 @@
-//! Sets the catch-up priority (urgency) of a follower outside the ISR, based on whether its lag shrinks. Floor 2, pure.
+//! Sets the catch-up priority (urgency) of a follower outside the ISR, based on whether its lag shrinks. Pure.
 //!
 //! Catch-up traffic yields to records that producers wait for. With that rule alone, a follower would stay behind
 //! as long as producers saturate the disks and cores, and the partition would stay under-replicated. So each
@@ -12,7 +12,7 @@ use crate::time::Instant;
 
 /// The shortest time between two changes of a follower's urgency.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The highest urgency. At this level, sixteen times the normal number of bytes may be in flight.
+/// The highest catch-up priority. At this level, sixteen times the normal number of bytes may be in flight.
 const URGENCY_MAX: u8 = 4;
 
 #[derive(Clone, Copy, Debug, Default)]

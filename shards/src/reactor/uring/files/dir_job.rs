@@ -1,7 +1,7 @@
 //! One directory operation: flushes or removes a folder, or replaces, links, renames or removes a file.
 //!
-//! The job belongs to one shard core. Each step is an operation of the ring, because
-//! flushing waits for the disk, and unlinking a large file takes milliseconds.
+//! The job belongs to one shard core. Each step is an io_uring operation, because flushing waits for the disk, and
+//! unlinking a large file takes milliseconds.
 
 #![expect(unsafe_code, reason = "driver: an opened descriptor comes as a bare number")]
 
@@ -129,7 +129,7 @@ impl DirJob {
         }
     }
 
-    /// Builds the ring operation of the current step. It uses only memory that this job owns.
+    /// Builds the io_uring operation of the current step. It uses only memory that this job owns.
     pub fn entry(&mut self, journal: &Journal, partitions: &Partitions) -> squeue::Entry {
         let (own, all) = (journal.dir.as_raw_fd(), partitions.dir.as_raw_fd());
         let name = self.name.as_c_str();

@@ -44,7 +44,8 @@ pub(super) struct FileJob {
     /// The path that is to be opened or created. The kernel reads it while the operation is in flight.
     path: CString,
     folder_made: bool,
-    /// How the file is opened. An adopted file is never written, and is read past the page cache as it was written.
+    /// The open flags. A segment that is a hard-linked journal file is read-only, and its reads bypass the page
+    /// cache as its writes did.
     access: OFlags,
     /// Whether the path was unlinked before the open completed. If so, the job may get either the
     /// deleted file or a new file at the same path.
@@ -99,8 +100,7 @@ impl FileJob {
         self.stage == Stage::Act && matches!(self.act, Act::Sync)
     }
 
-    /// Completes the job if the file is open and no operation of the ring
-    /// is needed. Returns the outcome, or `None` if the ring is needed.
+    /// Completes the job immediately if the file is open and no io_uring operation is needed. Returns `None` otherwise.
     pub fn at_once(&mut self) -> Option<Result<(), DiskError>> {
         let fd = self.fd.as_ref().filter(|_| self.stage == Stage::Act)?;
         match &self.act {
@@ -112,7 +112,7 @@ impl FileJob {
         }
     }
 
-    /// Builds the ring operation of the current step. It uses only memory that this job owns.
+    /// Builds the io_uring operation of the current step. It uses only memory that this job owns.
     pub fn entry(&mut self, partitions: &Partitions) -> squeue::Entry {
         let dir = types::Fd(partitions.dir.as_raw_fd());
         let fd = self.fd.as_ref().map_or(-1, |fd| fd.as_raw_fd());

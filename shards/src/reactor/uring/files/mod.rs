@@ -6,7 +6,7 @@
 //! where they stopped. Errors are reported once, and a failed operation is not tried again, least of all a flush.
 //!
 //! For each ring, the kernel runs blocking operations on a limited number of threads. Operations for which the journal
-//! or a reader waits are submitted without delay. Background work, such as moving batches into segments, comes in
+//! or a reader waits are submitted without delay. Background work, such as copying batches into segments, comes in
 //! hundreds of operations. At most [`SLOW_MAX`] of these are submitted at a time, and the others wait in order.
 
 #![expect(unsafe_code, reason = "driver: file operations carry raw addresses")]
@@ -107,11 +107,11 @@ pub(super) struct Files {
     zeros: Zeros,
     /// The journal's files that are open.
     open: Map<FileNo, Fd>,
-    /// The last journal file that got a second name. Only later files may be written.
+    /// The last journal file that was hard-linked as a segment. Only later files may be written.
     linked: Option<FileNo>,
     ops: Vec<Option<Op>>,
     free: Vec<u32>,
-    /// Slots of background operations that are queued because [`SLOW_MAX`] others are in flight.
+    /// Indexes of background operations that are queued because [`SLOW_MAX`] others are in flight.
     slow: VecDeque<u32>,
     slow_in_flight: usize,
     /// Jobs waiting for the in-flight flush of the `partitions` directory.
@@ -119,7 +119,7 @@ pub(super) struct Files {
     /// Jobs that wait for the next flush of the `partitions` directory.
     above_next: Vec<u32>,
     stopping: bool,
-    /// Events for the machine, in the order of completion.
+    /// Events for the state machine, in the order of completion.
     pub events: Vec<DiskEvent>,
     pub counters: FileCounters,
     #[cfg(feature = "fault-injection")]
@@ -480,7 +480,7 @@ impl Files {
         }
     }
 
-    /// Does what [`Self::forget`] does for all files in a partition's folder.
+    /// Like [`Self::forget`], but drops the cached handles of all files in a partition's folder.
     fn forget_folder(&mut self, partition: PartitionId) {
         self.note_removed(|file| partitions::folder_of(file) == Some(partition));
         self.partitions.forget_folder(partition);
@@ -511,8 +511,8 @@ impl Files {
         self.push(ring, slot);
     }
 
-    /// Submits the next step of the operation in a slot. Background
-    /// work is queued instead if too much of it is in flight.
+    /// Submits the next step of the operation at index `slot`. Background work is queued instead if too
+    /// much of it is in flight.
     fn push(&mut self, ring: &mut Ring, slot: u32) {
         let op = self.ops[slot as usize].as_mut().expect("the operation was put there");
         if op.is_slow() {
@@ -589,7 +589,7 @@ impl Op {
         matches!(self, Self::Prepare(_) | Self::File(_) | Self::Dir(_))
     }
 
-    /// Builds the ring operation of the next step.
+    /// Builds the io_uring operation of the next step.
     fn entry(&mut self, journal: &Journal, partitions: &Partitions) -> squeue::Entry {
         match self {
             Self::Write(write) => write.entry(),
@@ -612,7 +612,8 @@ impl Op {
     }
 }
 
-/// Returns the size of a file that has exactly one name. The file was just used, so this call does not wait for the disk.
+/// Returns the size of a file that has exactly one hard link. The file was just used, so this call does
+/// not wait for the disk.
 fn size_if_sole(dir: &OwnedFd, file: FileName) -> Result<u64, DiskError> {
     let stat = rustix::fs::statat(dir, file.to_string(), rustix::fs::AtFlags::empty())
         .map_err(|e| disk_error(e.raw_os_error()))?;

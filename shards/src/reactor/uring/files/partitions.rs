@@ -1,9 +1,10 @@
-//! One shard's view of the `partitions` directory: which files are open, and which folders are known to be durable.
+//! One shard's cached state of the `partitions` directory: which files are open, and which folders are
+//! known to be durable.
 //!
-//! The view belongs to one shard core. File handles are shared between this cache and the operations that use them.
-//! If too many files are open, unused handles are evicted in LRU order. The cache holds no handle of a deleted
-//! file. A handle opened during a deletion stays private to its operation, because it may refer to either the
-//! deleted file or a new file at the same path.
+//! The cache belongs to one shard core. File handles are shared between this cache and the operations that use them. If
+//! too many files are open, unused handles are evicted in LRU order. The cache holds no handle of a deleted file. A
+//! handle opened during a deletion stays private to its operation, because it may refer to either the deleted file or a
+//! new file at the same path.
 //!
 //! A dirty file is flushed before it is evicted. The kernel reports a writeback error only through open descriptors.
 //! Once the last descriptor is closed, the error may be lost, and a flush after reopening the file would succeed. If
@@ -54,7 +55,7 @@ struct Open {
     last_use: u64,
     /// The number of changes to the file since it was opened.
     changes: u64,
-    /// The number of these `changes` that were flushed: `flushed <= changes`.
+    /// The number of `changes` that were flushed: `flushed <= changes`.
     flushed: u64,
     /// Whether the file is being flushed so that it can be closed.
     is_leaving: bool,

@@ -1,8 +1,8 @@
 //! Prepares a new journal file step by step: creates it under a temporary name, allocates its blocks, writes zeros
 //! piece by piece, flushes it, renames it and flushes the directory. So a file that has its final name is complete.
 //!
-//! The preparation belongs to one shard core. Every step that may block is an operation of the ring, so
-//! other operations run in between. A failed step ends the preparation and removes the temporary file.
+//! The preparation belongs to one shard core. Every step that may block is an io_uring operation, so other operations
+//! run in between. A failed step ends the preparation and removes the temporary file.
 
 #![expect(unsafe_code, reason = "driver: an opened descriptor comes as a bare number")]
 
@@ -78,7 +78,7 @@ impl Prepare {
         }
     }
 
-    /// Builds the ring operation of the current step. It uses only memory that this preparation owns.
+    /// Builds the io_uring operation of the current step. It uses only memory that this preparation owns.
     pub fn entry(&mut self, journal: &Journal) -> squeue::Entry {
         let dir = types::Fd(journal.dir.as_raw_fd());
         let fd = types::Fd(self.fd.as_ref().map_or(-1, AsRawFd::as_raw_fd));

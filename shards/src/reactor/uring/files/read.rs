@@ -78,7 +78,7 @@ pub(super) struct Read {
     skip: usize,
     len: usize,
     uncached: Uncached,
-    /// The flags with which the last operation of the ring was submitted.
+    /// The flags with which the last io_uring operation was submitted.
     flags: i32,
 }
 
@@ -102,8 +102,8 @@ impl Read {
             .build()
     }
 
-    /// Handles the result of an operation of the ring. Returns the
-    /// outcome of the read, or `None` if something is left to read.
+    /// Handles the result of an io_uring operation. Returns the outcome of the read, or `None` if
+    /// something is left to read.
     pub fn on_result(&mut self, result: i32) -> Option<Result<(), DiskError>> {
         match checked(result) {
             Ok(n) => {

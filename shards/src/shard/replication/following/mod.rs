@@ -33,7 +33,7 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{FromFollower, Handle, Hello, Subscribe};
 use crate::time::Instant;
 
-/// The node and the shard at the other end of a link.
+/// The remote node and shard of a replication connection.
 pub(super) type LinkId = (NodeId, ShardId);
 
 /// After this many consecutive subscriptions without records, every retry uses backoff. Until then, a follower
