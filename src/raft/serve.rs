@@ -35,7 +35,7 @@ const CALLS_MAX: usize = 1024;
 const CONFLICTS_MAX: u32 = 100;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum lag of a proposer, in log entries. A node that lags more has its proposals refused, so that outcomes always
-/// reach it as log entries and not in a snapshot. Logs retain far more entries than this.
+/// reach it as log entries and not in a snapshot. By default, logs retain far more entries than this.
 const PROPOSER_LAG_MAX: u64 = 1000;
 
 pub(super) struct Server {

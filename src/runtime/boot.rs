@@ -249,6 +249,7 @@ fn cluster_setup(
         election_min: cluster.raft.election_timeout,
         election_max: cluster.raft.election_timeout * 2,
         snapshot_every: cluster.raft.snapshot_threshold.into(),
+        keep_entries: (cluster.raft.snapshot_threshold / 2).min(5000).into(),
         seed: u64::from_ne_bytes(entropy()?),
         ..RaftConfig::new(identity.node, identity.incarnation)
     };

@@ -21,9 +21,9 @@ use crate::wire::{Conn, NONE, REQUEST_TIMED_OUT, topic_name};
 const NOT_CONTROLLER: i16 = 41;
 const TOPIC_ALREADY_EXISTS: i16 = 36;
 
-/// A node that has missed this many log entries needs a snapshot to catch up. A snapshot is built every 10,000 entries,
-/// and the 5,000 entries before it are kept.
-const ENTRIES_AWAY: u64 = 20_000;
+/// A node that has missed this many log entries needs a snapshot to catch up. Here a snapshot is built every 100 entries,
+/// the 50 entries before it are kept, and the log is purged in steps of 256.
+const ENTRIES_AWAY: u64 = 800;
 
 /// Three nodes, each behind a link of its own.
 struct Fleet {
@@ -116,6 +116,7 @@ pub fn homes(network: &Network, name: &str) -> Vec<Home> {
                 .set("cluster.node_id", &node.to_string())
                 .set("cluster.cluster_addr", &address(node, PEERS).to_string())
                 .set("cluster.seeds", &format!("[{seeds}]"))
+                .set("cluster.raft.snapshot_threshold", "100")
                 .set("security.cluster_secret", "a secret of the live tests");
             (home.client, home.admin) = (address(node, 9092), address(node, 9094));
             home
@@ -214,6 +215,11 @@ fn a_node_that_was_away_for_long_catches_up_by_a_snapshot_and_disturbs_nobody() 
     assert_eq!(fleet.revision(away), Some(before));
     let installed = "highwater_raft_snapshots_installed_total";
     assert_eq!(fleet.metric(away, installed), 0);
+    // On a fast machine the entries take less time than the node needs to begin an election.
+    wait_for("both sides to notice the cut", || {
+        let has_logged = |node: usize, words| fleet.nodes[node - 1].log_text().contains(words);
+        (has_logged(led, "it gets no metadata changes") && has_logged(away, "no heartbeats")).then_some(())
+    });
     let memory = fleet.nodes[led - 1].memory();
     fleet.network.heal();
     let began = Instant::now();
