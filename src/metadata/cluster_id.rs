@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +24,22 @@ impl ClusterId {
             let digit = if at < DIGITS - 1 { self.0 >> (122 - 6 * at) } else { self.0 << SPARE_BITS };
             ALPHABET[usize::try_from(digit & 63).expect("6 bits")]
         })
+    }
+
+    /// Returns the id's text. Prefer `to_string`: this method keeps the text of each distinct id until the process ends.
+    pub fn as_str(&self) -> &str {
+        struct Interned {
+            id: ClusterId,
+            text: String,
+            next: OnceLock<Box<Interned>>,
+        }
+        static FIRST: OnceLock<Box<Interned>> = OnceLock::new();
+        let new = || Box::new(Interned { id: *self, text: self.to_string(), next: OnceLock::new() });
+        let mut known = FIRST.get_or_init(new);
+        while known.id != *self {
+            known = known.next.get_or_init(new);
+        }
+        &known.text
     }
 
     /// Parses an id. Returns `None` unless `text` is 22 URL-safe base64 characters whose last four bits are zero.

@@ -137,3 +137,14 @@ fn a_program_with_a_protocol_of_its_own_still_works() {
     shards.links[0].send(FromControl::Stop { deadline: Duration::ZERO }).unwrap_or_else(|e| panic!("{e}"));
     shards.join();
 }
+
+#[test]
+fn methods_of_a_release_are_still_there() {
+    use highwater::control::{Control, lease};
+    use highwater::net::auth::ClusterId;
+
+    let _: fn(&Control, lease::Times, lease::Standing, lease::Asking) -> bool = Control::counts_on;
+    for text in ["MDEyMzQ1Njc4OWFiY2RlZg", "AAAAAAAAAAAAAAAAAAAAAA"].repeat(2) {
+        assert_eq!(text.parse::<ClusterId>().unwrap().as_str(), text);
+    }
+}

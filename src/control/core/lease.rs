@@ -5,7 +5,7 @@ use highwater_shards::time::Instant;
 
 use super::{Control, Phase};
 use crate::io::{LeaseId, Output};
-use crate::lease::{Asking, Standing, may_grant};
+use crate::lease::{Asking, Standing, Times, may_grant};
 
 impl Control {
     /// Requests a lease renewal from the Raft leader. If this node is the leader, it decides locally from `standing`.
@@ -31,8 +31,13 @@ impl Control {
     }
 
     fn grants(&self, asking: Asking, standing: Standing) -> bool {
+        self.counts_on(self.config.lease, standing, asking)
+    }
+
+    /// Whether this node, as the controller, may grant the requested lease.
+    pub fn counts_on(&self, times: Times, standing: Standing, asking: Asking) -> bool {
         let is_being_fenced = self.fencing.contains(&asking.node) || self.liveness.is_decided(asking.node);
-        self.leads() && may_grant(&self.image, self.config.lease, standing, asking, is_being_fenced)
+        self.leads() && may_grant(&self.image, times, standing, asking, is_being_fenced)
     }
 
     /// Records a granted lease. `asked` is the time at which this node requested it.
