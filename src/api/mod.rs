@@ -36,6 +36,7 @@ mod resident;
 mod roads;
 mod serving;
 mod site;
+mod store;
 mod topic;
 
 use std::path::PathBuf;
@@ -52,6 +53,7 @@ pub use producer::{Delivery, Full, Placed, Producer, ProducerBuilder};
 pub use record::{Read, Record, Records};
 pub use resident::{AppendId, Caller, Calls, Core, Partition, ReadId, Resident};
 pub use serving::{OnCores, Serving};
+pub use store::Store;
 pub use topic::Topic;
 
 use serving::Waiting;
@@ -266,6 +268,11 @@ impl Engine {
     /// Returns a handle for calling the program's per-core state, if the node was started with [`Config::resident`].
     pub fn resident<R: Resident>(&self) -> Option<Calls<R>> {
         Calls::new(&self.site, self.resident.as_deref()?)
+    }
+
+    /// Returns the program's key-value space, which all nodes of the cluster share.
+    pub fn store(&self) -> Store {
+        Store(Arc::clone(&self.site))
     }
 
     /// Returns the changes in the cluster from now on: leaders, in-sync replicas, topics and nodes.

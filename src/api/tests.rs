@@ -125,6 +125,39 @@ fn records_go_in_and_come_out_without_a_socket() {
 }
 
 #[test]
+fn the_store_comes_back_from_snapshot_and_log() {
+    let folder = std::env::temp_dir().join(format!("highwater-key-values-{}", std::process::id()));
+    let start = || builder(&folder).set("cluster.raft.snapshot_threshold", "100").unwrap().start().unwrap();
+    let engine = start();
+    let store = engine.store();
+    assert_eq!(store.get("user/a").wait(), Ok(None));
+    for key in ["user/c", "user/b", "user/a", "zone"] {
+        store.put(key, "old").wait().unwrap();
+        assert_eq!(store.cached(key), Some("old".into()), "a node sees its own writes");
+    }
+    while !folder.join("raft/snapshot").exists() {
+        store.put("filler", "").wait().unwrap();
+    }
+    store.delete("user/c").wait().unwrap();
+    let swap = || store.compare_and_set("user/b", Some(b"old"), Some(b"new")).wait();
+    assert_eq!([swap(), swap()], [Ok(true), Ok(false)]);
+    let (key, value) = ([0; 1025], vec![0; 16 * 1024 + 1]);
+    store.put(&key[1..], &value[1..]).wait().expect("both are at their limits");
+    assert_eq!(store.compare_and_set(&key[1..], Some(&value[1..]), Some(&value[1..])).wait(), Ok(true));
+    for refused in [store.put(key, ""), store.put("k", value)].map(|put| put.wait().unwrap_err()) {
+        assert_eq!((refused.kind(), refused.outcome()), (ErrorKind::Invalid, Outcome::NotWritten));
+    }
+    engine.stop().expect("a clean end");
+    assert_eq!(store.get("zone").wait().unwrap_err().kind(), ErrorKind::Stopped);
+
+    let engine = start();
+    let users = engine.store().list("user/").wait();
+    assert_eq!(users, Ok(vec![("user/a".into(), "old".into()), ("user/b".into(), "new".into())]));
+    drop(engine);
+    std::fs::remove_dir_all(&folder).expect("the folder is free");
+}
+
+#[test]
 fn an_engine_works_inside_of_an_async_runtime() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
     runtime.block_on(async {
@@ -182,6 +215,16 @@ fn partitions_that_other_nodes_lead_are_written_and_read_too() {
             let next = &mut next[record.partition() as usize];
             assert_eq!(record.offset(), *next, "each once and in order");
             (*next, seen) = (*next + 1, seen + 1);
+        }
+    }
+
+    // Of the nodes that claim a key at the same time exactly one wins, and all nodes then read its value.
+    for key in 0..5 {
+        let claim = |id: u8| nodes[usize::from(id)].store().compare_and_set([key], None, Some(&[id]));
+        let won = [0, 1, 2].map(claim).map(|claim| claim.wait().unwrap());
+        let winners: Vec<u8> = (0..3).filter(|id| won[usize::from(*id)]).collect();
+        for node in &nodes {
+            assert_eq!(node.store().get([key]).wait().unwrap().as_deref(), Some(&winners[..]));
         }
     }
 

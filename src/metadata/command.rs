@@ -12,6 +12,7 @@ pub use self::{ConfigChange as SettingChange, ConfigOp as SettingOp};
 use super::envelope::{self, EnvelopeError, Schema};
 use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};
+use super::key_values::StoreOp;
 
 /// Number of producer ids in a block: the most that one [`Command::ReserveProducerIds`] can reserve.
 pub const PRODUCER_ID_BLOCK: u32 = 1000;
@@ -156,6 +157,8 @@ pub enum Command {
         /// The changes, applied in order.
         changes: Vec<GroupChange>,
     },
+    /// An operation on the embedding program's key-value space. This requires [`FeatureLevel::STORE`].
+    Store(StoreOp),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -359,6 +362,7 @@ impl Command {
             Self::CreateStaged { topic, .. } => 10 + topic.weight(),
             Self::GrowStaged { more, .. } => 10 + more.weight(),
             Self::ChangeGroups { changes, .. } => 8 + changes.iter().map(GroupChange::weight).sum::<usize>(),
+            Self::Store(op) => op.weight(),
             Self::ReserveProducerIds { .. }
             | Self::FenceNode { .. }
             | Self::UnfenceNode { .. }

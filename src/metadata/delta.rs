@@ -20,7 +20,7 @@ pub struct Delta {
     pub changed: BTreeSet<PartitionId>,
     /// Partitions that were deleted with their topics.
     pub removed: BTreeSet<PartitionId>,
-    /// Whether the controller or the feature level changed.
+    /// Whether the controller or the feature level changed, or the key-value space was used.
     pub cluster: bool,
     /// Whether staged replica sets changed. Clients do not see them before they are part of a topic.
     pub staged: bool,

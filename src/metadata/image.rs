@@ -16,6 +16,7 @@ use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
 use crate::groups::{GroupUpdate, StoredGroup};
+use crate::key_values::KeyValues;
 use crate::placement::NodeLoad;
 
 /// A node's start counter: each start has a higher incarnation than the last.
@@ -59,8 +60,10 @@ impl FeatureLevel {
     pub const LOST_DISKS: Self = Self(2);
     /// At this level and above, the metadata log may hold consumer groups.
     pub const GROUPS: Self = Self(3);
+    /// At this level and above, the metadata log may hold the key-value space of an embedding program.
+    pub const STORE: Self = Self(4);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self::GROUPS;
+    pub const HIGHEST: Self = Self::STORE;
 }
 
 impl Default for FeatureLevel {
@@ -105,6 +108,8 @@ pub struct Image {
     pub cluster_config: Arc<BTreeMap<String, String>>,
     /// The first producer id that is not reserved yet.
     pub producer_id_next: ProducerId,
+    /// The key-value space of the embedding program.
+    pub store: KeyValues,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// Topics whose names contain '.' or '_', indexed by the name with '_' in place of each '.'. Two names that differ

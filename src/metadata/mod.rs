@@ -9,6 +9,7 @@ pub mod election;
 pub mod envelope;
 pub mod groups;
 pub mod image;
+pub mod key_values;
 pub mod node_config;
 pub mod placement;
 pub mod request;

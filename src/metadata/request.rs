@@ -9,6 +9,7 @@ use highwater_shards::ids::{NodeId, PartitionIndex, ProducerEpoch, ProducerId, T
 
 pub use super::command::{ConfigChange, ConfigOp, ElectionKind};
 use super::groups::request::{GroupReply, GroupRequest};
+use super::key_values::{StoreOp, StoreRefusal};
 
 /// A request to the control core from a client session, an embedder or the admin HTTP server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -82,6 +83,8 @@ pub enum Request {
     },
     /// A request to the coordinator of a consumer group.
     Group(GroupRequest),
+    /// An operation on the embedding program's key-value space.
+    Store(StoreOp),
 }
 
 /// An action that an operator can take on a node.
@@ -146,6 +149,8 @@ pub enum Reply {
     SetFeatureLevel(Result<(), Refusal>),
     /// The group coordinator's reply.
     Group(GroupReply),
+    /// Whether the operation took effect.
+    Store(Result<(), Refusal>),
 }
 
 /// A topic that a client asks to create, before validation and replica placement.
@@ -293,5 +298,16 @@ impl Refusal {
     /// Creates a refusal. `message` is shown to the user.
     pub fn new(why: Why, message: impl Into<String>) -> Self {
         Self { why, message: message.into() }
+    }
+}
+
+impl From<StoreRefusal> for Refusal {
+    fn from(refusal: StoreRefusal) -> Self {
+        let why = match refusal {
+            StoreRefusal::KeyTooLong(_) | StoreRefusal::ValueTooLong(_) => Why::InvalidRequest,
+            StoreRefusal::Mismatch => Why::Conflict,
+            StoreRefusal::Full => Why::LimitReached,
+        };
+        Self::new(why, refusal.to_string())
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionEpoch, ProducerId, Revision, TopicId};
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +16,11 @@ use super::image::{
     Capabilities, DiskId, Endpoint, FeatureLevel, Image, Incarnation, NodeInfo, PartitionState,
     RegistrationEpoch, Staged, Topic,
 };
+use super::key_values::KeyValues;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 4 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 5 };
+/// The schema without the key-value space, written while the feature level is below [`FeatureLevel::STORE`].
+const WITHOUT_STORE: Schema = Schema { schema: 4, ..SNAPSHOT };
 /// The schema without consumer groups, written while the feature level is below [`FeatureLevel::GROUPS`].
 const WITHOUT_GROUPS: Schema = Schema { schema: 3, ..SNAPSHOT };
 
@@ -39,6 +43,13 @@ struct Snapshot {
 struct WithGroups {
     snapshot: Snapshot,
     groups: Vec<(String, StoredGroup)>,
+}
+
+/// A [`WithGroups`] with the key-value space, in the order of its keys.
+#[derive(Serialize, Deserialize)]
+struct WithStore {
+    rest: WithGroups,
+    store: Vec<(Bytes, Bytes)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -148,15 +159,26 @@ pub fn encode(image: &Image) -> Vec<u8> {
         return envelope::seal(WITHOUT_GROUPS, &snapshot);
     }
     let groups = image.groups().map(|(name, group)| (name.to_string(), StoredGroup::clone(group)));
-    envelope::seal(SNAPSHOT, &WithGroups { snapshot, groups: groups.collect() })
+    let rest = WithGroups { snapshot, groups: groups.collect() };
+    if image.feature_level < FeatureLevel::STORE {
+        return envelope::seal(WITHOUT_STORE, &rest);
+    }
+    envelope::seal(SNAPSHOT, &WithStore { rest, store: image.store.list(&[]) })
 }
 
 /// Decodes an image that [`encode`] has encoded. Its placement of partitions on shards is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
     let without_groups = |snapshot| WithGroups { snapshot, groups: Vec::new() };
-    let WithGroups { snapshot, groups } =
-        envelope::open_or_upgrade(SNAPSHOT, WITHOUT_GROUPS.schema, without_groups, bytes)?;
+    let WithStore { rest: WithGroups { snapshot, groups }, store } = match envelope::open(SNAPSHOT, bytes) {
+        Err(EnvelopeError::Newer { found, .. }) if found < SNAPSHOT.schema => {
+            let rest =
+                envelope::open_or_upgrade(WITHOUT_STORE, WITHOUT_GROUPS.schema, without_groups, bytes)?;
+            WithStore { rest, store: Vec::new() }
+        }
+        opened => opened?,
+    };
     let mut image = Image::default();
+    image.store = KeyValues::restore(store);
     image.revision = snapshot.revision;
     image.cluster_id = snapshot.cluster_id.into();
     image.controller = snapshot.controller;

@@ -93,6 +93,7 @@ impl Terms {
             Request::SetFeatureLevel { timeout, .. } => {
                 (*timeout, false, 1, |results| Reply::SetFeatureLevel(results.only()))
             }
+            Request::Store(_) => (REQUEST_TIMEOUT, false, 1, |results| Reply::Store(results.only())),
             Request::Group(_) => unreachable!("the coordinator answers requests to groups"),
             Request::NewProducerId => (REQUEST_TIMEOUT, false, 1, |results| {
                 Reply::NewProducerId(match results.only() {
@@ -185,6 +186,19 @@ impl Plan {
                 plan.sets_level = true;
                 plan.push(Command::SetFeatureLevel(FeatureLevel(*level)), vec![0], 0);
             }
+            Request::Store(op) => {
+                match op
+                    .check()
+                    .map_err(Refusal::from)
+                    .and_then(|()| check_level(FeatureLevel::STORE, "the store", basis.image))
+                {
+                    Ok(()) => {
+                        plan.push(Command::Store(op.clone()), vec![0], 0);
+                        plan.raise_level(std::iter::once(FeatureLevel::STORE), basis.image);
+                    }
+                    Err(refusal) => plan.refuse(0, refusal),
+                }
+            }
             Request::Group(_) | Request::NewProducerId => unreachable!("these have no plan"),
         }
         plan
@@ -269,6 +283,7 @@ impl Plan {
             | Outcome::NodeConfigSet(result)
             | Outcome::Fenced(result)
             | Outcome::NodeRemoved(result)
+            | Outcome::Stored(result)
             | Outcome::FeatureLevelSet(result) => all(vec![result], |()| Done::Changed),
             // A later step creates the partitions, unless staging them failed.
             Outcome::Staged(Ok(())) => return,

@@ -187,7 +187,7 @@ fn reply(request: Request) -> Reply {
         }
         Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
         Request::NewProducerId => Reply::NewProducerId(Ok((ProducerId(1), ProducerEpoch(0)))),
-        Request::ChangeNode { .. } | Request::SetFeatureLevel { .. } => {
+        Request::ChangeNode { .. } | Request::SetFeatureLevel { .. } | Request::Store(_) => {
             panic!("Kafka's protocol has nothing that asks for this")
         }
     }

@@ -22,7 +22,8 @@ use super::command::{
 use super::delta::Delta;
 use super::election::{Target, settle};
 use super::groups::GroupChange;
-use super::image::{Image, PartitionState, Staged, Topic};
+use super::image::{FeatureLevel, Image, PartitionState, Staged, Topic};
+use super::key_values::StoreOp;
 use super::topic_config::{self, InvalidSetting, Settings, TopicDefaults};
 use super::topic_name;
 use crate::request::{CreatedTopic, DeletedTopic, Refusal, Why};
@@ -73,6 +74,8 @@ pub enum Outcome {
     Staged(Result<(), Refusal>),
     /// One result per change of [`Command::ChangeGroups`].
     GroupsChanged(Vec<Result<(), Refusal>>),
+    /// Result of [`Command::Store`].
+    Stored(Result<(), Refusal>),
 }
 
 impl Image {
@@ -152,10 +155,23 @@ impl Image {
             Command::ChangeGroups { node, changes } => Outcome::GroupsChanged(
                 changes.iter().map(|change| self.change_group(*node, change, delta)).collect(),
             ),
+            Command::Store(op) => Outcome::Stored(self.use_store(op, delta)),
             Command::ReserveProducerIds { node, count } => {
                 Outcome::ProducerIds(self.reserve_producer_ids(*node, *count))
             }
         }
+    }
+
+    fn use_store(&mut self, op: &StoreOp, delta: &mut Delta) -> Result<(), Refusal> {
+        if self.feature_level < FeatureLevel::STORE {
+            return Err(Refusal::new(
+                Why::InvalidRequest,
+                "the cluster's feature level is too low for the store",
+            ));
+        }
+        // A command with an empty delta is answered from the proposing node's image, which may be stale.
+        delta.cluster = true;
+        self.store.apply(op).map_err(Refusal::from)
     }
 
     /// Checks whether a topic of this name can be created. With `automatic`,

@@ -111,10 +111,12 @@ impl Checkers {
                     }
                 }
             }
-            (_, Reply::ChangeNode(result) | Reply::SetFeatureLevel(result)) => match result {
-                Ok(()) => counts.done += 1,
-                Err(refusal) => note(refusal.why, counts),
-            },
+            (_, Reply::ChangeNode(result) | Reply::SetFeatureLevel(result) | Reply::Store(result)) => {
+                match result {
+                    Ok(()) => counts.done += 1,
+                    Err(refusal) => note(refusal.why, counts),
+                }
+            }
             (_, Reply::ElectLeaders(results)) => match results {
                 Ok(results) => {
                     for (_, result) in results {

@@ -295,7 +295,9 @@ fn refusals(reply: &Reply) -> Vec<Option<Why>> {
             Err(refusal) => vec![Some(refusal.why)],
         },
         Reply::NewProducerId(slot) => all(std::slice::from_ref(slot)),
-        Reply::ChangeNode(slot) | Reply::SetFeatureLevel(slot) => all(std::slice::from_ref(slot)),
+        Reply::ChangeNode(slot) | Reply::SetFeatureLevel(slot) | Reply::Store(slot) => {
+            all(std::slice::from_ref(slot))
+        }
         Reply::Group(reply) => panic!("{reply:?}"),
     }
 }

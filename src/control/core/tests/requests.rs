@@ -425,4 +425,15 @@ fn setting_that_a_node_does_not_know_is_refused_until_the_node_is_upgraded() {
     assert_eq!(ask(&mut world, set()), [None]);
     assert_eq!(world.control.image().topic("t").unwrap().config[NAME], "5");
     assert_eq!(world.control.image().topic("late").unwrap().config[NAME], "7");
+    let read = || Request::Store(highwater_metadata::key_values::StoreOp::Barrier);
+    world.commit_of_another(other(3, FeatureLevel::GROUPS));
+    world.run();
+    assert_eq!(ask(&mut world, read()), [Some(Why::InvalidConfig)], "the store waits for all nodes too");
+    world.commit_of_another(other(4, FeatureLevel::STORE));
+    world.run();
+    assert_eq!(ask(&mut world, read()), [None]);
+    assert_eq!(world.control.image().feature_level, FeatureLevel::STORE);
+    let revision = world.control.image().revision;
+    assert_eq!(ask(&mut world, read()), [None]);
+    assert!(world.control.image().revision > revision, "a read goes through the log");
 }

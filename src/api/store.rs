@@ -1,0 +1,92 @@
+//! The embedding program's key-value space, which is replicated with the cluster's metadata.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::site::Site;
+use crate::handle::{Error, Pending, Result};
+use crate::metadata::key_values::{KeyValues, StoreOp};
+use crate::metadata::request::{Reply, Request, Why};
+
+/// A small key-value space that all nodes of the cluster share, for data such as schemas, users or owners of jobs.
+///
+/// Every operation except [`Store::cached`] goes through the Raft log, so it is linearizable and needs a majority of the
+/// voters. If a write fails, [`Error::outcome`] says whether it may still take effect.
+///
+/// A key has at most 1 KiB, a value 16 KiB, and the whole space 8 MiB, where each pair counts 128 bytes extra. The
+/// operations fail while the cluster has a node of a release without the store. After the first operation, such a node
+/// can no longer join.
+#[derive(Clone, Debug)]
+pub struct Store(pub(super) Arc<Site>);
+
+impl Store {
+    /// Returns the value of `key`, if it has one.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Pending<Option<Bytes>> {
+        let key = owned(key);
+        self.run(StoreOp::Barrier, move |store, _| store.get(&key))
+    }
+
+    /// Returns this node's copy of the value at once. It may lack the latest writes of other nodes.
+    pub fn cached(&self, key: impl AsRef<[u8]>) -> Option<Bytes> {
+        self.0.image().store.get(key.as_ref())
+    }
+
+    /// Returns the pairs whose keys begin with `prefix`, in the order of the keys.
+    pub fn list(&self, prefix: impl AsRef<[u8]>) -> Pending<Vec<(Bytes, Bytes)>> {
+        let prefix = owned(prefix);
+        self.run(StoreOp::Barrier, move |store, _| store.list(&prefix))
+    }
+
+    /// Sets the value of `key`.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Pending<()> {
+        self.run(StoreOp::Write { key: owned(key), value: Some(owned(value)), expected: None }, |_, _| ())
+    }
+
+    /// Removes `key`, if it is there.
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Pending<()> {
+        self.run(StoreOp::Write { key: owned(key), value: None, expected: None }, |_, _| ())
+    }
+
+    /// Sets `key` to `new` if its value is `expected`, and returns whether it was. `None` stands for an absent key.
+    pub fn compare_and_set(
+        &self,
+        key: impl AsRef<[u8]>,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Pending<bool> {
+        let op =
+            StoreOp::Write { key: owned(key), value: new.map(owned), expected: Some(expected.map(owned)) };
+        self.run(op, |_, has_matched| has_matched)
+    }
+
+    /// Commits `op`. Then calls `answer` with this node's copy, and with whether the expected value matched.
+    fn run<T: Send + 'static>(
+        &self,
+        op: StoreOp,
+        answer: impl FnOnce(&KeyValues, bool) -> T + Send + 'static,
+    ) -> Pending<T> {
+        let site = Arc::clone(&self.0);
+        Pending::begun(async move {
+            let has_matched = commit(&site, op).await?;
+            Ok(answer(&site.image().store, has_matched))
+        })
+    }
+}
+
+/// Waits until this node has applied `op`. Returns `false` if the key did not have the expected value.
+async fn commit(site: &Site, op: StoreOp) -> Result<bool> {
+    let Some(Reply::Store(result)) = site.client.ask(Request::Store(op)).await else {
+        return Err(Error::stopped().unknown());
+    };
+    match result {
+        Ok(()) => Ok(true),
+        Err(refusal) if refusal.why == Why::Conflict => Ok(false),
+        Err(refusal) if refusal.why == Why::TimedOut => Err(Error::refused(refusal).unknown()),
+        Err(refusal) => Err(Error::refused(refusal)),
+    }
+}
+
+fn owned(bytes: impl AsRef<[u8]>) -> Bytes {
+    Bytes::copy_from_slice(bytes.as_ref())
+}

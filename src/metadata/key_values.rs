@@ -1,0 +1,175 @@
+//! The key-value space that an embedding program keeps in the cluster's metadata.
+//!
+//! Control core, pure. [`StoreOp`] is a file format. The limits decide the outcome of log entries, so they must be the
+//! same on all nodes: changing one needs a new feature level.
+
+use std::ops::Bound;
+
+use bytes::Bytes;
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+/// Maximum length of a key, in bytes.
+pub const KEY_BYTES_MAX: usize = 1024;
+/// Maximum length of a value, in bytes. A key and two values fit into one entry of the metadata log.
+pub const VALUE_BYTES_MAX: usize = 16 * 1024;
+/// Maximum size of the whole space, in bytes. Every node keeps it in memory and in each snapshot.
+pub const STORE_BYTES_MAX: usize = 8 << 20;
+/// What a pair counts towards [`STORE_BYTES_MAX`] besides its key and value, in bytes.
+const PAIR_BYTES: usize = 128;
+
+/// Why an operation on the key-value space had no effect.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StoreRefusal {
+    /// The key has this many bytes, which exceeds [`KEY_BYTES_MAX`].
+    #[error("a key of {0} bytes is too long for the store: {KEY_BYTES_MAX} at most")]
+    KeyTooLong(usize),
+    /// The new or the expected value has this many bytes, which exceeds [`VALUE_BYTES_MAX`].
+    #[error("a value of {0} bytes is too long for the store: {VALUE_BYTES_MAX} at most")]
+    ValueTooLong(usize),
+    /// The condition of the write does not hold.
+    #[error("the key does not have the expected value")]
+    Mismatch,
+    /// The write would grow the space beyond [`STORE_BYTES_MAX`].
+    #[error("the store holds {} MiB at most: delete keys first", STORE_BYTES_MAX >> 20)]
+    Full,
+}
+
+/// An operation on the key-value space.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum StoreOp {
+    /// Changes nothing. A node that has applied it has also applied all writes that were acknowledged before.
+    Barrier,
+    /// Sets or removes a key.
+    Write {
+        /// The key to change.
+        key: Bytes,
+        /// The new value; `None` removes the key.
+        value: Option<Bytes>,
+        /// If this is set, the write is refused unless it equals the key's current value.
+        expected: Option<Option<Bytes>>,
+    },
+}
+
+impl StoreOp {
+    /// Checks the lengths of the key and the values.
+    pub fn check(&self) -> Result<(), StoreRefusal> {
+        let [key, value, expected] = self.lengths();
+        if key > KEY_BYTES_MAX {
+            return Err(StoreRefusal::KeyTooLong(key));
+        }
+        if value.max(expected) > VALUE_BYTES_MAX {
+            return Err(StoreRefusal::ValueTooLong(value.max(expected)));
+        }
+        Ok(())
+    }
+
+    /// Returns an upper bound of the encoded length, in bytes.
+    pub fn weight(&self) -> usize {
+        16 + self.lengths().iter().sum::<usize>()
+    }
+
+    fn lengths(&self) -> [usize; 3] {
+        let Self::Write { key, value, expected } = self else { return [0; 3] };
+        let len = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
+        [key.len(), len(value), expected.as_ref().map_or(0, len)]
+    }
+}
+
+/// The committed keys and values.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct KeyValues {
+    pairs: OrdMap<Bytes, Bytes>,
+    /// The sum of the sizes of all pairs. `bytes <= STORE_BYTES_MAX`.
+    bytes: usize,
+}
+
+impl KeyValues {
+    /// Returns the value of `key`, if it has one.
+    pub fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.pairs.get(key).cloned()
+    }
+
+    /// Returns the pairs whose keys begin with `prefix`, in the order of the keys.
+    pub fn list(&self, prefix: &[u8]) -> Vec<(Bytes, Bytes)> {
+        let rest = self.pairs.range::<_, [u8]>((Bound::Included(prefix), Bound::Unbounded));
+        rest.take_while(|(key, _)| key.starts_with(prefix))
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect()
+    }
+
+    pub(crate) fn restore(pairs: Vec<(Bytes, Bytes)>) -> Self {
+        let bytes = pairs.iter().map(|(key, value)| size(key, Some(value))).sum();
+        Self { pairs: pairs.into_iter().collect(), bytes }
+    }
+
+    pub(crate) fn apply(&mut self, op: &StoreOp) -> Result<(), StoreRefusal> {
+        op.check()?;
+        let StoreOp::Write { key, value, expected } = op else { return Ok(()) };
+        let current = self.pairs.get(key);
+        if expected.as_ref().is_some_and(|expected| expected.as_ref() != current) {
+            return Err(StoreRefusal::Mismatch);
+        }
+        let bytes = self.bytes - size(key, current) + size(key, value.as_ref());
+        if bytes > STORE_BYTES_MAX {
+            return Err(StoreRefusal::Full);
+        }
+        self.bytes = bytes;
+        match value {
+            Some(value) => self.pairs.insert(key.clone(), value.clone()),
+            None => self.pairs.remove(key),
+        };
+        Ok(())
+    }
+}
+
+fn size(key: &[u8], value: Option<&Bytes>) -> usize {
+    value.map_or(0, |value| PAIR_BYTES + key.len() + value.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::apply::Outcome;
+    use crate::command::Command;
+    use crate::image::{FeatureLevel, Image};
+    use crate::snapshot;
+
+    fn write(key: usize, len: Option<usize>) -> StoreOp {
+        StoreOp::Write {
+            key: format!("{key:04}").into(),
+            value: len.map(|len| vec![7; len].into()),
+            expected: None,
+        }
+    }
+
+    #[test]
+    fn a_full_store_takes_only_writes_that_do_not_grow_it() {
+        let mut store = KeyValues::default();
+        let mut why = |key, len| store.apply(&write(key, len)).err();
+        let large = Some(VALUE_BYTES_MAX);
+        assert_eq!((0..1000).find(|key| why(*key, large).is_some()), Some(507));
+        assert_eq!(why(507, large), Some(StoreRefusal::Full));
+        assert_eq!([why(0, large), why(1, None), why(507, large)], [None; 3]);
+    }
+
+    #[test]
+    fn the_store_and_its_snapshot_format_begin_at_their_feature_level() {
+        for (level, schema) in [(FeatureLevel::FIRST, 3), (FeatureLevel::GROUPS, 4), (FeatureLevel::STORE, 5)]
+        {
+            let mut image = Image::default();
+            image.feature_level = level;
+            let (_, outcome) = image.try_out(&Command::Store(write(1, Some(3))));
+            assert_eq!(outcome == Outcome::Stored(Ok(())), level == FeatureLevel::STORE);
+            let bytes = snapshot::encode(&image);
+            assert_eq!((bytes[4], snapshot::decode(&bytes)), (schema, Ok(image)));
+        }
+    }
+
+    #[test]
+    fn the_bytes_of_a_write_stay_the_same() {
+        let bytes = postcard::to_stdvec(&Command::Store(write(1, Some(1)))).unwrap();
+        assert_eq!(bytes, [22, 1, 4, b'0', b'0', b'0', b'1', 1, 1, 7, 0]);
+    }
+}
