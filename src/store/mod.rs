@@ -20,7 +20,7 @@
 //! | `residents/*`, and the folder of a Raft store | 1 | 17d335f |
 //! | snapshot of the metadata | 3 | 4281d30 |
 //! | the same with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
-//! | the same with the key-value space, and entries with `Store`, from feature level 4 on | 5, 2 | after ab6d672 |
+//! | the same with the key-value space, and entries with `Store`, from feature level 4 on | 5, 2 | 9c36dd8 |
 //!
 //! [`FeatureLevel::GROUPS`]: crate::metadata::image::FeatureLevel::GROUPS
 
