@@ -365,6 +365,10 @@ impl Trace {
 
     fn disk_event(&mut self, event: &DiskEvent) {
         let error = match event {
+            DiskEvent::ListedWithLinks { op, files, linked } => {
+                self.word("disk listed", &[op.0, files.len() as u64, linked.len() as u64]);
+                None
+            }
             DiskEvent::Listed { op, result } => {
                 self.word("disk listed", &[op.0]);
                 for &(file, size) in result.iter().flatten() {

@@ -348,6 +348,15 @@ pub enum DiskEvent {
         /// Each journal file with its size in bytes, in any order.
         result: Result<Vec<(FileNo, u64)>, DiskError>,
     },
+    /// The result of [`DiskOp::List`] if some files have a second name.
+    ListedWithLinks {
+        /// The number of the completed operation.
+        op: OpNo,
+        /// Each journal file with its size in bytes, in any order.
+        files: Vec<(FileNo, u64)>,
+        /// The files that have a second name.
+        linked: Vec<FileNo>,
+    },
     /// The result of [`DiskOp::Prepare`], [`DiskOp::Allocate`] or [`DiskOp::Recycle`].
     Prepared {
         /// The number of the completed operation.
@@ -415,10 +424,20 @@ pub enum DiskEvent {
 }
 
 impl DiskEvent {
+    /// Returns the result of a [`DiskOp::List`] that found `files`, of which `linked` have a second name.
+    pub fn listed(op: OpNo, files: Vec<(FileNo, u64)>, linked: Vec<FileNo>) -> Self {
+        if linked.is_empty() {
+            Self::Listed { op, result: Ok(files) }
+        } else {
+            Self::ListedWithLinks { op, files, linked }
+        }
+    }
+
     /// Returns the number of the completed operation.
     pub fn op(&self) -> OpNo {
         match self {
             Self::Listed { op, .. }
+            | Self::ListedWithLinks { op, .. }
             | Self::Prepared { op, .. }
             | Self::Written { op, .. }
             | Self::Unwritten { op, .. }

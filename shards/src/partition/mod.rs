@@ -404,6 +404,11 @@ impl Partition {
         self.ends
     }
 
+    /// Returns the leader epoch if this replica leads.
+    pub(crate) fn leading_epoch(&self) -> Option<LeaderEpoch> {
+        self.leader().ok().map(|leader| leader.epoch)
+    }
+
     /// Checks that this replica leads, and that the client's leader epoch is the replica's (R4).
     pub fn check_epoch(&self, current: Option<LeaderEpoch>) -> Result<(), PartitionError> {
         compare_epochs(current, self.leader()?.epoch)

@@ -429,7 +429,11 @@ impl SimDisk {
         match flying {
             InFlight::List => {
                 let list = self.journals.iter().map(|(&no, f)| (no, f.borrow().len())).collect();
-                DiskEvent::Listed { op, result: Ok(list) }
+                DiskEvent::listed(
+                    op,
+                    list,
+                    self.journals.keys().copied().filter(|&file| self.is_linked(file)).collect(),
+                )
             }
             InFlight::Prepare { file, size, asked } => {
                 let result = self.room().map(|()| self.create(file, size, asked));

@@ -363,6 +363,7 @@ impl Toy {
             | DiskEvent::Written { result: Err(error), .. } => self.outputs.push_back(failed(error)),
             DiskEvent::Unwritten { .. } => self.outputs.push_back(failed(DiskError::NoSpace)),
             DiskEvent::Loaded { .. }
+            | DiskEvent::ListedWithLinks { .. }
             | DiskEvent::Done { .. }
             | DiskEvent::FolderListed { .. }
             | DiskEvent::FoldersListed { .. } => unreachable!("the toy has a journal and nothing else"),

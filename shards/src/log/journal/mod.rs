@@ -18,6 +18,7 @@ mod files;
 mod filled;
 pub mod inspect;
 mod io;
+mod pending;
 mod position;
 mod recovery;
 #[cfg(test)]

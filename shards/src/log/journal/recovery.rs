@@ -110,6 +110,8 @@ pub(super) struct Recovery {
     files: Vec<(FileNo, u64)>,
     /// Files before the one in which the log begins, with their sizes in bytes.
     spares: Vec<(FileNo, u64)>,
+    /// Files that have a second name.
+    linked: Vec<FileNo>,
     /// The file in which the log begins. It may be missing.
     first: FileNo,
     /// Files that hold a chunk of the log.
@@ -219,6 +221,7 @@ impl Recovery {
             start,
             files: Vec::new(),
             spares: Vec::new(),
+            linked: Vec::new(),
             first: FileNo(0),
             begun: Vec::new(),
             entered: None,
@@ -268,6 +271,10 @@ impl Recovery {
     ) -> Result<Step, FatalReason> {
         let failed = |error: DiskError| FatalReason::RecoveryFailed { error };
         match event {
+            DiskEvent::ListedWithLinks { op, files, linked } => {
+                self.linked = linked;
+                return self.handle(DiskEvent::Listed { op, result: Ok(files) }, events);
+            }
             DiskEvent::Listed { op, result } if self.asked == Some(op) => {
                 self.files = result.map_err(failed)?;
                 self.files.sort_unstable();
@@ -740,15 +747,13 @@ impl Recovery {
         if at.position == SECTOR as u64 {
             at.position = 0;
         }
-        // Logs may have adopted the damaged file and later ones, so the journal continues in new files.
-        if self.damaged {
-            if at.position > 0 {
-                at = LogPosition { file: FileNo(at.file.0 + 1), position: 0 };
-            }
-            self.files
-                .iter_mut()
-                .filter(|(file, _)| *file >= at.file)
-                .for_each(|(_, bytes)| *bytes = UNUSABLE);
+        // Damage can end the log in a file that was full and adopted, or before one.
+        if self.damaged && at.position > 0 {
+            at = LogPosition { file: FileNo(at.file.0 + 1), position: 0 };
+        }
+        let unused = self.files.iter_mut().filter(|(file, _)| LogPosition { file: *file, position: 0 } >= at);
+        for (_, bytes) in unused.chain(&mut self.spares).filter(|(file, _)| self.linked.contains(file)) {
+            *bytes = UNUSABLE;
         }
         let is_new = self.start == JournalStart::Begin && self.report.files == 0;
         let begun = std::mem::take(&mut self.begun);

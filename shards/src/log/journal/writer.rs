@@ -25,7 +25,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 use super::Resume;
 use super::block::Blocks;
@@ -35,6 +35,7 @@ use super::chunk::{
 };
 use super::files::Files;
 use super::filled::{FilledFile, Filling};
+use super::pending::{Chunk, Open, State};
 use super::recovery::Recovered;
 use super::{
     AppendRefused, JournalConfig, JournalEvent, LogPosition, Marker, Noted, OVERLOAD_FACTOR, OpCounter,
@@ -111,50 +112,6 @@ enum Stop {
     /// The final chunk is being written. It is empty and records for recovery that all earlier chunks are durable.
     Closing,
     Done,
-}
-
-/// The chunk to which entries are being added.
-#[derive(Debug)]
-struct Open {
-    sequence: u64,
-    /// Position of the chunk's header.
-    at: LogPosition,
-    /// Length of the chunk so far, with its header, in bytes.
-    len: usize,
-    /// Length that the chunk may reach, with its header, in bytes.
-    len_max: usize,
-    header: BytesMut,
-    /// The bytes to write: the file's header if this is the file's first chunk, room for the chunk's
-    /// header, which is filled in when the chunk is sealed, then the entries.
-    parts: Vec<Bytes>,
-    entries: u32,
-    last_crc: u32,
-    /// Number of zero bytes to write after the chunk.
-    zeros: usize,
-    since: Instant,
-}
-
-#[derive(Debug)]
-struct Chunk {
-    sequence: u64,
-    file: FileNo,
-    /// Position at which the write begins. This is the position of the chunk, or 0 for a file's first chunk, which is
-    /// written together with the file's header.
-    position: u64,
-    /// Total size of the entries, in bytes.
-    bytes: usize,
-    len: usize,
-    since: Instant,
-    state: State,
-}
-
-#[derive(Debug)]
-enum State {
-    Sealed { parts: Vec<Bytes>, sync: bool },
-    Writing { sync: bool },
-    Written,
-    Syncing,
-    Durable,
 }
 
 impl Writer {

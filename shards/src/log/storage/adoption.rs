@@ -217,6 +217,7 @@ impl Storage {
         let Some(journal) = &self.journal else { return false };
         self.stop == Stop::No
             && !self.is_pressed
+            && self.memory.bytes() <= self.config.tail_bytes_max.max(self.config.unmoved_bytes_max)
             && self.unmoved_bytes <= self.config.unmoved_bytes_soft + journal.stats().unflushed_bytes
             && journal.live_bytes() < self.config.journal_bytes_max / 2
     }

@@ -25,6 +25,10 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
+/// Encoding this many segments costs about as much as one more log.
+const SEGMENTS_AS_LOG: usize = 16;
+/// Up to this many segments, a checkpoint is small enough to be written more often.
+const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on concurrent syncs while the journal has enough room, so that journal writes do not queue behind them at the
 /// disk. With 10,000 files, a journal flush took 5 times as long with 32 concurrent syncs as with none, but only 1.5
 /// times as long with 2.
@@ -220,7 +224,8 @@ impl Storage {
         let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
         // Adopted files need no sync, so checkpoints cost little and come twice as often.
         let waits_after = self.adoptions.waits_after();
-        let bytes = self.config.checkpoint_bytes / if waits_after.is_some() { 2 } else { 1 };
+        let bytes = self.config.checkpoint_bytes
+            / if waits_after.is_some() && self.counts.segments <= FEW_SEGMENTS { 2 } else { 1 };
         // Only whole journal files are released. If the journal exceeds
         // the limit by less than a file, there may be none to release.
         let releasable = bytes + self.config.journal.file_bytes;
@@ -319,7 +324,8 @@ impl Storage {
             if is_full || turns == 0 || syncing.failed || syncing.next >= self.logs.len() {
                 break;
             }
-            turns -= 1;
+            let segments = self.logs[syncing.next].as_ref().map_or(0, |log| log.segments.len());
+            turns = turns.saturating_sub(1 + segments / SEGMENTS_AS_LOG);
             let slot = Slot(u32::try_from(syncing.next).expect("slots are 32 bits"));
             syncing.next += 1;
             self.open_log(&mut syncing, slot);

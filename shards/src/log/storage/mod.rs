@@ -345,7 +345,7 @@ impl Storage {
         // The notes of pending drops are written first. Otherwise the journal could hold
         // entries of a new log before it knows that the partition's earlier log is dropped.
         self.write_drops()?;
-        self.check_debt(len)?;
+        self.check_debt(len, 0)?;
         let journal = self.journal.as_mut().ok_or(AppendRefused::NotReady)?;
         let placed = journal.append(now, partition, base, epoch, batch, urgency)?;
         let batch = TailBatch {
@@ -388,8 +388,10 @@ impl Storage {
     /// Whether an append of `len` bytes has to wait until the disk has caught up. If so, the log speeds up the
     /// work that frees space.
     pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
-        self.check_debt(len as u64) == Err(AppendRefused::Overloaded)
-            || self.journal.as_ref().is_some_and(|journal| journal.is_overloaded(len))
+        // The last of the room is left to followers, offset commits and retention.
+        let reserved = self.config.journal.backlog_bytes_max.min(self.config.unmoved_bytes_max as usize) / 16;
+        self.check_debt(len as u64, reserved as u64) == Err(AppendRefused::Overloaded)
+            || self.journal.as_ref().is_some_and(|journal| journal.is_overloaded(len + reserved))
     }
 
     /// Returns the journal position that must be flushed to make all appends so far durable.
@@ -399,11 +401,14 @@ impl Storage {
 
     /// Refuses an append of `len` bytes if too many bytes are not yet
     /// written to segments, or if the journal has reached its largest size.
-    fn check_debt(&mut self, len: u64) -> Result<(), AppendRefused> {
+    /// `reserved` bytes below these limits must stay free.
+    fn check_debt(&mut self, len: u64, reserved: u64) -> Result<(), AppendRefused> {
         let journal = self.journal.as_ref().ok_or(AppendRefused::NotReady)?;
-        let has_room = self.unmoved_bytes == 0 || self.unmoved_bytes + len <= self.config.unmoved_bytes_max;
+        let has_room =
+            self.unmoved_bytes == 0 || self.unmoved_bytes + len + reserved <= self.config.unmoved_bytes_max;
         self.is_pressed = !has_room;
-        if has_room && journal.live_bytes() < self.config.journal_bytes_max && !self.checkpoints.is_needed() {
+        let live_max = self.config.journal_bytes_max - reserved.min(self.config.journal_bytes_max / 16);
+        if has_room && journal.live_bytes() < live_max && !self.checkpoints.is_needed() {
             return Ok(());
         }
         Err(if self.no_space_until.is_some() { AppendRefused::Full } else { AppendRefused::Overloaded })

@@ -98,7 +98,7 @@ impl Replicas {
             is_stopping: false,
             lease: None,
             held: VecDeque::new(),
-            queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(4)),
+            queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
             deletions: VecDeque::new(),
             flushes: Map::default(),
             timers: TimerTable::default(),

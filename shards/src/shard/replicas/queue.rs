@@ -1,7 +1,6 @@
 //! A FIFO queue of appends that wait for room in the log.
 //!
-//! A producer that outruns the disk waits here instead of being refused. The queue is bounded. Queued requests also
-//! count against the shard's request memory limit; at that limit, socket reads pause.
+//! A producer that outruns the disk waits here instead of being refused. The queue is bounded in bytes.
 
 use std::collections::VecDeque;
 
@@ -9,19 +8,37 @@ use bytes::Bytes;
 
 use super::appends::Terms;
 use super::{Replicas, Timer};
-use crate::ids::PartitionId;
+use crate::ids::{LeaderEpoch, PartitionId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo};
 
 #[derive(Debug)]
 pub(super) struct AppendQueue {
-    appends: VecDeque<(PartitionId, Terms, Bytes)>,
+    appends: VecDeque<Queued>,
     bytes: usize,
     bytes_max: usize,
+}
+
+#[derive(Debug)]
+struct Queued {
+    id: PartitionId,
+    /// The leader epoch in which the append arrived. Its sender may rely on what the log held then.
+    epoch: LeaderEpoch,
+    terms: Terms,
+    records: Bytes,
 }
 
 impl AppendQueue {
     pub fn new(bytes_max: usize) -> Self {
         Self { appends: VecDeque::new(), bytes: 0, bytes_max }
+    }
+
+    fn push(&mut self, queued: Queued) {
+        self.bytes += size_of::<Queued>() + queued.records.len();
+        self.appends.push_back(queued);
+    }
+
+    fn pop(&mut self) -> Option<Queued> {
+        self.appends.pop_front().inspect(|queued| self.bytes -= size_of::<Queued>() + queued.records.len())
     }
 }
 
@@ -32,35 +49,48 @@ impl Replicas {
         if self.queue.appends.is_empty() && !self.storage.is_overloaded(records.len()) {
             return Some(op);
         }
+        let Some(epoch) = self.leading_epoch(id) else { return Some(op) };
         if self.queue.bytes >= self.queue.bytes_max {
             self.refuse_as_overloaded(to);
             return None;
         }
-        self.queue.bytes += records.len();
-        self.queue.appends.push_back((id, Terms { to, acks: *acks, deadline: *deadline }, records.clone()));
+        self.queue.push(Queued {
+            id,
+            epoch,
+            terms: Terms { to, acks: *acks, deadline: *deadline },
+            records: records.clone(),
+        });
         self.timers.set_at_latest(Timer::Queue, *deadline);
         None
     }
 
-    /// Dequeues the first append if the log has room for it. During shutdown it is dequeued regardless, to be refused.
+    /// Takes the first queued append if the log has room for it, or will refuse it because the shard is stopping.
     pub fn next_admitted(&mut self) -> Option<(ReplyTo, PartitionId, Op)> {
-        let len = self.queue.appends.front()?.2.len();
-        if !self.is_stopping && self.storage.is_overloaded(len) {
-            return None;
+        loop {
+            let len = self.queue.appends.front()?.records.len();
+            if !self.is_stopping && self.storage.is_overloaded(len) {
+                return None;
+            }
+            let Queued { id, epoch, terms: Terms { to, acks, deadline }, records } = self.queue.pop()?;
+            if self.leading_epoch(id) == Some(epoch) {
+                return Some((to, id, Op::Append { acks, deadline, records }));
+            }
+            self.answer(to, Answer::Appended(Err(PartitionError::NotLeader)));
         }
-        let (id, Terms { to, acks, deadline }, records) = self.queue.appends.pop_front()?;
-        self.queue.bytes -= len;
-        Some((to, id, Op::Append { acks, deadline, records }))
+    }
+
+    fn leading_epoch(&self, id: PartitionId) -> Option<LeaderEpoch> {
+        self.partitions[self.slot(id)?].leading_epoch()
     }
 
     pub(super) fn expire_queued(&mut self) {
-        for (id, terms, records) in std::mem::take(&mut self.queue.appends) {
-            if terms.deadline <= self.now {
-                self.queue.bytes -= records.len();
-                self.refuse_as_overloaded(terms.to);
+        for _ in 0..self.queue.appends.len() {
+            let Some(queued) = self.queue.pop() else { return };
+            if queued.terms.deadline <= self.now {
+                self.refuse_as_overloaded(queued.terms.to);
             } else {
-                self.timers.set_at_latest(Timer::Queue, terms.deadline);
-                self.queue.appends.push_back((id, terms, records));
+                self.timers.set_at_latest(Timer::Queue, queued.terms.deadline);
+                self.queue.push(queued);
             }
         }
     }

@@ -36,3 +36,12 @@ fn an_append_that_finds_no_room_in_time_is_told_so() {
     assert_eq!(rig.error(*waiting.last().unwrap()), Some(PartitionError::Overloaded));
     assert_eq!(rig.shard.replicas.stats.appends_overloaded, 1);
 }
+
+#[test]
+fn a_queued_append_does_not_outlive_its_leader_epoch() {
+    let mut rig = led(replicated());
+    let queued = overload(&mut rig, 1).pop().unwrap();
+    rig.assign(0, Some(NODE), 2, replicated());
+    rig.run_disk();
+    assert_eq!(rig.error(queued), Some(PartitionError::NotLeader));
+}

@@ -53,6 +53,8 @@ pub struct Disk {
     removed: BTreeMap<FileNo, File>,
     /// How often a file was recycled.
     pub recycled: usize,
+    /// Files that have a second name. A file that replaces one has none.
+    pub linked: Vec<FileNo>,
     pub in_flight: Vec<InFlight>,
     layers: u64,
     pub is_full: bool,
@@ -114,9 +116,10 @@ impl Disk {
         match op {
             DiskOp::List { op } => {
                 let list = self.files.iter().map(|(&no, f)| (no, f.base.len() as u64)).collect();
-                DiskEvent::Listed { op, result: Ok(list) }
+                DiskEvent::listed(op, list, self.linked.clone())
             }
             DiskOp::Prepare { op, file, size } | DiskOp::Allocate { op, file, size } => {
+                self.linked.retain(|&linked| linked != file);
                 if self.is_full {
                     return DiskEvent::Prepared { op, result: Err(DiskError::NoSpace) };
                 }

@@ -560,3 +560,23 @@ fn flipped_bit_of_the_last_chunk_is_reported_where_it_loses_the_chunk() {
     fill(&mut rig, 2);
     flip_the_last_chunk(rig);
 }
+
+#[test]
+fn adopted_files_after_the_damage_are_replaced_even_in_a_later_incarnation() {
+    let (mut rig, at) = chunks(90, 3000);
+    assert!(at[89].file.0 > 4);
+    rig.disk.linked = vec![FileNo(4)];
+    rig.disk.raw(0)[at[2].position as usize + 200] ^= 1;
+    rig.config.on_damage = OnDamage::Truncate;
+    rig.flushed = 2;
+    rig.restart();
+    rig.sync(1000);
+    rig.run();
+    rig.lose_power(1);
+    rig.restart();
+    for _ in 0..90 {
+        rig.sync(3000);
+        rig.run();
+    }
+    assert_eq!(rig.disk.linked, [], "the file was written in place");
+}

@@ -13,6 +13,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -81,20 +82,22 @@ impl Journal {
 
     /// Returns the journal's files with their sizes in bytes, and removes
     /// unfinished files. This call blocks, so it is used only at start.
-    pub fn list(&self) -> io::Result<Vec<(FileNo, u64)>> {
-        let mut files = Vec::new();
+    pub fn list(&self, op: OpNo) -> io::Result<DiskEvent> {
+        let (mut files, mut linked) = (Vec::new(), Vec::new());
         for entry in std::fs::read_dir(&self.path)? {
             let entry = entry?;
             let name = entry.file_name();
             let Some(name) = name.to_str() else { continue };
             if let Some(file) = FileNo::parse(name) {
-                files.push((file, entry.metadata()?.len()));
+                let metadata = entry.metadata()?;
+                files.push((file, metadata.len()));
+                linked.extend((metadata.nlink() > 1).then_some(file));
             } else if name.strip_suffix(TEMPORARY).is_some_and(|stem| stem.ends_with('.')) {
                 std::fs::remove_file(entry.path())?;
             }
         }
         files.sort_unstable();
-        Ok(files)
+        Ok(DiskEvent::listed(op, files, linked))
     }
 }
 

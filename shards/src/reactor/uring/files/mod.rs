@@ -175,8 +175,8 @@ impl Files {
             DiskOp::List { op } => {
                 let preparing = self.ops.iter().flatten().any(|op| matches!(op, Op::Prepare(_)));
                 assert!(!preparing, "files are listed before any is prepared");
-                let result = self.journal.list().map_err(|e| io_error(&e));
-                self.events.push(DiskEvent::Listed { op, result });
+                let failed = |e| DiskEvent::Listed { op, result: Err(io_error(&e)) };
+                self.events.push(self.journal.list(op).unwrap_or_else(failed));
             }
             DiskOp::Prepare { op, file, size } => {
                 let prepare = Prepare::new(op, file, size, Some(self.zeros.get()));

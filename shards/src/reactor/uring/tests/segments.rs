@@ -388,6 +388,11 @@ fn a_file_with_two_names_is_neither_written_nor_reused_and_its_last_name_returns
     let events = disk(&mut running, vec![put(FileName::Segment(adopted(0)), 0, sectors(1, 8))]);
     assert!(matches!(events[..], [DiskEvent::Written { result: Err(_), .. }]), "{events:?}");
     assert_eq!(get(&mut running, FileName::Segment(adopted(1)), 4095, 2).unwrap()[..], [9, 0]);
+    let events = disk(&mut running, vec![DiskOp::List { op: OP }]);
+    assert!(
+        matches!(&events[..], [DiskEvent::ListedWithLinks { linked, .. }] if *linked == [file]),
+        "{events:?}"
+    );
     let events = disk(&mut running, vec![recycle()]);
     assert!(
         matches!(events[..], [DiskEvent::Prepared { result: Err(DiskError::NotReusable), .. }]),
