@@ -148,13 +148,18 @@ impl Group {
             };
             group.members.insert(member.id.clone(), known);
         }
+        if stored.leader.is_empty() && !stored.members.is_empty() {
+            group.phase =
+                Phase::Joining { until: from + group.rebalance_timeout(), first: None, has_newcomer: false };
+        }
         group
     }
 
     /// Creates a group converted from the consumer protocol. All members must rejoin.
     pub fn converted(cx: &mut Cx<'_>, from: &ClassicGroup) -> Self {
         let mut group = Self::restored(cx.now, from);
-        group.stores.push_back((from.clone(), Then::Nothing));
+        // Without a leader, the stored group tells the next coordinator that the rebalance is still due.
+        group.stores.push_back((ClassicGroup { leader: String::new(), ..from.clone() }, Then::Nothing));
         group.go_on(cx);
         group
     }

@@ -498,3 +498,16 @@ fn g8_a_tool_removes_a_member_of_the_consumer_protocol_by_its_id() {
     assert_eq!(world.reply(ask), Some(GroupReply::Leave(Ok(vec![Ok(()), Err(GroupError::UnknownMember)]))));
     assert_eq!(world.groups.stats().members, 0);
 }
+
+#[test]
+fn the_rebalance_after_a_downgrade_survives_a_takeover() {
+    let mut world = World::new();
+    let old = world.alone();
+    let new = world.enter("new");
+    world.beat(ConsumerHeartbeat { epoch: LEAVE, ..silent(&new, None) }).unwrap();
+    world.elect(OTHER, 2);
+    world.elect(ME, 3);
+    assert_eq!(world.state(), "PreparingRebalance");
+    let ask = world.join(classic(&old.member, &[0, 1, 2, 3]));
+    assert_eq!(world.joined(ask).unwrap().unwrap().leader, old.member);
+}
