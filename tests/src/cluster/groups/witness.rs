@@ -192,7 +192,10 @@ impl Group {
     fn is_upset_by_takeover(&self, now: Instant, asked: &Asked, reply: &GroupReply) -> bool {
         let Some((since, stored)) = &self.taken_over else { return false };
         let disturbs = match (reply, &**stored) {
-            (GroupReply::Heartbeat(Err(GroupError::Rebalancing)), StoredGroup::Classic(_)) => true,
+            // A group that was stored without a leader was rebalancing already.
+            (GroupReply::Heartbeat(Err(GroupError::Rebalancing)), StoredGroup::Classic(group)) => {
+                !group.leader.is_empty()
+            }
             (GroupReply::ConsumerHeartbeat(Ok(state)), StoredGroup::Consumer(group)) => {
                 group.epoch == group.target_epoch && state.epoch > group.epoch
             }
