@@ -17,6 +17,15 @@ impl SimDisk {
         links.filter(|(_, linked)| Rc::ptr_eq(linked, file)).map(|(number, _)| number).collect()
     }
 
+    /// Returns the size of the journal files that are not also segments, in bytes.
+    pub fn journal_only_bytes(&self) -> u64 {
+        self.journals
+            .values()
+            .filter(|file| self.links_of(file).is_empty())
+            .map(|file| file.borrow().len())
+            .sum()
+    }
+
     pub(super) fn is_linked(&self, file: FileNo) -> bool {
         self.journals.get(&file).is_some_and(|shared| !self.links_of(shared).is_empty())
     }

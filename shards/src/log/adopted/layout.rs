@@ -152,3 +152,34 @@ impl Layout {
         Some(layout)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::{PartitionId, PartitionIndex, TopicId};
+    use crate::log::disk::ADOPTED;
+
+    #[test]
+    fn every_changed_bit_is_refused_or_leaves_extents_that_can_be_read() {
+        let partition = PartitionId { topic: TopicId(1), index: PartitionIndex(2) };
+        let name = SegmentName { partition, base: Offset(5), generation: ADOPTED };
+        let mut layout = Layout::new(SegmentHeader { name, begun_ms: 7 });
+        layout.push(4096..8192, Offset(6), 100, 1, 4096);
+        layout.push(16_384..20_480, Offset(9), 200, 2, 4096);
+        let good = layout.to_bytes();
+        assert_eq!(Layout::parse(&name, &good), Some(layout));
+        for bit in 0..good.len() * 8 {
+            assert_eq!(Layout::parse(&name, &good[..bit / 8]), None);
+            let mut bytes = good.to_vec();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Layout::parse(&name, &bytes), None);
+            let (covered, crc) = bytes.split_last_chunk_mut().unwrap();
+            *crc = crc_fast::crc32_iscsi(covered).to_be_bytes();
+            for Extent { in_view, in_file, .. } in
+                Layout::parse(&name, &bytes).into_iter().flat_map(|l| l.extents)
+            {
+                assert!(!in_view.is_empty() && in_file.end - in_file.start <= READ_BYTES_MAX);
+            }
+        }
+    }
+}

@@ -659,6 +659,14 @@ impl World {
             return Ok(());
         }
         self.counts.retained += 1;
+        // Retention frees space, so the journal takes its notes even at the limit. Each may need a sector.
+        if self
+            .storage
+            .as_ref()
+            .is_some_and(|s| s.journal_stats().live_bytes >= self.storage_config.journal_bytes_max)
+        {
+            self.journal_bytes_max += 4096;
+        }
         retention::check(p, start, wall_ms)?;
         p.lose(start, u64::MAX);
         p.history.retained(start);
@@ -678,7 +686,7 @@ impl World {
         // What recovery has read is moved to segments only after the end of the recovery.
         self.is_over_debt = (self.is_over_debt || self.phase == Phase::Recovering)
             && stats.unmoved_bytes > self.storage_config.unmoved_bytes_max;
-        bounds::check_journal(&self.storage_config, self.journal_bytes_max, self.disk.usage().0)?;
+        bounds::check_journal(&self.storage_config, self.journal_bytes_max, self.disk.journal_only_bytes())?;
         if self.phase != Phase::Running {
             return Ok(());
         }
