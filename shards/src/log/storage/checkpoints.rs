@@ -360,7 +360,9 @@ impl Storage {
         // If a log was truncated to nothing, its folder must be synced before the journal
         // releases the truncation. Otherwise the removed segments could come back.
         let is_blank = log.is_blank() && !log.folder_unsynced;
-        if log.dropped.is_some() || log.is_hidden || is_replaced || is_blank {
+        // A rebuild knows nothing of a drop that the journal does not hold, and must find no gap in that log.
+        let is_gone = log.dropped.is_some() || (log.is_hidden && log.unsynced_from.is_none());
+        if is_gone || is_replaced || is_blank {
             return;
         }
         log.checkpointed = self.checkpoints.number;

@@ -123,6 +123,8 @@ pub(super) enum Tidy {
     AsLeft,
     /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
+    /// Like `Unknown`, but stray files may be the only durable copy of what a killed compaction has rewritten.
+    Rebuilt,
     /// The folder has no stray files.
     Tidied,
 }

@@ -117,7 +117,7 @@ impl Storage {
         match log.tidy {
             Tidy::Tidied => true,
             Tidy::AsLeft => self.is_clean_start,
-            Tidy::Unknown => false,
+            Tidy::Unknown | Tidy::Rebuilt => false,
         }
     }
 
@@ -333,6 +333,14 @@ impl Storage {
                     self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Remove { op, file });
                 }
                 Amendment::Return(segment) => self.queue_return(slot, segment),
+                Amendment::Sync(name) => {
+                    let file = FileName::Segment(name);
+                    self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Sync { op, file });
+                }
+                Amendment::SyncFolder(name) => {
+                    let (file, partition) = (FileName::Segment(name), name.partition);
+                    self.ask(UnderWay::Amend(slot, file), |op| DiskOp::SyncFolder { op, partition });
+                }
                 Amendment::MarkEnd(mark) => {
                     let file = FileName::Index(mark);
                     self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Put {

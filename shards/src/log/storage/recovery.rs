@@ -206,7 +206,7 @@ impl Storage {
         let is_rebuilt = self.rebuild().is_some();
         log.is_growing = !is_rebuilt && log.segments.last().is_some_and(|last| last.generation == 0);
         log.index = IndexState::Unknown;
-        log.tidy = if is_rebuilt { Tidy::Unknown } else { Tidy::AsLeft };
+        log.tidy = if is_rebuilt { Tidy::Rebuilt } else { Tidy::AsLeft };
         if is_rebuilt {
             // It is not known which parts of a rebuilt log are durable.
             log.unsynced_from = log.segments.first().map(|segment| segment.base);

@@ -32,6 +32,10 @@ impl Storage {
             ) => {
                 self.on_amended(slot, file, result);
             }
+            (UnderWay::Amend(slot, file), DiskEvent::Synced { result, .. }) => match result {
+                Ok(()) => self.on_amended(slot, file, result),
+                Err(error) => self.fail(FatalReason::SegmentFailed { file, error }),
+            },
             (UnderWay::RemoveFolder(slot), DiskEvent::Done { result, .. }) => {
                 self.on_folder_removed(slot, result);
             }
@@ -202,6 +206,15 @@ impl Storage {
                 );
                 todo.push_back(Amendment::Cut(file, kept));
             }
+        }
+        let compacted = log.segments.iter().filter(|s| s.compactions() > 0).map(|s| log.name(s));
+        if log.tidy == Tidy::Rebuilt
+            && !todo.is_empty()
+            && let Some(any) = compacted.clone().next()
+        {
+            let syncs = compacted.map(Amendment::Sync).chain([Amendment::SyncFolder(any)]).collect();
+            self.amend(slot, &[], syncs, Then::Secured);
+            return;
         }
         let lacking = is_there.iter().position(|is_there| !is_there).map(|at| log.segments[at]);
         if let Some(segment) = lacking {
@@ -485,6 +498,10 @@ impl Storage {
             Then::Tidied => {
                 log.tidy = Tidy::Tidied;
                 self.compact_soon(slot);
+            }
+            Then::Secured => {
+                log.tidy = Tidy::Unknown;
+                self.untidy.push_back(slot);
             }
             Then::Cleared => log.leftover = None,
             Then::IndexLoaded(index) => {

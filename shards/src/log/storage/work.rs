@@ -89,6 +89,9 @@ pub(super) enum Amendment {
     Return(SegmentName),
     /// Creates an [`end_mark`], an empty file that records where a hard-linked journal file logically ends.
     MarkEnd(SegmentName),
+    Sync(SegmentName),
+    /// Syncs the folder of this segment.
+    SyncFolder(SegmentName),
 }
 
 /// Returns the segment name in `file` if the file, whose size is `bytes`, is an *end mark*.
@@ -108,6 +111,8 @@ pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
 #[derive(Debug)]
 pub(super) enum Then {
     Tidied,
+    /// The compacted segments of a rebuilt log are durable, so the files that they replace may be removed.
+    Secured,
     /// The bytes that a failed write had left are removed.
     Cleared,
     IndexLoaded(GrowingIndex),

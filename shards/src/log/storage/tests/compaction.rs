@@ -739,3 +739,26 @@ fn random_histories_with_compaction_survive_crashes() {
     }
     assert!(compactions > seeds, "{compactions} compactions");
 }
+
+#[test]
+fn a_rebuild_syncs_compacted_segments_before_it_removes_what_they_replace() {
+    let mut rig = started(1);
+    while rig.storage.stats().compactions == 0 {
+        put(&mut rig, 0, 150);
+        rig.wait(1);
+        rig.settle();
+    }
+    rig.crash(false);
+    rig.disk.files.remove(&FileName::Checkpoint);
+    let mut is_synced = false;
+    while !rig
+        .disk
+        .in_flight
+        .iter()
+        .any(|(op, _)| matches!(op, DiskOp::Remove { file: FileName::Segment(_), .. }))
+    {
+        is_synced |= rig.disk.in_flight.iter().any(|(op, _)| matches!(op, DiskOp::SyncFolder { .. }));
+        assert!(rig.complete_one(), "the replaced segments are removed");
+    }
+    assert!(is_synced);
+}

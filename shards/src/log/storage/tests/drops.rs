@@ -152,3 +152,15 @@ fn drop_that_the_journal_knows_is_not_told_again_after_a_clean_stop() {
     assert_eq!(rig.report.unwrap().start, Start::Clean);
     assert!(rig.storage.tombs.is_empty());
 }
+
+#[test]
+fn a_log_whose_drop_only_the_checkpoint_tells_stays_whole_for_a_rebuild() {
+    let segments = |rig: &Rig| -> Vec<Vec<u8>> {
+        let all = rig.disk.files.iter().filter(|(file, _)| matches!(file, FileName::Segment(_)));
+        all.map(|(_, file)| file.content.clone()).collect()
+    };
+    let mut rig = stopped_with_an_untold_drop(1);
+    let before = segments(&rig);
+    rig.crash(true);
+    assert!(!before.is_empty() && segments(&rig) == before);
+}
