@@ -96,8 +96,7 @@ fn quiet_openraft(filter: Targets, level: &str) -> Targets {
     }
 }
 
-/// Returns a line of the log in the format `log.format: json`, for text
-/// that does not come from a log event. `fields` is a JSON object.
+/// Formats a line for `log.format: json` outside of a log event. `fields` is a JSON object.
 pub fn json_line(level: &str, mut fields: Value) -> String {
     let mut time = String::new();
     // Writing to a string does not fail.

@@ -24,7 +24,7 @@ use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, Topi
 const BY_NAME: i16 = 12;
 /// Timeout for a request to another node.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a read waits at the other node for records.
+/// Maximum wait time of a Fetch request to another node.
 const READ_WAIT_MS: i32 = 250;
 
 /// One operation for another node.

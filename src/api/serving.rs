@@ -40,10 +40,11 @@ impl fmt::Debug for Serving {
     }
 }
 
-/// The residents' call queues, type-erased. [`Engine::resident`](super::Engine::resident) downcasts them.
+/// Type-erased call queues of the application's per-core state. [`Engine::resident`](super::Engine::resident) downcasts
+/// them.
 pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
 
-/// Prepares the residents for a node with the given number of shards.
+/// Prepares the application's per-core state for the given number of shards.
 type Prepare = Arc<dyn Fn(&Config, usize) -> std::io::Result<(Waiting, Protocol)> + Send + Sync>;
 
 impl Config {
@@ -121,7 +122,7 @@ impl Serving {
         self
     }
 
-    /// Like [`Config::resident`]. Replaces any resident that was set earlier.
+    /// Like [`Config::resident`]. Replaces any per-core state that was configured earlier.
     #[must_use]
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);
@@ -143,7 +144,7 @@ impl Serving {
 }
 
 impl OnCores {
-    /// Returns the protocols that each shard runs, and the residents' call queues.
+    /// Returns the protocols that each shard runs, and the call queues of the application's per-core state.
     pub(super) fn prepare(
         &self,
         config: &Config,

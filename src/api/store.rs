@@ -48,7 +48,7 @@ impl Store {
         self.run(StoreOp::Write { key: owned(key), value: None, expected: None }, |_, _| ())
     }
 
-    /// Sets `key` to `new` if its value is `expected`, and returns whether it was. `None` stands for an absent key.
+    /// Sets `key` to `new` if its value is `expected`. Returns whether the value matched. `None` means an absent key.
     pub fn compare_and_set(
         &self,
         key: impl AsRef<[u8]>,
@@ -60,7 +60,7 @@ impl Store {
         self.run(op, |_, has_matched| has_matched)
     }
 
-    /// Commits `op`. Then calls `answer` with this node's copy, and with whether the expected value matched.
+    /// Commits `op`, then passes `answer` the local key-value state and whether the expected value matched.
     fn run<T: Send + 'static>(
         &self,
         op: StoreOp,

@@ -21,7 +21,7 @@ pub struct Key {
     pub path: &'static str,
     /// Documentation of the key for the reference file, one line per entry.
     pub doc: &'static [&'static str],
-    /// Returns what a value of this key must be, as the words after "must be" in a message.
+    /// Describes the valid values of this key, to follow "must be" in an error message.
     pub expected: fn() -> String,
     /// Parses a value and stores it in the key's field. Returns false if the value is not valid for this key.
     pub set: fn(&mut Config, &Raw) -> bool,

@@ -476,8 +476,8 @@ impl Reader {
     }
 }
 
-/// If both `cores.shards` and `cores.shard_count` are set, keeps only the one from the later
-/// layer. If both come from the same layer, both stay, and `contradictions` refuses them.
+/// Resolves a conflict between `cores.shards` and `cores.shard_count` in favor of the source with higher precedence. If
+/// one source sets both keys, both stay, and `contradictions` rejects them.
 fn choose_shards(config: &mut Config, origins: &mut [Origin]) {
     let list = key_index("cores.shards").expect("the table has it");
     let count = key_index("cores.shard_count").expect("the table has it");
@@ -536,8 +536,7 @@ fn unknown_key(section: &str, name: &str) -> String {
     format!("unknown key `{}`{place}; {hint}", shorten(name))
 }
 
-/// Returns the candidate that `name` most likely stands for. It
-/// has the same words in another order, or differs in few letters.
+/// Suggests a correction for `name`: a candidate with the same words reordered, or within a small edit distance.
 fn nearest<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     const LEN_MAX: usize = 80;
     if name.len() > LEN_MAX {

@@ -35,8 +35,8 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Divides the node's memory over `shards` shards. The node may use `memory_bytes`
-    /// if that is configured, or else what the host or container `allows`.
+    /// Divides the node's memory over `shards` shards. The total is `memory_bytes` if configured, and otherwise
+    /// `allows`, the limit of the host or container.
     pub fn plan(config: &Config, allows: Option<u64>, shards: usize) -> Self {
         let allowed = config.memory_bytes.or(allows).unwrap_or(u64::MAX);
         let shards = u64::try_from(shards.max(1)).unwrap_or(u64::MAX);

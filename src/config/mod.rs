@@ -117,8 +117,8 @@ pub struct Cluster {
     pub placement: Placement,
 }
 
-/// Highest node id. With core-direct routing, a shard is advertised as broker
-/// `node_id * 1024 + shard`, and broker ids are signed 32-bit numbers.
+/// Highest node id. With `routing: core`, a shard is advertised as broker `node_id * 1024 + shard`, and broker ids are
+/// signed 32-bit numbers.
 pub const NODE_ID_MAX: u32 = (i32::MAX as u32 >> 10) - 1;
 
 /// Whether a node runs alone or with other nodes.
@@ -149,7 +149,7 @@ impl Roles {
 /// Settings of Raft, with which the nodes agree on metadata.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Raft {
-    /// How many nodes vote, if the cluster has that many. `None` means that the size of the cluster decides.
+    /// Target number of voters. `None` derives it from the cluster size.
     pub voters: Option<u32>,
     /// How often the Raft leader sends heartbeats to its followers.
     pub heartbeat_interval: Duration,
@@ -166,8 +166,8 @@ pub struct Replication {
     pub lag_max: Duration,
     /// Maximum number of record bytes in flight on one replication stream between two shards.
     pub stream_credit_bytes: u64,
-    /// Limit on the combined read rate of out-of-sync replicas from this node, in bytes per second. With `None` they
-    /// get the bandwidth that in-sync replicas leave unused, and more while one of them is not reducing its lag.
+    /// Limit on the rate at which all out-of-sync replicas together fetch from this node, in bytes per second. With
+    /// `None` they get the bandwidth that in-sync replicas leave unused, or more if a replica fails to catch up.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -460,12 +460,12 @@ impl Cores {
 }
 
 impl Cluster {
-    /// Returns the address that clients connect to: the advertised one, or else the bound one.
+    /// Returns the advertised client address, which defaults to the listen address.
     pub fn advertised(&self) -> HostPort {
         self.client_addr_advertised.clone().unwrap_or_else(|| self.client_addr.into())
     }
 
-    /// Returns the address that other nodes connect to: the advertised one, or else the bound one.
+    /// Returns the advertised address for other nodes, which defaults to the listen address.
     pub fn cluster_advertised(&self) -> HostPort {
         self.cluster_addr_advertised.clone().unwrap_or_else(|| self.cluster_addr.into())
     }

@@ -5,7 +5,7 @@
 use super::shape::{HostPort, Raw, Shape};
 use super::{Config, Mode, NODE_ID_MAX};
 
-/// The id of a node: a number, or a name that ends in one, as the names of pods and of numbered hosts do.
+/// Parses a node id: a number, or a pod or host name with a numeric suffix.
 pub struct NodeNumber;
 
 /// The value that stands for the name of this host.

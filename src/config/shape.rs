@@ -76,7 +76,7 @@ pub fn shorten(text: &str) -> String {
 
 pub trait Shape {
     type Value;
-    /// Returns what a value must be, as the words after "must be" in a message.
+    /// Describes the valid values, to follow "must be" in an error message.
     fn expected(&self) -> String;
     /// Parses `raw`. Returns `None` if it has the wrong form or is out of bounds.
     fn read(&self, raw: &Raw) -> Option<Self::Value>;
@@ -467,7 +467,7 @@ impl Shape for Text {
     }
 }
 
-/// Either a value of the shape `S`, or one word that stands for `None`. An empty value counts as the word.
+/// An optional value, parsed by `S`. The given keyword or an empty value means `None`.
 pub struct Or<S>(pub &'static str, pub S);
 
 impl<S: Shape> Shape for Or<S> {

@@ -50,7 +50,7 @@ pub enum Input {
         revision: Revision,
         /// The id of the proposal, if this incarnation of this node proposed the entry.
         proposal: Option<ProposalId>,
-        /// The commands to apply to the image.
+        /// The commands to apply to the metadata.
         entry: Entry,
     },
     /// A proposed entry is not in the log and never will be. [`Input::Image`] describes the one exception.
@@ -60,8 +60,8 @@ pub enum Input {
         /// Why the proposal failed, as human-readable text.
         reason: String,
     },
-    /// The whole image, from a snapshot that replaced entries which this node never received. It is never older than
-    /// the node's own image, and has no placements on shards.
+    /// The full metadata from an installed snapshot, which covers entries that this node never received. It is never
+    /// older than the node's current metadata, and has no partition-to-shard mapping.
     ///
     /// A proposal in flight is still answered. If it is unknown whether the snapshot includes its entry, the answer is
     /// [`Input::ProposalFailed`], although the entry may have been committed.
@@ -73,7 +73,7 @@ pub enum Input {
         /// The current Raft leader; `None` if this node knows of none.
         leader: Option<NodeId>,
     },
-    /// Extends the lease, for drivers that obtain leases themselves. Others send [`Input::RenewLease`].
+    /// Extends the leadership lease. Drivers that do not obtain leases themselves send [`Input::RenewLease`] instead.
     Lease {
         /// When the lease expires.
         until: Instant,
@@ -104,12 +104,12 @@ pub enum Input {
     /// Time since the Raft leader's last contact with each node. Sent only on the leader: periodically, and soon
     /// after a hint that a node died.
     Heard(Heard),
-    /// The placements of an [`Output::Keep`] are durable.
+    /// The write requested by an [`Output::Keep`] is durable.
     Kept {
         /// The id from the [`Output::Keep`] that completed.
         id: KeepId,
     },
-    /// The placements of an [`Output::Keep`] could not be stored. The control core retries after a delay.
+    /// The write requested by an [`Output::Keep`] failed. The control core retries after a delay.
     KeepFailed {
         /// The id from the [`Output::Keep`] that failed.
         id: KeepId,
@@ -126,7 +126,7 @@ pub enum Input {
     /// The node has to stop: it hands leadership over to other nodes, then stops all shards.
     /// [`Output::Stopped`] reports completion.
     Stop {
-        /// Shutdown timeout of the shards, measured from the stop request to them.
+        /// How long the shards may take to stop once they receive the stop request.
         deadline: Duration,
     },
 }

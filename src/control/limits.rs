@@ -34,7 +34,7 @@ pub const LEADER_WAIT: Duration = Duration::from_secs(4);
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
 /// Longest delay before the node retries its own proposals.
 pub const RETRY_MAX: Duration = Duration::from_secs(5);
-/// An entry waits for more requests only if the entry before it answered at least this many (see `core/gather.rs`).
+/// Minimum number of requests in the previous entry for a batching delay to apply (see `core/gather.rs`).
 pub const GATHER_MIN: usize = 8;
 /// Once this many requests are queued, the next entry never waits for more.
 pub const GATHER_ENOUGH: usize = 256;
@@ -42,11 +42,9 @@ pub const GATHER_ENOUGH: usize = 256;
 pub const GATHER_MAX: Duration = Duration::from_millis(1);
 /// Maximum number of entries proposed without a batching delay after such delays have timed out.
 pub const GATHER_SKIPS_MAX: u32 = 1024;
-/// Maximum number of deltas that were sent to the shards and that some
-/// shard has not applied yet. Further changes are merged into one delta.
+/// Maximum number of metadata deltas in flight to the shards. Further changes are merged into one delta.
 pub const DELTAS_MAX: usize = 16;
-/// Maximum number of this node's partitions whose changes are not sent
-/// to the shards yet. Once it is reached, no request is proposed.
+/// Maximum number of local partitions with changes not yet sent to the shards. At the limit, no request is proposed.
 pub const CHANGES_WAITING_MAX: usize = 10_000;
 /// How long a stopping node waits for other nodes to take over its leaderships.
 pub const LEAVE_MAX: Duration = Duration::from_secs(5);

@@ -24,8 +24,8 @@ use highwater_metadata::image::{Image, Incarnation};
 
 /// A node without contact with the Raft leader for this long is fenced, even without a gossip hint.
 pub const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// Silence alone fences a node only after this many minimum election
-/// timeouts, even if they take longer than [`SILENCE_MAX`].
+/// Lower bound, in minimum election timeouts, on the time without contact before a node is fenced without a gossip
+/// hint. Applies when it exceeds [`SILENCE_MAX`].
 const SILENCE_FACTOR: u32 = 4;
 /// Minimum time between two fences of one node.
 pub const FENCE_AGAIN: Duration = Duration::from_secs(5);
@@ -162,8 +162,8 @@ impl Liveness {
         }
     }
 
-    /// Returns the nodes to fence with the next proposal, and counts these fences.
-    /// Decisions that [`Self::on_heard`] has replaced before this call are not counted.
+    /// Takes the nodes to fence with the next proposal, and updates their fence counts. Decisions that
+    /// [`Self::on_heard`] has superseded are not counted.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");

@@ -29,7 +29,7 @@ const NOBODY: [NodeId; REPLICAS] = [NodeId(u32::MAX), NodeId(u32::MAX - 1), Node
 /// The controller's progress in reassigning the replicas of removed nodes.
 #[derive(Debug, Default)]
 pub struct Refill {
-    /// Nodes of the image that are no longer members of the metadata log.
+    /// Nodes that are still registered in the metadata but are no longer Raft members.
     gone: Vec<NodeId>,
     /// Nodes that could take replicas at the last [`Self::look`].
     takers: Vec<NodeId>,
@@ -143,7 +143,7 @@ mod tests {
         ids.iter().map(|id| NodeId(*id)).collect()
     }
 
-    /// Returns an image in which three nodes hold a replica of each partition. Node 3 is fenced.
+    /// Returns metadata in which three nodes hold a replica of each partition. Node 3 is fenced.
     fn image() -> Image {
         let mut image = Image::default();
         for id in ids(&[1, 2, 3]) {

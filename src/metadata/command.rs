@@ -267,8 +267,7 @@ pub struct Stage {
     pub by: NodeId,
     /// The topic that will be created or given more partitions.
     pub topic: TopicId,
-    /// How many replica sets the node `by` has already stored for the
-    /// topic. 0 discards whatever the node has stored and starts anew.
+    /// Number of replica sets that node `by` has already staged for the topic. 0 discards any staged sets.
     pub at: u32,
     /// The replica sets to append, one per partition, each with the preferred leader first.
     pub replicas: Vec<Vec<NodeId>>,
@@ -332,7 +331,7 @@ pub enum ConfigOp {
 }
 
 impl ConfigOp {
-    /// The released name of [`Self::Delete`] in `SettingOp`.
+    /// Alias of [`Self::Delete`], for compatibility with the released `SettingOp::Unset`.
     #[expect(non_upper_case_globals, reason = "it stands for a variant")]
     pub const Unset: Self = Self::Delete;
 }

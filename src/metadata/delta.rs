@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 
 use highwater_shards::ids::{NodeId, PartitionId, Revision};
 
-/// The changes from the image at revision `from` to the image at revision `to`.
+/// The metadata changes between the revisions `from` and `to`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Delta {
-    /// The image's revision before the entry was applied.
+    /// The metadata revision before the entry was applied.
     pub from: Revision,
-    /// The image's revision after the entry was applied; equal to `from` for a command that was only tried out.
+    /// The metadata revision after the entry was applied; equal to `from` for a dry run.
     pub to: Revision,
     /// Nodes that registered, were fenced or unfenced, began to stop, changed their settings, or were removed.
     pub nodes: BTreeSet<NodeId>,
@@ -22,7 +22,8 @@ pub struct Delta {
     pub removed: BTreeSet<PartitionId>,
     /// Whether the controller or the feature level changed, or the key-value space was used.
     pub cluster: bool,
-    /// Whether staged replica sets changed. Clients do not see them before they are part of a topic.
+    /// Whether the replica sets staged for a large topic changed. Clients see them only once they are part of the
+    /// topic.
     pub staged: bool,
     /// Whether consumer groups changed. Only their coordinators need them.
     pub groups: bool,

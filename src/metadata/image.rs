@@ -24,17 +24,16 @@ use crate::placement::NodeLoad;
 #[serde(transparent)]
 pub struct Incarnation(pub u64);
 
-/// Random id of a data directory, drawn when the directory is made. A node that comes
-/// back with another id has lost its data. 0 stands for the disk of a node that
-/// registered before disks had ids, and for a lost disk that any other may replace.
+/// Random id of a data directory, generated at its creation. A node that restarts with a different id has lost its
+/// data. 0 is a wildcard: the node registered before disk ids existed, or its lost disk may be replaced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DiskId(pub u128);
 
 impl DiskId {
-    /// Stands for a disk that any other disk may replace.
+    /// Wildcard: the node may register with any disk.
     pub const ANY: Self = Self(0);
-    /// Stands for a lost disk that no other disk may replace, so that the node cannot register again.
+    /// Marks a disk as lost for good: the node cannot register again.
     pub const NONE: Self = Self(u128::MAX);
 }
 
@@ -182,7 +181,7 @@ impl NodeInfo {
     }
 }
 
-/// Replica sets that a node has staged for one topic.
+/// Replica sets that a node has stored in advance for a topic too large for one log entry.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Staged {
     /// The topic that will be created or given more partitions.
@@ -306,7 +305,7 @@ impl Image {
         self.names.values().filter_map(|id| self.topics.get(id))
     }
 
-    /// Returns the topics that are new or different since `old`. It skips the memory that both images share.
+    /// Returns the topics created or changed since `old`. Structurally shared parts are skipped.
     pub fn topics_changed_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = &'a Arc<Topic>> {
         old.topics.diff(&self.topics).filter_map(|item| match item {
             DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } => Some(topic),
@@ -314,8 +313,8 @@ impl Image {
         })
     }
 
-    /// Whether the image has the same replicated metadata as `other`, given that `before` holds a
-    /// predecessor of each and that those had. Only the topics that changed since then are compared.
+    /// Whether `self` and `other` hold equal replicated metadata. `before` must hold an earlier version of each, known
+    /// to be equal. Only topics changed since those versions are compared.
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),

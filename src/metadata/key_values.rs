@@ -15,7 +15,7 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of the whole space, in bytes. Every node keeps it in memory and in each snapshot.
 pub const STORE_BYTES_MAX: usize = 8 << 20;
-/// What a pair counts towards [`STORE_BYTES_MAX`] besides its key and value, in bytes.
+/// Overhead per key-value pair that counts towards [`STORE_BYTES_MAX`], in bytes.
 const PAIR_BYTES: usize = 128;
 
 /// Why an operation on the key-value space had no effect.
@@ -39,7 +39,7 @@ pub enum StoreRefusal {
 /// An operation on the key-value space.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StoreOp {
-    /// Changes nothing. A node that has applied it has also applied all writes that were acknowledged before.
+    /// A no-op read barrier. A node that has applied it has also applied all previously acknowledged writes.
     Barrier,
     /// Sets or removes a key.
     Write {

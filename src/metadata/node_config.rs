@@ -12,8 +12,8 @@ struct Setting {
     doc: &'static str,
 }
 
-/// Kafka's tools set these on every broker before they move partitions. Values
-/// are bytes per second; `-1` means no limit.
+/// The replication throttles that Kafka's tools set on every broker before a reassignment. Values are bytes per second;
+/// `-1` means no limit.
 const SETTINGS: [Setting; 2] = [
     Setting {
         name: "follower.replication.throttled.rate",

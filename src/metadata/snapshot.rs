@@ -99,7 +99,7 @@ struct StoredStage {
     replicas: Vec<Vec<NodeId>>,
 }
 
-/// Encodes the image in an envelope, using the schema version that the cluster's feature level allows.
+/// Encodes the metadata in an envelope, using the schema version that the cluster's feature level allows.
 pub fn encode(image: &Image) -> Vec<u8> {
     let nodes = image.nodes.values().map(|node| Node {
         id: node.id,
@@ -166,7 +166,7 @@ pub fn encode(image: &Image) -> Vec<u8> {
     envelope::seal(SNAPSHOT, &WithStore { rest, store: image.store.list(&[]) })
 }
 
-/// Decodes an image that [`encode`] has encoded. Its placement of partitions on shards is empty.
+/// Decodes the output of [`encode`]. The result has no partition-to-shard mapping.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
     let without_groups = |snapshot| WithGroups { snapshot, groups: Vec::new() };
     let WithStore { rest: WithGroups { snapshot, groups }, store } = match envelope::open(SNAPSHOT, bytes) {

@@ -39,7 +39,7 @@ pub enum AdminError {
     /// The target of a leadership transfer is a member, but does not vote.
     #[error("node {0} is a learner: only a voter can become the metadata leader")]
     NotVoter(NodeId),
-    /// The cluster has a member with this node id and another disk.
+    /// The cluster already has a member with this node id but a different disk id.
     #[error(
         "the disk of node {node} was replaced: if the old disk is lost, run \
          `highwater cluster replace {node}`, then start the node with an empty data directory"
@@ -98,8 +98,8 @@ pub struct Status {
     pub is_joint: bool,
     /// The log progress of each member. It is empty on nodes that are not the leader.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// For each member that has responded to this leader: the time since its last acknowledged message was sent. Empty
-    /// on nodes that are not the leader.
+    /// Per member, the time since the leader sent the last message that the member acknowledged. Omits members that
+    /// never responded; empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
     /// The last remote leader that contacted this node, and the time since its last message.
     pub predecessor: Option<(NodeId, Duration)>,

@@ -18,13 +18,14 @@ pub(super) struct Session {
     pub sequence: u64,
 }
 
-/// The replicated state besides the metadata image. Each snapshot contains it, so its encoding is a file format.
+/// Raft's bookkeeping in the replicated state: log position, membership and applied proposals. Snapshots contain this
+/// struct, so its encoding is a file format.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Machine {
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
-    /// Number of metadata changes that were applied, which is the image's revision. It is lower than
-    /// the log index, because blank entries, membership changes and repeated proposals do not count.
+    /// The metadata revision: the number of applied metadata changes. It is lower than the log index, because blank
+    /// entries, membership changes and duplicate proposals do not count.
     pub revision: Revision,
     pub sessions: BTreeMap<NodeId, Session>,
 }

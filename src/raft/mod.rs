@@ -86,12 +86,12 @@ const EVENTS_MAX: usize = 1024;
 const PROPOSALS_MAX: usize = 64;
 /// Maximum size of a log entry in bytes. A larger entry would hold up votes and heartbeats.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// A leader that has been silent for this many maximum election timeouts no longer counts as the leader.
+/// Number of maximum election timeouts without contact after which the leader is considered lost.
 const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
 const SUCCESSION_TRIES: u32 = 10;
-/// Number of time slots per heartbeat interval, which stagger the nodes' attempts to take over from a dead leader.
+/// Divides the heartbeat interval into this many steps, to stagger candidates after a leader's death.
 const SUCCESSION_TURNS: u32 = 4;
 
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
@@ -164,12 +164,11 @@ pub enum Event {
     /// An input for the control core's state machine: [`Input::Committed`],
     /// [`Input::ProposalFailed`], [`Input::Image`] or [`Input::Leadership`].
     Input(Input),
-    /// Requests a clone of the control loop's image. The image is at `revision` when the
-    /// control loop handles this event.
+    /// Requests a copy of the metadata for a snapshot. The metadata is at `revision` when this event is handled.
     WantImage {
-        /// The revision that the image must have.
+        /// The expected metadata revision.
         revision: Revision,
-        /// The channel on which the control loop sends the image.
+        /// The channel on which the control loop returns the metadata.
         reply: oneshot::Sender<Box<Image>>,
     },
     /// The Raft group has stopped on this node, so the node has to stop.
@@ -203,7 +202,7 @@ pub enum RaftError {
     },
 }
 
-/// What an opened Raft folder holds.
+/// The state recovered from a Raft folder.
 pub struct Opened {
     /// The recovered log and snapshot, to pass to [`Raft::start`].
     pub storage: Storage,
@@ -313,7 +312,7 @@ pub struct Raft(Rc<Inner>);
 struct Inner {
     node: NodeId,
     heartbeat: Duration,
-    /// How long a leadership transfer waits for the voter in each of its steps: the maximum election timeout.
+    /// Timeout of each step of a leadership transfer; equal to the maximum election timeout.
     patience: Duration,
     request_transfer: transfer::Request,
     group: Group,
@@ -456,10 +455,10 @@ impl Raft {
         }
     }
 
-    /// Tries to become the leader in place of `gone`, a leader that is reported dead. This node requests votes as soon
-    /// as the lease of `gone` has expired on this node, without the usual random delay. A pre-vote comes first, so a
-    /// leader that still reaches a majority is not disturbed. Nodes that call this at the same moment should pass
-    /// different values of `turn`, counted from 0.
+    /// Campaigns to replace `gone`, a leader that is reported dead. The election starts as soon as the old leader's
+    /// lease expires on this node, without the usual random delay. A pre-vote comes first, so a leader that still
+    /// reaches a majority is not disturbed. `turn` staggers concurrent candidates: each should pass a different value,
+    /// counted from 0.
     pub async fn succeed(&self, gone: NodeId, turn: u32) {
         tokio::time::sleep(self.0.heartbeat * turn.min(SUCCESSION_TURNS - 1) / SUCCESSION_TURNS).await;
         for _ in 0..SUCCESSION_TRIES {
@@ -504,7 +503,7 @@ impl Raft {
         });
     }
 
-    /// Replicates a log entry that has no effect, to measure the log. Many calls may be in progress at the same time.
+    /// Replicates a no-op entry, to benchmark the log. Calls may run concurrently.
     ///
     /// # Errors
     /// When this node does not lead.
@@ -621,8 +620,8 @@ fn clock() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Returns `named` if it is the leader in the term of `vote`. openraft names a new leader
-/// before the vote for it is durable on this node, so `vote` may still be of an earlier term.
+/// Returns `named`, the leader that openraft reports, if `vote` elected that node. openraft reports a new leader before
+/// this node's vote is durable, so `vote` may still be from an earlier term.
 fn leader_in(vote: &types::Vote, named: Option<u64>) -> Option<u64> {
     named.filter(|named| vote.committed && vote.leader_id.voted_for == *named)
 }

@@ -23,7 +23,7 @@ use super::types::{DiskId, LogId, Tag, Vote};
 /// Members on older releases do not understand the notice and keep running.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
-/// Identifies a member by node and disk, because a node that comes back with another disk has stored nothing yet.
+/// Identifies a member by node id and disk id, because a replaced disk starts with an empty log.
 pub(super) type Disk = (NodeId, DiskId);
 
 /// Each member's last acknowledged entry, with this leader's vote at the time of the acknowledgement.
@@ -47,15 +47,14 @@ impl Acknowledged {
         stored.last = stored.last.max(last);
     }
 
-    /// Returns the last entry that the member `by` has acknowledged under
-    /// `vote`, or `None` if it acknowledged only entries before `entry`.
+    /// Returns the last entry that member `by` acknowledged under `vote`, if it is at or after `entry`.
     pub fn covering(&self, by: Disk, vote: Vote, entry: LogId) -> Option<LogId> {
         let members = self.0.borrow();
         let stored = members.get(&by).filter(|stored| stored.vote == vote && stored.last >= entry)?;
         Some(stored.last)
     }
 
-    /// Returns whether the member is due another notice of its lost entries, at most once per [`TELL_EVERY`].
+    /// Rate-limits the notifications that a member has lost entries: true at most once per [`TELL_EVERY`].
     pub fn is_to_be_told(&self, member: Disk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };
@@ -90,8 +89,8 @@ impl OwnIncarnation {
         Tag { node: self.node, incarnation: self.incarnation, sequence: self.last.get() }
     }
 
-    /// Whether another process made this proposal under this node's id, so that this data directory lacks it. That
-    /// process had the current incarnation or a later one.
+    /// Whether another process made this proposal under this node's id, in the current or a later incarnation. If so,
+    /// this data directory is outdated.
     fn is_missing(&self, tag: Tag) -> bool {
         let is_own = tag.sequence > self.first && tag.sequence <= self.last.get();
         tag.node == self.node

@@ -40,7 +40,7 @@ impl State {
         }
     }
 
-    /// Checks that a metadata image has the revision of the log that it was built from.
+    /// Checks that the metadata, if this state holds any, is at `revision`.
     pub fn check(&self, revision: Revision) -> Result<(), String> {
         match self {
             Self::Metadata(image) if image.revision != revision => {
@@ -58,7 +58,7 @@ impl State {
     }
 }
 
-/// A replicated state that is rebuilt from a Raft folder. An error says why the folder's content does not fit.
+/// A replicated state that is rebuilt from the snapshot and the log. Errors describe why the stored data is unusable.
 pub(super) trait Replica {
     fn restore(&mut self, revision: Revision, state: State) -> Result<(), String>;
     fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), String>;
@@ -78,7 +78,7 @@ impl Replica for Image {
 
 /// An event that the Raft group reports to its owner, in order.
 pub(super) enum Report {
-    /// `proposal` is set if this node proposed the entry.
+    /// An entry was committed. `proposal` is set if this node proposed it.
     Committed {
         revision: Revision,
         proposal: Option<ProposalId>,

@@ -297,7 +297,7 @@ mod tests {
     use super::super::types::{LogEntry, LogId};
     use super::*;
 
-    /// A network that returns these answers in order, whatever the calls are.
+    /// A mock network that returns scripted responses in order.
     #[derive(Clone)]
     struct Answers(Rc<RefCell<VecDeque<AppendEntriesResponse<TypeConfig>>>>);
 

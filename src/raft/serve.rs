@@ -61,9 +61,9 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Records the end of a snapshot transfer that openraft answered with the vote `mine`. If `mine` differs from the
-    /// sender's vote, openraft has refused the snapshot, because this node had voted for another leader. The transfer
-    /// then does not count as done, since the sender may lead again and send the same snapshot.
+    /// Records the end of a snapshot transfer. `vote` is the sender's vote, and `mine` is this node's. If they differ,
+    /// openraft refused the snapshot. The transfer is then not marked as done, because the sender may be re-elected and
+    /// resend the snapshot.
     fn finish(&mut self, from: NodeId, transfer: u64, vote: Vote, mine: Vote) {
         self.done = (mine == vote).then_some((from, transfer, vote));
     }

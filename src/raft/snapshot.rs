@@ -31,7 +31,7 @@ const RECEIVING: &str = "snapshot.receiving";
 
 /// Size of a snapshot chunk in bytes. Each call carries one chunk, and the sender has only one in memory.
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum size of a snapshot in bytes, far above that of any real image.
+/// Maximum size of a snapshot in bytes, far above the size of any real cluster's metadata.
 pub(super) const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
 
 const MACHINE: Schema = Schema { name: "state of the metadata log", kind: 20, schema: 1 };
@@ -142,8 +142,7 @@ pub(super) fn build(folder: &dyn Folder, machine: &Machine, state: &State) -> io
     Ok(SnapshotFile { file, len: at, crc: sum.get(), content: None })
 }
 
-/// Durably replaces the current snapshot: with the received one if
-/// `received` is set, otherwise with the one that this node built.
+/// Durably installs the received snapshot if `received` is set, and otherwise the locally built snapshot.
 pub(super) fn put_in_place(folder: &dyn Folder, received: bool) -> io::Result<()> {
     folder.rename(if received { RECEIVING } else { BUILDING }, CURRENT)?;
     folder.sync()

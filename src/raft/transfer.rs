@@ -23,7 +23,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 type Body = TransferLeaderRequest<TypeConfig>;
 
-/// Asks a node to start an election at once.
+/// Sends a node the request to start an election immediately.
 pub(super) type Request = Box<dyn Fn(NodeId, &Body) -> LocalBoxFuture<'static, Result<Bytes, CallError>>>;
 
 pub(super) fn request_over(net: impl Network, deadline: Duration) -> Request {
@@ -74,8 +74,8 @@ impl Raft {
         timeout(deadline, transferred).await.map_err(|_| AdminError::NotTransferred(to))?
     }
 
-    /// Waits until `node` has answered a message that was sent after this call began, and has the log up to `last`.
-    /// `None` means the whole log, including entries that are appended meanwhile.
+    /// Waits until `node` has acknowledged a message sent during this call and has replicated the log up to `last`.
+    /// `None` means the whole log, including entries appended meanwhile.
     async fn wait_until_ready(&self, node: NodeId, last: Option<u64>) -> Result<(), AdminError> {
         let asked = Instant::now();
         let mut metrics = self.0.group.metrics();
@@ -92,7 +92,8 @@ impl Raft {
         }
     }
 
-    /// Asks `to` to start an election. Fails only if `to` declines, because an unanswered request may have arrived.
+    /// Requests that `to` start an election. Fails only on an explicit refusal, because a request without a response
+    /// may still have arrived.
     async fn request_election(&self, to: NodeId) -> Result<(), AdminError> {
         let body = {
             let metrics = self.0.group.metrics();

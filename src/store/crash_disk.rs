@@ -56,8 +56,7 @@ pub(crate) fn resize(bytes: &mut Vec<u8>, len: usize) {
 }
 
 impl CrashDisk {
-    /// Cuts the power. Returns the disk as it is afterwards: with everything
-    /// that was synced, and with a random part of the sectors that were not.
+    /// Simulates a power failure. The returned disk has all synced data and a random subset of the unsynced sectors.
     pub fn crash(&self, random: &mut Xoshiro256PlusPlus) -> Self {
         let mut state = self.0.lock().unwrap();
         state.dead = true;

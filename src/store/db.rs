@@ -98,7 +98,7 @@ impl Db {
         Ok(placements)
     }
 
-    /// Makes the changed placements durable, either all or none.
+    /// Stores changes of the partition-to-shard mapping, durably and atomically.
     pub fn write<'a>(&self, changes: impl Iterator<Item = &'a Placements>) -> Result<(), Failure> {
         let txn = begin_write(self.database())?;
         {

@@ -23,9 +23,8 @@ pub struct Identity {
     pub disk: DiskId,
     /// The nodes that formed the cluster, or empty if this node formed it alone.
     pub founders: Founders,
-    /// Registration of the last incarnation that flushed everything and stopped cleanly (R27).
-    /// It is valid until a later incarnation registers. An incarnation that ends before
-    /// registering has changed no records, so it does not touch this field.
+    /// Registration epoch at the last clean shutdown, which flushed everything (R27). Valid until the node registers
+    /// again. A run that ends before registering changes no records, so it leaves this field unchanged.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

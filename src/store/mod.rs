@@ -61,10 +61,10 @@ pub struct StoreConfig {
     pub cluster_id: Option<String>,
     /// Random bytes for the cluster id, if the node forms its cluster alone.
     pub entropy: [u8; 16],
-    /// Whether the node forms a cluster with other nodes or joins one. Until it has done so, it is in no cluster.
+    /// Whether the node bootstraps or joins a multi-node cluster. Until then it has no cluster id.
     pub forms: bool,
-    /// The first incarnation of a node with a new store. It must be higher than the incarnations
-    /// in a lost store, since the cluster tells the node's incarnations apart by their numbers.
+    /// The initial incarnation number for a new store. It must exceed any number used with a lost store, because the
+    /// cluster distinguishes a node's runs by these numbers.
     pub first_life: Incarnation,
 }
 

@@ -19,7 +19,7 @@ pub struct Framing<const OWNER: usize, const LENGTH: usize> {
 pub struct Record<'a> {
     /// The record's round. A round is one pass through the file.
     pub round: u64,
-    /// The record's number within its round, from 0.
+    /// The record's sequence number within one pass through the file, from 0.
     pub number: u64,
     pub body: &'a [u8],
 }

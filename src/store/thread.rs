@@ -21,7 +21,7 @@ use crate::control::{Input, KeepId, Placements};
 use crate::metadata::image::Incarnation;
 use crate::raft::DiskId;
 
-/// Maximum number of work items that wait for the thread. The control core has only one placement in flight.
+/// Capacity of the thread's queue. The control core has only one write of shard placements in flight.
 const WORK_MAX: usize = 16;
 /// Interval between attempts to open the database again while the disk is full.
 const REOPEN_EVERY: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const REOPEN_EVERY: Duration = Duration::from_secs(1);
 /// An event that the store's thread reports to the control core.
 #[derive(Debug)]
 pub enum StoreEvent {
-    /// The result of writing a placement.
+    /// The result of storing changes of the partition-to-shard mapping.
     Input(Input),
     /// The identity that was given to [`Store::keep_cluster`] is durable.
     ClusterKept,
@@ -154,7 +154,7 @@ impl Found {
 }
 
 impl Store {
-    /// Makes the placements durable, either all or none. Exactly one event reports the result.
+    /// Stores changes of the partition-to-shard mapping, durably and atomically. Exactly one event reports the result.
     pub fn keep(&mut self, id: KeepId, changes: Placements) {
         self.send(Work::Placements { id, changes });
     }

@@ -62,7 +62,7 @@ pub(super) struct Lane {
     is_sent: bool,
     /// Until when the last batch waits for more records; `None` if it may be sent.
     lingers_until: Option<Instant>,
-    /// Whether an alarm will call [`Self::on_linger_alarm`].
+    /// Whether a timer is set to call [`Self::on_linger_alarm`].
     has_alarm: bool,
     identity: Option<Identity>,
     sequence: u32,
@@ -110,13 +110,13 @@ impl Lane {
         self.flight.is_none() && self.filling.len() > usize::from(self.lingers_until.is_some())
     }
 
-    /// Holds the last batch back until `until`. Returns whether the caller has to set an alarm for that time.
+    /// Delays the last batch until `until`. Returns whether the caller has to set the linger timer.
     pub fn linger(&mut self, until: Instant) -> bool {
         self.lingers_until = Some(until);
         !std::mem::replace(&mut self.has_alarm, true)
     }
 
-    /// Handles the alarm. Returns the time for the next alarm if a newer batch still lingers.
+    /// Handles the expiry of the linger timer. Returns the next deadline if a newer batch still lingers.
     pub fn on_linger_alarm(&mut self, now: Instant) -> Option<Instant> {
         self.lingers_until.take_if(|until| *until <= now);
         self.has_alarm = self.lingers_until.is_some();

@@ -378,7 +378,8 @@ impl Shared {
         });
     }
 
-    /// Sends the lingering batch of partition `index` after `time`, or later if the batch is newer than this alarm.
+    /// Sets the linger timer of partition `index`. On expiry it sends the batch, or is re-armed if a newer batch
+    /// lingers.
     fn set_linger_alarm(&self, time: Duration, index: usize) {
         let this = self.this.clone();
         self.site.alarm().after(time, move || {
@@ -453,7 +454,7 @@ impl Owner for Shared {
 }
 
 impl Core {
-    /// Ends the wait of all lingering batches, then does the same as [`Self::work`].
+    /// Ends the linger time of all batches, then runs [`Self::work`].
     fn send_all(&mut self, shared: &Shared) {
         if !shared.linger.is_zero() {
             for (index, lane) in self.lanes.iter_mut().enumerate() {

@@ -1,4 +1,4 @@
-//! Calls from any thread to the residents of a node, and their answers.
+//! Requests from any thread to the application's per-core state (`Resident`), and their responses.
 
 use std::any::Any;
 use std::fmt;
@@ -14,7 +14,7 @@ use super::saves::Saves;
 use crate::api::site::Site;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 
-/// Limit on both the calls queued for one shard and the calls held on that shard. Further calls fail.
+/// Per-shard limit on queued calls, and also on deferred calls. Further calls fail.
 pub(super) const CALLS_MAX: usize = 65_536;
 
 /// The reply handle for a call that a thread or task waits on. Dropping the handle fails the call.
@@ -29,7 +29,7 @@ impl<T> Caller<T> {
     }
 }
 
-/// A call that the resident has not seen yet.
+/// A call that has not been passed to `Resident::call` yet.
 pub(super) struct Queued<R: Resident> {
     pub partition: Partition,
     /// The revision of the metadata that the caller saw. The shard may not have it yet.
@@ -46,7 +46,7 @@ impl<R: Resident> Queued<R> {
     }
 }
 
-/// The engine's handles to its residents.
+/// The engine's handles to the application's per-core state.
 pub(in crate::api) struct Residents<R: Resident> {
     /// The queue of calls to each shard.
     pub(super) queues: Arc<[mpsc::Sender<Queued<R>>]>,
@@ -78,7 +78,8 @@ impl<R: Resident> Calls<R> {
         Some(Self { queues, site: Arc::clone(site) })
     }
 
-    /// Calls the resident on the core that owns a partition. Calls from one thread to one partition arrive in order.
+    /// Calls the application state on the core that owns a partition. Calls from one thread to one partition arrive in
+    /// order.
     ///
     /// A call fails if this node does not lead the partition, or if 65,536 calls wait for its core.
     pub fn call(&self, topic: &str, partition: u32, call: R::Call) -> Pending<R::Answer> {

@@ -1,4 +1,4 @@
-//! The actions available to a resident on its shard. They take effect when the resident's callback returns.
+//! The actions available to the application's per-core state. They take effect when its callback returns.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Runs a resident on its shard, as a protocol `Front` whose only session is the embedding program.
+//! Runs the application's per-core state (`Resident`) on its shard. The shard treats it as a protocol handler (`Front`)
+//! whose only session is the embedding program.
 //!
 //! A followed partition goes through the steps of [`Stage`] in each leader epoch. It has one pending operation or timer
 //! at a time, identified by a token that is unique to the epoch.
@@ -33,17 +34,18 @@ use crate::metadata::request::{Reply, Request};
 const APPEND_MAX: Duration = Duration::from_secs(30);
 /// Size of one read in bytes.
 const READ_BYTES: u32 = 1 << 20;
-/// Backoff before a partition's step is retried.
+/// Backoff before an operation on a partition is retried.
 const RETRY: Duration = Duration::from_millis(5);
-/// Maximum number of responses that a resident handles per iteration of the shard's loop. In-memory appends complete at
-/// once, so a resident that appends on every response would otherwise monopolize the core.
+/// Maximum number of responses passed to the application per iteration of the shard's loop. In-memory appends complete
+/// at once, so appending on every response would otherwise monopolize the core.
 pub(super) const TURN_ANSWERS_MAX: usize = 256;
-/// Marks the tokens of followed partitions. Tokens without it are the resident's appends, reads and timers.
+/// Token bit for operations that feed a partition's log to the application state. The application's own appends, reads
+/// and timers have this bit clear.
 const FOLLOWED: u64 = 1 << 63;
 /// The timer for responses deferred to the next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
 
-/// Creates the queues for `shards` shards. Returns their sending ends, and a function that makes each shard's host.
+/// Creates a call queue per shard. Returns the senders, and a factory for each shard's `Host`.
 pub(in crate::api) fn prepare<R: Resident>(
     make: Arc<dyn Fn(ShardId) -> R + Send + Sync>,
     config: &Config,
@@ -123,19 +125,19 @@ fn records_of(partition: &Partition, from: Offset, read: Result<ReadOut, ReadErr
     }
 }
 
-/// A resident and the context for its callbacks.
+/// The application's per-core state and the context for its callbacks.
 pub(super) struct Tenant<R> {
     pub state: R,
     node: NodeId,
     saves: Arc<Saves>,
-    /// The id of the resident's latest append or read.
+    /// The id of the application's latest append or read.
     last_op: u64,
     reads: Reads,
     actions: Vec<Action>,
 }
 
 impl<R: Resident> Tenant<R> {
-    /// Calls the resident, and carries out its actions.
+    /// Runs an application callback, then performs the actions that it requested.
     fn call(&mut self, cx: &mut Cx<'_, Host<R>>, call: impl FnOnce(&mut R, &mut Core<'_>)) {
         let Self { state, node, last_op, reads, actions, .. } = self;
         call(
@@ -277,7 +279,7 @@ impl<R: Resident> Host<R> {
         }
     }
 
-    /// Stops and starts following partitions to match a new metadata image.
+    /// Updates which partitions feed the application state after a metadata change.
     fn on_new_view(&mut self, cx: &mut Cx<'_, Self>) {
         let (view, shard, node) = (cx.view, cx.shard, self.tenant.node);
         let is_first = self.seen.replace(Arc::clone(view)).is_none();
@@ -330,7 +332,7 @@ impl<R: Resident> Host<R> {
         }
     }
 
-    /// Whether the resident can handle a call now. An error means that the call must fail with that error.
+    /// Whether the call can be delivered to the application now. On `Err`, the call must fail with that error.
     fn can_handle(&self, view: &Image, queued: &Queued<R>) -> Result<bool> {
         let partition = &queued.partition;
         if let Some(token) = self.tokens.get(&partition.id) {
@@ -358,7 +360,7 @@ impl<R: Resident> Host<R> {
         }
     }
 
-    /// Retries the held calls of a partition.
+    /// Retries the deferred calls of a partition.
     fn release(&mut self, cx: &mut Cx<'_, Self>, partition: PartitionId) {
         let held = self.held.remove(&partition).unwrap_or_default();
         self.held_count -= held.len();

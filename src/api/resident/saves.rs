@@ -1,4 +1,4 @@
-//! Snapshots of resident state: one file per partition, in the folder `residents` of the data directory.
+//! Snapshots of the application's per-core state: one file per partition, under `residents` in the data directory.
 //!
 //! One thread reads and writes the files for all shards, in request order. A snapshot only shortens log replay, so a
 //! missing or damaged file is not fatal.

@@ -14,9 +14,9 @@ use crate::limits::{GATHER_ENOUGH, GATHER_MIN, GATHER_SKIPS_MAX};
 pub(super) struct Gather {
     /// The next entry is proposed once this many requests are queued; 0 means no delay.
     wanted: usize,
-    /// How many of the next entries are proposed without a wait.
+    /// Number of upcoming entries to propose without a batching delay.
     skips: u32,
-    /// Number of consecutive waits that timed out, up to a limit.
+    /// Number of consecutive batching delays that timed out, up to a limit.
     in_vain: u32,
 }
 

@@ -37,8 +37,8 @@ impl IsrProposals {
         self.waiting.is_empty()
     }
 
-    /// Returns a command with as many pending proposals as fit into `bytes_max`. A proposal based on an outdated
-    /// partition state is dropped, because its shard receives the newer state from the image.
+    /// Returns a command with as many pending proposals as fit into `bytes_max`. Proposals based on a stale partition
+    /// state are dropped, because their shards get the newer state with the metadata update.
     pub(super) fn command(
         &mut self,
         node: NodeId,

@@ -78,7 +78,7 @@ pub struct ControlStats {
     pub proposals: u64,
     /// Number of this node's proposals that were reported as failed.
     pub proposals_failed: u64,
-    /// Number of committed entries applied to the image, whichever node proposed them.
+    /// Number of committed entries applied, whichever node proposed them.
     pub commits: u64,
     /// Number of times that this node, as the controller, proposed to fence another node.
     pub fences: u64,
@@ -103,7 +103,7 @@ pub struct Control {
     /// All committed metadata, and the placement of this node's
     /// partitions on its shards. The placement may not be durable yet.
     image: Image,
-    /// Whether this incarnation has registered. A registered node that is missing from the image was removed.
+    /// Whether this incarnation has registered. If so, absence from the metadata means that the node was removed.
     is_registered: bool,
     /// Leader of the metadata log; nothing is proposed while there is none.
     leader: Option<NodeId>,
@@ -174,8 +174,8 @@ enum Phase {
     },
     /// Stays up a moment longer, so that clients can learn the new leaders from this node.
     Lingering,
-    /// Waits until every shard has stopped. If `assigned` is false, the shards never got partitions and get none now,
-    /// because the image may still describe an earlier incarnation of this node.
+    /// Waits until every shard has stopped. `assigned` is false if the shards never got their partitions. No
+    /// assignments are sent in that case, because the metadata may still describe an earlier incarnation of this node.
     Stopping {
         assigned: bool,
     },
@@ -187,8 +187,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Partitions in the shard's recovered journal. `None` before recovery, and after
-    /// reconciliation with the placements.
+    /// Partitions found in the shard's journal. Set only from recovery until they are checked against the stored
+    /// partition-to-shard mapping.
     recovered: Option<Vec<PartitionId>>,
     applied: Revision,
     stopped: bool,
@@ -201,7 +201,7 @@ struct RequestNo(u64);
 struct PendingRequest {
     asker: Asker,
     request: Request,
-    /// How the request becomes commands; `None` until planning has begun.
+    /// The commands planned for the request; `None` until planning has begun.
     plan: Option<Plan>,
 }
 
@@ -229,7 +229,7 @@ enum Timer {
 }
 
 impl Control {
-    /// Creates the control core from the stored `image`, which includes the placements on this node's shards.
+    /// Creates the control core from the recovered metadata, including this node's partition-to-shard mapping.
     pub fn new(config: ControlConfig, image: Image) -> Self {
         assert!(config.shards > 0, "a node has at least one shard");
         Self {
@@ -340,7 +340,7 @@ impl Control {
         self.config.register.node
     }
 
-    /// Returns this node's registration in the image, which may be that of another incarnation.
+    /// Returns this node's committed registration, which may belong to another incarnation.
     fn this(&self) -> Option<&NodeInfo> {
         self.image.nodes.get(&self.node()).map(AsRef::as_ref)
     }
@@ -454,7 +454,7 @@ impl Control {
         }
     }
 
-    /// Replaces the image with the one from a snapshot. The snapshot covers entries that this node never received.
+    /// Replaces the metadata with a snapshot that covers entries this node never received.
     fn on_image(&mut self, image: Image) {
         assert!(image.revision >= self.image.revision, "a snapshot never takes the node back");
         let old = std::mem::replace(&mut self.image, image);
@@ -470,7 +470,7 @@ impl Control {
         self.look_at_groups(true);
     }
 
-    /// Acts on a new image. `publish` sends the changes to the shards, and runs only in phases that need it.
+    /// Handles a metadata update. `publish` sends the changes to the shards, and runs only in phases that need it.
     fn act_on_image(&mut self, publish: impl FnOnce(&mut Self)) {
         match self.phase {
             Phase::Starting => self.assign_when_all_recovered(),
@@ -485,8 +485,7 @@ impl Control {
         self.on_applied();
     }
 
-    /// Checks this node's registration in the image. If the node was removed, or a
-    /// later incarnation has replaced this one, the control core stops with an error.
+    /// Stops the control core with an error if this node was removed, or a later incarnation has registered.
     fn look_at_this_node(&mut self) {
         if self.phase == Phase::Over {
             return;
@@ -521,7 +520,8 @@ impl Control {
         self.retry = Retry::default();
     }
 
-    /// Sets the balance timer on the controller of a cluster with several nodes, and cancels it everywhere else.
+    /// Schedules preferred leader election if this node is the controller of a multi-node cluster; otherwise cancels
+    /// it.
     fn plan_balance(&mut self) {
         if self.leads() && self.image.nodes.len() > 1 {
             self.timers.set_at_latest(Timer::Balance, self.now + BALANCE_EVERY);

@@ -60,7 +60,7 @@ struct InEntry {
     goes_on: bool,
     /// `(index in the entry, indexes of the request items covered)` for each of the request's commands.
     steps: Vec<(usize, Vec<usize>)>,
-    /// Steps omitted from the entry because they are no-ops if it commits as drafted, each with its expected outcome.
+    /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
     held: Vec<(Step, Outcome)>,
 }
 
@@ -77,7 +77,7 @@ impl Retry {
     }
 }
 
-/// The entry as built so far, and the image that results from it.
+/// The log entry being built, and a copy of the metadata with the entry applied.
 struct Draft {
     image: Image,
     entry: Entry,
@@ -256,7 +256,7 @@ impl Control {
         self.publications.changes_waiting() >= CHANGES_WAITING_MAX
     }
 
-    /// Plans queued requests against the draft until the entry is full.
+    /// Adds the commands of queued requests to the entry being built, until it is full.
     fn take_requests(&mut self, draft: &mut Draft, proposed: &mut Proposed) {
         while let Some(&no) = self.queue.front() {
             let goes_on = self.requests[&no].plan.is_some();
@@ -279,7 +279,7 @@ impl Control {
         }
     }
 
-    /// Adds the steps of a request to the draft. Returns `false` if they do not all fit into the entry.
+    /// Adds a request's commands to the entry being built. Returns `false` if they do not all fit.
     fn take_request(&mut self, draft: &mut Draft, part: &mut InEntry) -> bool {
         let node = self.node();
         let asked = self.requests.get_mut(&part.no).expect("what is queued was not answered");

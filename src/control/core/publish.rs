@@ -25,7 +25,7 @@ struct Batch {
     assign: BTreeSet<PartitionId>,
     /// Partitions to unassign, each with its shard. Several shards may hold an old log of the same partition.
     unassign: BTreeSet<(PartitionId, ShardId)>,
-    /// Placements that must be durable before the batch is sent.
+    /// Changes of the partition-to-shard mapping that must be durable before the batch is sent.
     keep: Placements,
 }
 
@@ -84,7 +84,7 @@ impl Publications {
     }
 }
 
-/// The result of comparing placements with the logs that the shards hold.
+/// The result of comparing the partition-to-shard mapping with the logs that the shards recovered.
 struct Reconciled {
     changes: Placements,
     /// Logs of partitions that have no replica on this node, each with the shard that holds it.
@@ -210,7 +210,7 @@ impl Control {
         self.push_publication(assign, moved.unassign, moved.changes);
     }
 
-    /// Copies the placements of the old image, because an image from a snapshot has none.
+    /// Copies the partition-to-shard mapping from `old`, because snapshots do not include it.
     pub(super) fn take_over_placements(&mut self, old: &Image) {
         self.image.clear_local_shards();
         for (partition, shard) in old.local_shards() {

@@ -93,7 +93,7 @@ pub enum Standing {
     },
 }
 
-/// What a node needs to know to found a cluster or join one.
+/// Settings for bootstrapping or joining a cluster.
 #[derive(Clone, Debug)]
 pub struct FormingConfig {
     /// This node, with its advertised address. A seed with the same address is this node itself.
@@ -227,7 +227,7 @@ pub enum Fatal {
         /// The address of the node that knows the old disk.
         at: Endpoint,
     },
-    /// Kept for released programs that name it. No node reports it; see [`Self::UnderOldIdentity`].
+    /// Never reported; kept for API compatibility. See [`Self::UnderOldIdentity`].
     #[error("node {node} founded cluster {cluster} with another disk: put the old data directory back")]
     DiskReplaced {
         /// This node's id.
@@ -275,7 +275,7 @@ pub enum Fatal {
 
 #[derive(Debug)]
 enum Phase {
-    /// Waits for the timer, then starts the next round.
+    /// Backs off before querying the seeds again.
     Pausing,
     /// Waits until all seeds have answered, or for the timer.
     Asking(Vec<AskedNode>),
@@ -301,7 +301,7 @@ pub struct Forming {
     rng: Xoshiro256PlusPlus,
     phase: Phase,
     timer: Instant,
-    /// The founders that this node proposes in its responses; changes only between rounds.
+    /// The initial members that this node proposes in its responses; changes only between discovery rounds.
     proposal: Option<Founders>,
     pause: Duration,
     /// Nodes that responded in the last round or have since sent this node a request. Both require the cluster's

@@ -48,11 +48,11 @@ impl AskedNode {
     }
 }
 
-/// The result of a round.
+/// The result of querying all seeds once.
 #[derive(Debug)]
 pub(super) enum Verdict {
     Fatal(Fatal),
-    /// Other nodes have already created a cluster, and this node is among its founders with its current disk.
+    /// Other nodes have already bootstrapped a cluster whose initial members include this node and its current disk.
     Founded {
         cluster: ClusterId,
         founders: Founders,
@@ -62,8 +62,8 @@ pub(super) enum Verdict {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed answered, and none is in a cluster. `agree` is the proposal of the other
-    /// seeds, if they are unanimous.
+    /// Every seed responded, and none is in a cluster. `agree` identifies the initial members that the other seeds
+    /// propose, if they are unanimous.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,
@@ -72,7 +72,7 @@ pub(super) enum Verdict {
     Waiting(String),
 }
 
-/// Evaluates a round. `may_found` allows this node to be a founder even if its own seed list omits it.
+/// Evaluates the seeds' responses. `may_found` lets this node be an initial member even if its seed list omits it.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {

@@ -63,7 +63,7 @@ impl Node {
     }
 }
 
-/// The members of the metadata log, and what operators and the configuration demand of them.
+/// The input to membership decisions: the current Raft members, pending removals and the target voter count.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct View {
     /// The leader, which is a member.

@@ -257,8 +257,7 @@ impl Plan {
         self.steps.pop_front()
     }
 
-    /// Requeues steps that were no-ops in the draft. The entry did not commit as drafted, so
-    /// they may now have an effect.
+    /// Requeues commands that were skipped as predicted no-ops. The prediction failed, so they may now have an effect.
     pub fn put_back(&mut self, held: Vec<(Step, Outcome)>) {
         for (step, _) in held.into_iter().rev() {
             self.steps.push_front(step);
@@ -296,18 +295,17 @@ impl Plan {
         }
     }
 
-    /// Marks all results so far as tentative. The plan assumes the outcome of an entry that is
-    /// not committed yet, and the results hold only if the entry has that outcome.
+    /// Marks all results so far as tentative: they hold only if the uncommitted entry has its predicted outcome.
     pub fn rely_on_entry(&mut self) {
         self.tentative = (0..self.slots.len()).filter(|&slot| self.slots[slot].is_some()).collect();
     }
 
-    /// Makes tentative results final: the entry had the drafted outcome.
+    /// Makes tentative results final, because the log entry had its predicted outcome.
     pub fn confirm(&mut self) {
         self.tentative.clear();
     }
 
-    /// Replaces tentative results with this refusal: the entry did not have the drafted outcome.
+    /// Replaces tentative results with `refusal`, because the log entry did not have its predicted outcome.
     pub fn retract(&mut self, refusal: &Refusal) {
         for slot in self.tentative.drain(..) {
             self.slots[slot] = Some(Err(refusal.clone()));
@@ -333,8 +331,8 @@ impl Plan {
         (self.terms.reply)(Results { items, partitions: self.partitions })
     }
 
-    /// Adds steps that stage the replica sets, except for the last few, which still fit into the command that uses
-    /// them. Returns the number of staged sets, and the remaining sets.
+    /// Adds `Stage` commands for the replica sets that do not fit into the final command. Returns the number of staged
+    /// sets, and the remaining sets.
     fn stage(
         &mut self,
         by: NodeId,

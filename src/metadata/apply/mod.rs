@@ -1,4 +1,4 @@
-//! Applies one entry of the metadata log to the image.
+//! Applies one entry of the metadata log to the in-memory metadata (the image).
 //!
 //! Control core, pure and deterministic: the same entries give the same image on every node and at every replay, so
 //! this module uses neither the time, nor this node's config file, nor the placement of partitions on its shards.
@@ -79,7 +79,7 @@ pub enum Outcome {
 }
 
 impl Image {
-    /// Applies `entry`, which makes this the image at `revision`. Returns what changed and the result of each command.
+    /// Applies `entry` and advances the metadata to `revision`. Returns the changes and the result of each command.
     ///
     /// # Panics
     /// When `revision` does not directly follow the image's revision, because an entry was lost or duplicated.
@@ -93,7 +93,7 @@ impl Image {
         (delta, outcomes)
     }
 
-    /// Applies `command` to a draft of the image, as if it came first in the next entry. The revision stays the same.
+    /// Applies `command` to a scratch copy of the metadata, as if it began the next entry. The revision is unchanged.
     pub fn try_out(&mut self, command: &Command) -> (Delta, Outcome) {
         let mut delta = Delta { from: self.revision, to: self.revision, ..Delta::default() };
         let outcome = self.apply_command(command, &mut delta);
@@ -268,8 +268,8 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the replica sets that the node `by` has staged for the topic, followed by those in `rest`. The node's
-    /// staged sets are removed from the image even on error.
+    /// Returns the topic's replica sets that node `by` staged in earlier commands, followed by `rest`. The staged sets
+    /// are consumed even on error.
     fn take_staged_sets(
         &mut self,
         by: NodeId,

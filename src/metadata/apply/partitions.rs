@@ -15,7 +15,7 @@ use crate::image::{Image, NodeInfo, PartitionState, Topic};
 use crate::request::{Refusal, Why};
 use crate::topic_config::{self, Settings};
 
-/// Returns the election rules that follow from a topic's settings and the nodes of the image.
+/// Returns the election rules for the given nodes and topic settings.
 pub(super) fn rules(nodes: &OrdMap<NodeId, Arc<NodeInfo>>, settings: Settings) -> Rules<'_> {
     Rules { isr_min: settings.isr_min, unclean: settings.unclean, nodes }
 }

@@ -70,7 +70,7 @@ pub enum Elect {
     Unclean,
 }
 
-/// The topic settings and node states that govern an election, taken from the image.
+/// The topic settings and node states that govern an election.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules<'a> {
     /// The topic's `min.insync.replicas`, not yet capped at the partition's replica count.
@@ -91,7 +91,7 @@ enum Fitness {
     Fit,
 }
 
-/// Returns the new state of a partition that was in state `old` and is to reach `target`, or `None` if nothing changes.
+/// Computes a partition's next state from `old` and `target`. Returns `None` if nothing changes.
 pub fn settle(old: &PartitionState, target: Target, rules: &Rules<'_>) -> Option<PartitionState> {
     let Target { replicas, adding, removing, isr, lost, last_leader, elect } = target;
     let mut new = PartitionState { replicas, adding, removing, isr, last_leader, ..old.clone() };

@@ -1,4 +1,4 @@
-//! The stored state of consumer groups, their slots, and group requests. Control core, pure.
+//! The stored state of consumer groups, their mapping to coordinators, and group requests. Control core, pure.
 //!
 //! Every group has a *slot*: a partition of `__consumer_offsets`, chosen by the group's name. The leader of that
 //! partition coordinates the group. The metadata log holds the members and assignments of each group, and the partition
@@ -78,8 +78,8 @@ impl ClassicGroup {
     }
 }
 
-/// A change of one group. It is refused unless the proposing node leads the group's slot in `leader_epoch`.
-/// This fences deposed coordinators.
+/// A change of one group. It is refused unless the proposing node leads the group's `__consumer_offsets` partition in
+/// `leader_epoch`. This fences deposed coordinators.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupChange {
     /// The group's name (`group.id`).

@@ -28,7 +28,7 @@ pub fn new_offsets_topic(image: &Image) -> NewTopic {
     }
 }
 
-/// Returns the slot of a group in a topic of `slots` partitions. Kafka's tools compute the same partition.
+/// Hashes a group id to a `__consumer_offsets` partition, as Kafka does. `slots` is the partition count.
 pub fn slot_of(group: &str, slots: usize) -> PartitionIndex {
     let hash = group.encode_utf16().fold(0_i32, |hash, c| hash.wrapping_mul(31).wrapping_add(i32::from(c)));
     let slots = u32::try_from(slots).unwrap_or(u32::MAX).max(1);
@@ -52,7 +52,7 @@ impl Image {
         self.topic(OFFSETS_TOPIC).filter(|_| self.feature_level >= FeatureLevel::GROUPS)
     }
 
-    /// Returns the slot of a group, or `None` while there is no topic of committed offsets.
+    /// Returns the group's `__consumer_offsets` partition and its leader, or `None` while that topic does not exist.
     pub fn slot_of_group(&self, group: &str) -> Option<Slot> {
         let topic = self.offsets_topic()?;
         let index = slot_of(group, topic.partitions.len());

@@ -109,8 +109,8 @@ impl Board {
         self.total -= 1;
     }
 
-    /// Returns how many nodes of `set` are in the rack of `node`; 0 if placement
-    /// ignores racks. Nodes of `set` that are not on this board are in no rack.
+    /// Counts the nodes of `set` that share a rack with `node`; 0 if placement ignores racks. Nodes that cannot take
+    /// replicas are not counted.
     pub(super) fn in_rack_of(&self, node: usize, set: &[usize]) -> usize {
         if !self.rack_aware {
             return 0;

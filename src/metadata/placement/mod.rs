@@ -367,8 +367,8 @@ impl Placement {
 
 /// A partition's tie-breaking order among otherwise equal nodes.
 enum Order {
-    /// Nodes lead in turn. After each round over all nodes, the followers are one step further from their leader, so
-    /// that a leader does not always have the same followers. Kafka does the same.
+    /// Assigns leaders round-robin. As in Kafka, the followers shift by one node after each pass, so that a leader does
+    /// not always have the same followers.
     Rounds {
         nodes: Vec<usize>,
         turn: u64,

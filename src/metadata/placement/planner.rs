@@ -1,4 +1,4 @@
-//! Plans the fewest moves for a change of the nodes.
+//! Plans the fewest replica reassignments when nodes join, leave or are replaced.
 //!
 //! Control core, pure. A plan starts from where the replicas are, not
 //! from where a fresh placement would put them. This keeps it small.
@@ -64,8 +64,8 @@ struct Work<'a> {
     board: Board,
     order: Order,
     partitions: &'a [Placed],
-    /// Each partition's replicas, as node indexes. Indexes below the board's length refer to the board; the rest refer
-    /// to the nodes in `outside`, which take no replicas.
+    /// Each partition's replicas, as node indexes. The nodes of `board` are numbered first, followed by the nodes in
+    /// `outside`, which take no replicas.
     sets: Vec<Vec<usize>>,
     outside: Vec<NodeId>,
     /// The topic of each partition, as a number.
@@ -207,8 +207,7 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Returns the replicas that each donor can give to the newcomer without
-    /// making a partition's spread over racks worse.
+    /// Returns, per existing node, the replicas that can move to `newcomer` without reducing rack diversity.
     fn offers(&self, newcomer: usize, newcomers: &[usize]) -> Vec<Offers> {
         let mut offers: Vec<Offers> = (0..self.board.len()).map(|_| Offers::default()).collect();
         let mut positions = vec![0; self.board.len()];
@@ -353,9 +352,8 @@ impl<'a> Work<'a> {
 /// The replicas that one node can give to a newcomer.
 #[derive(Default)]
 struct Offers {
-    /// Offers as (effect on the spread over racks, rank for the strategy,
-    /// partition). Lower is better, and the best offer is last.
+    /// Candidate replicas as `(effect on rack diversity, strategy rank, partition)`. Lower is better; the best is last.
     first: Vec<(i64, i64, usize)>,
-    /// Partitions offered only once `first` is empty, because the newcomer already has its share of their topics.
+    /// Fallback candidates for when `first` is empty: partitions of topics that the new node already has its share of.
     later: Vec<usize>,
 }

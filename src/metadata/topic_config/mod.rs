@@ -477,7 +477,7 @@ fn durability(value: &str) -> Durability {
     }
 }
 
-/// Returns the [`CLUSTER_WIDE`] settings that the config file sets and the cluster does not, with their values.
+/// Returns the names and values of [`CLUSTER_WIDE`] settings that are in the config file but not yet in the metadata.
 pub fn not_cluster_wide_yet<'a>(
     image: &'a Image,
     defaults: &'a TopicDefaults,

@@ -102,7 +102,7 @@ pub(super) struct Marks {
     pub committed: Option<LogId>,
     /// The last purged entry. It and all earlier entries are gone.
     pub purged: Option<LogId>,
-    /// Index of the first entry, or of the next one if the log is empty.
+    /// Index of the first entry, or the next index to append if the log is empty.
     pub first: u64,
     /// The last entry, or the last purged one if the log is empty.
     pub last: Option<LogId>,
@@ -122,7 +122,7 @@ pub(super) struct Db {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum In {
     Journal,
-    /// The database has the batch and all earlier ones.
+    /// This batch and all earlier batches are in the database.
     Database,
 }
 
@@ -251,7 +251,7 @@ fn found_new(database: &Database, disk: DiskId) -> Result<(), Failure> {
     Ok(txn.commit()?)
 }
 
-/// Reads the id of the disk that the log belongs to, and the number of the journal's current round.
+/// Reads the log's disk id and the journal's current round (its pass through the file).
 fn read_owner(database: &Database) -> Result<(DiskId, u64), Failure> {
     let marks = database.begin_read()?.open_table(MARKS)?;
     let disk = mark(&marks, "disk", DISK)?.ok_or_else(|| Failure::Damaged("it has no disk id".into()))?;
@@ -343,7 +343,7 @@ fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(What, u64, &'a [u8])> {
     Some((What::of(head[0])?, index, bytes))
 }
 
-/// Applies the changes to the tables, and stores `round` as the number of the journal's next round.
+/// Applies the changes to the tables, and stores `round` as the number of the next pass through the journal.
 fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), Failure> {
     let txn = begin_write(database)?;
     {

@@ -36,12 +36,12 @@ pub(super) struct Journal {
     len: usize,
     disk: DiskId,
     round: u64,
-    /// The next record's number within the round.
+    /// The next record's sequence number within the current pass through the file.
     number: u64,
     /// Offset of the next record in the file.
     at: usize,
     record: Block,
-    /// Changes in the records of this round, followed by the changes that are about to be written.
+    /// The changes journaled in the current pass through the file, followed by the pending changes.
     changes: Vec<u8>,
     /// Length of the prefix of `changes` that is already written to the journal, in bytes.
     recorded: usize,
@@ -55,7 +55,7 @@ fn mark_of(disk: DiskId) -> Mark {
     Framing { magic: *b"HWRM", owner: disk.0.to_le_bytes() }
 }
 
-/// Reads the mark: the `(round, number)` that follows the last record known to be durable.
+/// Reads the mark file, which holds the `(round, number)` after the last record known to be durable.
 fn read_mark(mark: &Backend, disk: DiskId) -> io::Result<Option<(u64, u64)>> {
     let mut bytes = [0; MARK_BYTES];
     if mark.len()? < MARK_BYTES as u64 {
@@ -77,8 +77,8 @@ pub(super) fn make(file: &impl StorageBackend, bytes: u64) -> io::Result<()> {
 }
 
 impl Journal {
-    /// Opens the journal at `round`, whose changes are not in the database yet.
-    /// [`Self::changes`] returns those changes.
+    /// Opens the journal and recovers the records of pass number `round`, which are not in the database yet.
+    /// [`Self::changes`] returns their changes.
     pub fn open(file: Backend, mark: Backend, disk: DiskId, round: u64) -> Result<Self, Failure> {
         let io = |error| Failure::Redb(redb::Error::Io(error));
         let len = usize::try_from(file.len().map_err(io)?).unwrap_or(0) / BLOCK * BLOCK;
@@ -117,19 +117,18 @@ impl Journal {
         self.round
     }
 
-    /// Returns the changes in the records of this round and the changes added since, in order.
+    /// Returns the changes that are not in the database yet, in order: journaled first, then pending.
     pub fn changes(&self) -> &[u8] {
         &self.changes
     }
 
-    /// Returns the buffer to which the next changes are added.
-    /// Changes that were added earlier but not written are dropped.
+    /// Starts a batch and returns the buffer for its changes. Discards any unwritten changes.
     pub fn begin(&mut self) -> &mut Vec<u8> {
         self.changes.truncate(self.recorded);
         &mut self.changes
     }
 
-    /// Whether the added changes still fit into the file in this round.
+    /// Whether the pending changes fit into the rest of the file.
     pub fn has_room(&self) -> bool {
         Records::taken(self.changes.len() - self.recorded) <= self.len - self.at
     }
@@ -153,7 +152,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes the mark, which says that all records so far are durable.
+    /// Notes in the mark file that all records so far are durable.
     fn put_mark(&self) {
         let mut bytes = [0; MARK_BYTES];
         mark_of(self.disk).seal(&mut bytes, self.round, self.number);
@@ -162,7 +161,7 @@ impl Journal {
         let _ = self.mark.write(0, &bytes);
     }
 
-    /// Begins the next round. The database must have stored the changes of the current one.
+    /// Restarts the journal at the beginning of its file. All journaled changes must already be in the database.
     pub fn begin_round(&mut self) {
         self.round += 1;
         (self.number, self.at, self.recorded) = (0, 0, 0);

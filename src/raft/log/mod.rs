@@ -96,7 +96,7 @@ impl OpenLog {
         self.db.read(range, READ_BYTES_MAX).expect("only its thread takes the database away")
     }
 
-    /// Starts the writer. `run` gives it to a thread, and returns a value whose drop waits for the writer to end.
+    /// Starts the writer. `run` spawns the writer's thread and returns a guard that joins the thread on drop.
     pub fn start(
         self,
         counters: Counters,
@@ -145,7 +145,7 @@ struct State {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
-    /// Index of the first entry, or of the next one if the log is empty. purged < first <= last + 1
+    /// Index of the first entry, or the next index to append if the log is empty. `purged < first <= last + 1`.
     first: u64,
     /// The last entry, or the last purged one if the log is empty. purged <= last
     last: Option<LogId>,
@@ -160,7 +160,7 @@ struct State {
 struct Kept {
     entry: LogEntry,
     bytes: usize,
-    /// Sequence number of the write that contains the entry. The entry is in the database once that write is.
+    /// Sequence number of the write that contains the entry; shows whether the entry has reached the database.
     write: u64,
 }
 
@@ -188,7 +188,7 @@ impl State {
         while self.tail_bytes > TAIL_BYTES_MAX && self.drop_first(|kept| kept.write <= written) {}
     }
 
-    /// Drops the first entry in memory if `is_one` returns true for it. Returns whether it did.
+    /// Evicts the oldest cached entry if it satisfies `is_one`. Returns whether an entry was evicted.
     fn drop_first(&mut self, is_one: impl Fn(&Kept) -> bool) -> bool {
         let Some(bytes) = self.tail.front().filter(|kept| is_one(kept)).map(|kept| kept.bytes) else {
             return false;

@@ -1,4 +1,4 @@
-//! Decides whether a founder with an empty folder founds its group, joins it, or is refused.
+//! Decides whether an initial member (a founder) with an empty folder bootstraps its group, joins it, or is refused.
 //!
 //! A founder that lost its disk has forgotten its votes, so it must not vote again under its id. Before it takes part
 //! in Raft, a founder with an empty folder therefore requests the member list from the other founders. It founds the

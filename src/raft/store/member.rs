@@ -37,7 +37,7 @@ use crate::store::folder::{Directory, Folder as _};
 const WAITING_MAX: usize = 65_536;
 /// How long a new member may take to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
-/// The cluster id of all stores. It keeps them apart from nodes that have the same secret.
+/// The cluster id of all Raft stores, which separates them from Highwater nodes that use the same secret.
 const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
 /// The content of the file `member`: the member's id and its last incarnation.
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
@@ -336,8 +336,8 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
     }
 }
 
-/// Sends a founder the member list. Reads Raft's state directly, because Raft's metrics briefly
-/// list no members after a start.
+/// Responds to a member list request during bootstrap. Reads Raft's state directly, because Raft's metrics briefly list
+/// no members after a start.
 async fn tell_members(raft: Raft, call: Incoming) {
     let members = raft.0.group.with_raft_state(|state| {
         let nodes = state.membership_state.effective().nodes();

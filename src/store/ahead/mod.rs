@@ -29,7 +29,7 @@ use super::record::{Framing, Record};
 type Records = Framing<0, 8>;
 const RECORDS: Records = Framing { magic: *b"1AWH", owner: [] };
 const HEAD: usize = Records::HEAD;
-/// Sentinel in a part's length field: the part sets the length of the file.
+/// Sentinel in the length field of a logged write, which marks it as a resize of the database file.
 const SET_LEN: u64 = u64::MAX;
 
 /// Returns the name of the write-ahead file for the database file `name`.
@@ -75,10 +75,10 @@ pub struct Ahead<B> {
 
 #[derive(Debug)]
 struct State {
-    /// The record that is being put together. It begins with room for the header.
+    /// The record being built. It begins with room for the header.
     record: Vec<u8>,
     round: u64,
-    /// The next record's number within the round.
+    /// The next record's sequence number within the current pass through the write-ahead file.
     number: u64,
     /// Offset of the next record in the write-ahead file.
     at: u64,
@@ -87,7 +87,7 @@ struct State {
 }
 
 impl State {
-    /// Completes the record that is being put together: pads it to whole blocks and fills in the header.
+    /// Pads the current record to whole blocks and fills in its header.
     fn seal(&mut self) {
         RECORDS.seal(&mut self.record, self.round, self.number);
         self.record.resize(self.record.len().next_multiple_of(BLOCK), 0);
@@ -110,7 +110,7 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 }
 
 impl<B: StorageBackend> Ahead<B> {
-    /// Opens the two files, and restores in the database's file everything that was flushed.
+    /// Opens both files and replays the write-ahead records into the database file.
     fn open(main: B, records: B, round_bytes: u64) -> io::Result<Self> {
         let round_bytes = round_bytes.next_multiple_of(BLOCK as u64);
         let mut bytes = vec![0; usize::try_from(records.len()?.min(round_bytes)).expect("a round fits")];
@@ -141,7 +141,7 @@ impl<B: StorageBackend> Ahead<B> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a new round of records. All earlier changes must be durable in the database's file.
+    /// Restarts the write-ahead file from its beginning. All earlier changes must be durable in the database file.
     fn begin_round(&self, state: &mut State) -> io::Result<()> {
         // The new number is higher than that of every round in the file, even of rounds that were cut off.
         state.round = state.round.wrapping_add(1);
@@ -176,7 +176,7 @@ impl<B: StorageBackend> Ahead<B> {
     }
 }
 
-/// Writes the records of one round to the database's file.
+/// Replays the last round (pass through the write-ahead file) into the database file.
 ///
 /// # Errors
 /// When a record is unreadable although it was flushed. An unreadable first record always means damage: that record is
