@@ -90,15 +90,18 @@ impl Fleet {
         began.elapsed()
     }
 
-    /// Waits until all nodes have the same revision, and checks that each has all these topics.
+    /// Waits until all nodes have the same revision, and each has all these topics.
     fn wait_for_agreement(&self, made: &[&str]) {
         wait_for("one revision on all nodes", || {
             let revisions: BTreeSet<Option<u64>> = (1..=3).map(|node| self.revision(node)).collect();
             (revisions.len() == 1 && !revisions.contains(&None)).then_some(())
         });
         for home in &self.homes {
-            let list = topics(home);
-            made.iter().for_each(|topic| assert!(list.contains(topic), "{topic} is not in: {list}"));
+            // Shards get a revision a moment after their control core.
+            wait_for("the topics on every node", || {
+                let list = topics(home);
+                made.iter().all(|topic| list.contains(topic)).then_some(())
+            });
         }
     }
 }
