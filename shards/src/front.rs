@@ -30,6 +30,16 @@ pub trait Front: Sized + 'static {
     /// Creates the session of a new connection from the client at `peer`.
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Self::Session;
 
+    /// Called right after [`Self::open`] if the client has shown a TLS certificate, which the driver has verified.
+    #[expect(unused_variables, reason = "named for those who implement it")]
+    fn on_certificate(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Self::Session,
+        certificate: &ClientCertificate,
+    ) {
+    }
+
     /// Handles one whole frame, without its length prefix. Every frame is
     /// answered once, in order, or the connection closes.
     fn on_frame(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frame: Bytes);
@@ -108,6 +118,13 @@ pub trait Front: Sized + 'static {
     fn stats(&self) -> FrontStats {
         FrontStats::default()
     }
+}
+
+/// The verified certificate of a TLS client. The driver closes the connection when the certificate stops being valid.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClientCertificate {
+    /// The subject's distinguished name in the form of RFC 4514, such as `CN=orders,O=Example`.
+    pub subject: String,
 }
 
 /// The context of one call to a session: the state that the session can read, and the actions that it requests.
