@@ -14,13 +14,21 @@ use super::yaml::{self, Node, Value};
 use super::{Config, LogFormat, Profile};
 
 /// Prefix of the environment variables that set keys. A variable with this prefix that names no key is an
-/// error. The exceptions are [`ENV_CONFIG`] and the variables with which Kubernetes describes a Service.
+/// error. The exceptions are [`ENV_CONFIG`], the variables of the other commands, such as `HIGHWATER_BOOTSTRAP`, and
+/// those with which Kubernetes describes a Service.
 pub const ENV_PREFIX: &str = "HIGHWATER_";
 /// Name of the environment variable with the path of the configuration file. A flag takes precedence over it.
 pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
 /// Name of the environment variable that sets `log.level`, as in other
 /// Rust programs. `HIGHWATER_LOG_LEVEL` takes precedence over it.
 pub const ENV_RUST_LOG: &str = "RUST_LOG";
+/// The flags of the commands that a context file or a variable may set. A node ignores these variables.
+pub const CONTEXT_KEYS: [&str; 9] =
+    ["bootstrap", "admin", "tls", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "mechanism"];
+/// Name of the variable that chooses the context file of the commands.
+pub const ENV_CONTEXT: &str = "HIGHWATER_CONTEXT";
+/// Name of the variable with the password with which the commands log in.
+pub const ENV_PASSWORD: &str = "HIGHWATER_PASSWORD";
 pub const PROBLEMS_MAX: usize = 50;
 
 /// The inputs that a configuration is made of.
@@ -211,6 +219,12 @@ pub fn log_format(sources: &Sources) -> LogFormat {
     config.log.format
 }
 
+/// Whether this variable stands for a flag of the command line instead of a key.
+fn is_for_commands(name: &str) -> bool {
+    [ENV_CONFIG, ENV_CONTEXT, ENV_PASSWORD].contains(&name)
+        || CONTEXT_KEYS.iter().any(|key| env_name(key) == name)
+}
+
 /// Whether Kubernetes set this variable to describe a Service. Kubernetes describes every Service to the containers of
 /// a namespace, so a Service named `highwater` sets `HIGHWATER_SERVICE_HOST`, `HIGHWATER_PORT=tcp://10.0.0.1:9092`,
 /// `HIGHWATER_PORT_9092_TCP_ADDR` and more. Docker's links set the same kinds of variables.
@@ -365,7 +379,7 @@ impl Reader {
 
     fn read_environment(&mut self, env: &[(String, String)]) {
         let rust_log = env.iter().find(|(name, value)| name == ENV_RUST_LOG && !value.trim().is_empty());
-        let own = env.iter().filter(|(name, _)| name.starts_with(ENV_PREFIX) && name != ENV_CONFIG);
+        let own = env.iter().filter(|(name, _)| name.starts_with(ENV_PREFIX) && !is_for_commands(name));
         let (services, own): (Vec<_>, Vec<_>) =
             own.partition(|(name, value)| describes_a_service(name, value));
         if let Some((first, _)) = services.first() {
@@ -575,10 +589,10 @@ mod tests {
     #[test]
     fn keys_and_their_variables_are_unique_and_stand_in_known_sections() {
         let mut names: Vec<String> = KEYS.iter().map(|key| env_name(key.path)).collect();
-        names.push(ENV_CONFIG.into());
+        names.retain(|name| !is_for_commands(name));
         names.sort_unstable();
         names.dedup();
-        assert_eq!(names.len(), KEYS.len() + 1);
+        assert_eq!(names.len(), KEYS.len());
         for key in KEYS {
             let section = key.path.rsplit_once('.').map_or("", |(section, _)| section);
             assert!(section.is_empty() || SECTIONS.iter().any(|(name, _)| *name == section), "{}", key.path);

@@ -20,7 +20,7 @@ mod render;
 mod secret;
 mod shape;
 mod text;
-mod yaml;
+pub(crate) mod yaml;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -33,6 +33,8 @@ use highwater_shards::mail::Durability;
 pub use cores::{CoreError, CoreId, CorePlan, Host};
 pub use forming::can_be_told;
 pub use host::{CoreClaims, memory_limit};
+#[cfg(feature = "cli")]
+pub(crate) use layers::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
 pub use layers::{
     ENV_CONFIG, ENV_PREFIX, Loaded, Origin, Problem, Problems, Setting, Sources, check, cores_settings, load,
     log_format,

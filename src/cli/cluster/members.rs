@@ -10,9 +10,8 @@ use serde::Deserialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::client::{Answer, Client};
-use super::{Admin, change, print, report, words};
-use crate::cli::topic::table::{Align, Table, printable};
+use crate::cli::admin::{Admin, Answer, Client, change, report, words};
+use crate::cli::output::{Align, Table, print, printable};
 use crate::cli::{AdminArgs, KeysCommand, MembersArgs, MembersCommand};
 use crate::config::Secret;
 use crate::error::{ExitStatus, Failure};
@@ -191,7 +190,8 @@ mod tests {
     }
 
     fn run(command: Option<KeysCommand>, json: bool) -> (String, Vec<String>) {
-        let admin = AdminArgs { admin: "127.0.0.1:9094".into(), json, timeout_s: 1 };
+        let admin =
+            AdminArgs { admin: "127.0.0.1:9094".into(), json, timeout_s: 1, access: Default::default() };
         let args = MembersArgs { admin, command: command.map(MembersCommand::Keys) };
         let answer = json!({
             "members": [
@@ -208,7 +208,7 @@ mod tests {
     }
 
     fn admin() -> AdminArgs {
-        AdminArgs { admin: "127.0.0.1:9094".into(), json: false, timeout_s: 1 }
+        AdminArgs { admin: "127.0.0.1:9094".into(), json: false, timeout_s: 1, access: Default::default() }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //!
 //! The commands run on the main thread of a process without shards.
 
-mod client;
+pub(super) mod args;
 mod dev;
 mod members;
 mod status;
@@ -15,21 +15,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::cli::admin::{Admin, Answer, Client, LOOK_AGAIN, change, report, words};
+use crate::cli::output::print;
 use crate::cli::{AdminArgs, ClusterCommand, RemoveArgs};
 use crate::error::{ExitStatus, Failure};
-use client::{Answer, Client};
 use status::Status;
-
-/// Delay before retrying a change or polling its progress.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
-
-/// The requests that the commands send to a node. Tests replace the node with a scripted one.
-trait Admin {
-    fn get(&mut self, path: &str) -> Result<Answer, Failure>;
-    fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure>;
-    /// Waits for `time`. Returns false if the command's timeout is over.
-    fn pause(&mut self, time: Duration) -> bool;
-}
 
 impl ClusterCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
@@ -82,20 +72,6 @@ fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
     Ok((body, status))
 }
 
-/// Retries a change until the node applies it, rejects it permanently, or the timeout expires.
-fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Failure> {
-    loop {
-        let answer = node.post(path, body)?;
-        if answer.status == 200 {
-            return Ok(answer.body["done"].as_str().unwrap_or("done").to_owned());
-        }
-        let try_again = answer.body["try_again"].as_bool().unwrap_or(false);
-        if !try_again || !node.pause(LOOK_AGAIN) {
-            return Err(Failure::new(ExitStatus::Refused, words(answer.status, &answer.body)));
-        }
-    }
-}
-
 /// Repeats the removal request until the node is gone. A removal takes several steps, and a new leader
 /// does not know of earlier requests.
 fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
@@ -123,30 +99,5 @@ fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Resul
             }
             Err(failure) => return Err(failure),
         };
-    }
-}
-
-fn words(status: u16, body: &Value) -> String {
-    let said = body["error"].as_str().or(body.as_str()).map(str::trim).filter(|said| !said.is_empty());
-    match said {
-        Some(said) => crate::cli::topic::table::printable(said),
-        None => format!("the node answered with status {status}"),
-    }
-}
-
-fn report(out: &mut dyn Write, args: &AdminArgs, done: &str) -> Result<(), Failure> {
-    match args.json {
-        true => print(out, &format!("{:#}\n", json!({ "done": done }))),
-        false => print(out, &format!("{}\n", crate::cli::topic::table::printable(done))),
-    }
-}
-
-/// Prints to standard output. A closed pipe, as after `| head`, is not a failure.
-fn print(out: &mut dyn Write, text: &str) -> Result<(), Failure> {
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => {
-            Err(Failure::new(ExitStatus::Environment, format!("standard output cannot be written: {e}")))
-        }
-        _ => Ok(()),
     }
 }

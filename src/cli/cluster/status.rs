@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
-use crate::cli::topic::table::{Align, Table, printable};
+use crate::cli::output::{Align, Table, printable};
 
 /// A member is shown as silent after this many ms without a response to the leader.
 const SILENT_MS: u64 = 3_000;

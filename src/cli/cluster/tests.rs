@@ -44,7 +44,7 @@ impl Admin for Script {
 }
 
 fn admin(json: bool) -> AdminArgs {
-    AdminArgs { admin: "127.0.0.1:9094".into(), json, timeout_s: 1 }
+    AdminArgs { admin: "127.0.0.1:9094".into(), json, timeout_s: 1, access: Default::default() }
 }
 
 fn run(command: &ClusterCommand, node: &mut Script) -> Result<String, Failure> {

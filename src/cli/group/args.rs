@@ -2,7 +2,9 @@
 
 use clap::{Args, Subcommand};
 
-use crate::cli::{NodeArgs, Target, target};
+use crate::cli::NodeArgs;
+pub use crate::cli::values::Position;
+use crate::cli::values::{Target, position, target};
 
 /// The examples and notes at the end of `highwater group --help`.
 pub const HELP: &str = "\
@@ -58,30 +60,4 @@ pub struct ResetArgs {
     /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,
-}
-
-/// A position in a partition's log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Position {
-    /// The log start offset.
-    Earliest,
-    /// The high watermark.
-    Latest,
-    /// An absolute offset, which is not negative.
-    Offset(i64),
-    /// The first record with this timestamp or a later one, in ms since the epoch.
-    Time(i64),
-}
-
-fn position(text: &str) -> Result<Position, String> {
-    let number = |text: &str| text.parse().ok().filter(|number: &i64| *number >= 0);
-    let position = match text.strip_prefix('@') {
-        Some(time) => number(time).map(Position::Time),
-        None if text == "earliest" => Some(Position::Earliest),
-        None if text == "latest" => Some(Position::Latest),
-        None => number(text).map(Position::Offset),
-    };
-    position.ok_or_else(|| {
-        "expected `earliest`, `latest`, an offset from 0 on, or @ and a time in ms since 1970".into()
-    })
 }

@@ -9,18 +9,15 @@ pub mod args;
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use self::args::{GroupArgs, GroupCommand, Position, ResetArgs};
 use crate::cli::NodeArgs;
-use crate::cli::topic::table::{Align, Table, printable};
-use crate::cli::topic::{
-    Leader, Outcome, leaders, metadata, name_of, offsets, offsets_at, pretty, print, words_of,
-};
-use crate::client::Client;
+use crate::cli::connect::Connection;
+use crate::cli::output::{Align, Outcome, Table, pretty, print, printable, words_of};
+use crate::cli::topic::{Leader, leaders, metadata, name_of, offsets, offsets_at};
 use crate::error::{ExitStatus, Failure};
 use crate::groups::subscription::Assignment;
 use crate::kafka::messages::consumer_describe::{self, ConsumerGroupDescribeRequest};
@@ -53,17 +50,13 @@ impl GroupCommand {
     }
 }
 
-fn connect(node: &NodeArgs) -> Result<Client<TcpStream>, Failure> {
-    Client::connect(&node.bootstrap, node.timeout())
-}
-
 fn refused(group: &str, code: i16) -> Failure {
     Failure::new(ExitStatus::Refused, format!("{}: {}", printable(group), words_of(code)))
 }
 
 /// Connects to a group's coordinator, with retries: the coordinator is briefly unavailable when groups are first used,
 /// or after a node goes down.
-fn coordinator(node: &NodeArgs, group: &str) -> Result<Client<TcpStream>, Failure> {
+fn coordinator(node: &NodeArgs, group: &str) -> Result<Connection, Failure> {
     let until = Instant::now() + node.timeout();
     loop {
         match find_coordinator(node, group)? {
@@ -77,10 +70,10 @@ fn coordinator(node: &NodeArgs, group: &str) -> Result<Client<TcpStream>, Failur
 }
 
 /// Tries once to connect to the coordinator. The inner error is the Kafka error code if no coordinator is ready.
-fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Client<TcpStream>, i16>, Failure> {
+fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Connection, i16>, Failure> {
     let request = FindCoordinatorRequest { key: group.to_owned(), ..FindCoordinatorRequest::default() };
     let request = FindCoordinatorRequest { coordinator_keys: vec![group.to_owned()], ..request };
-    let answer = connect(node)?.call(1, &request)?;
+    let answer = node.connect()?.call(1, &request)?;
     let found = answer.coordinators.first();
     let (code, id, host, port) = match found {
         Some(found) => (found.error_code, found.node_id, &found.host, found.port),
@@ -90,7 +83,7 @@ fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Client<TcpStr
         return Ok(Err(code));
     }
     let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
-    let mut client = Leader { id, address: format!("{host}:{port}") }.connect(node.timeout())?;
+    let mut client = Leader { id, address: format!("{host}:{port}") }.connect(node)?;
     let request =
         DescribeGroupsRequest { groups: vec![group.to_owned()], ..DescribeGroupsRequest::default() };
     let answer = client.call(1, &request)?;
@@ -99,10 +92,10 @@ fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Client<TcpStr
 }
 
 fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let cluster = metadata(&mut connect(node)?, Some(&[]))?;
+    let cluster = metadata(&mut node.connect()?, Some(&[]))?;
     let mut groups: Vec<ListedGroup> = Vec::new();
     for broker in leaders(&cluster) {
-        let answer = broker.connect(node.timeout())?.call(4, &ListGroupsRequest::default())?;
+        let answer = broker.connect(node)?.call(4, &ListGroupsRequest::default())?;
         if answer.error_code != 0 {
             return Err(refused(&format!("node {}", broker.id), answer.error_code));
         }
@@ -147,7 +140,7 @@ impl Progress {
 }
 
 /// Returns all committed offsets of the group, by partition.
-fn committed(client: &mut Client<TcpStream>, group: &str) -> Result<BTreeMap<Partition, i64>, Failure> {
+fn committed(client: &mut Connection, group: &str) -> Result<BTreeMap<Partition, i64>, Failure> {
     // Up to version 7 a request is about one group, and all of its offsets are asked for by naming no topics.
     let request =
         OffsetFetchRequest { group_id: group.to_owned(), topics: None, ..OffsetFetchRequest::default() };
@@ -204,7 +197,7 @@ impl From<consumer_describe::Member> for Owner {
 }
 
 /// Describes a group with the classic protocol's API, falling back to the consumer protocol's API.
-fn find(client: &mut Client<TcpStream>, name: &str) -> Result<Description, Failure> {
+fn find(client: &mut Connection, name: &str) -> Result<Description, Failure> {
     let request = DescribeGroupsRequest { groups: vec![name.to_owned()], ..DescribeGroupsRequest::default() };
     let classic = client.call(1, &request)?.groups.into_iter().next().unwrap_or_default();
     if classic.error_code == 0 && classic.group_state != "Dead" {
@@ -262,7 +255,7 @@ fn describe_one(
         }
     }
     let topics: Vec<String> = all.keys().map(|(topic, _)| topic.clone()).collect();
-    let known = metadata(&mut connect(node)?, Some(&topics))?;
+    let known = metadata(&mut node.connect()?, Some(&topics))?;
     for (partition, (_, end)) in offsets(&known, &mut ask(node)) {
         if let Some(progress) = all.get_mut(&partition) {
             progress.end = end;
@@ -278,8 +271,7 @@ fn ask(
     &Leader,
     &ListOffsetsRequest,
 ) -> Result<crate::kafka::messages::offsets::ListOffsetsResponse, Failure> {
-    let timeout = node.timeout();
-    move |leader, request| leader.connect(timeout)?.call(1, request)
+    move |leader, request| leader.connect(node)?.call(1, request)
 }
 
 fn text_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> String {
@@ -367,7 +359,7 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
         let words = format!("{} has no offsets: name the topics with --topic", printable(&args.group));
         return Err(Failure::new(ExitStatus::Refused, words));
     }
-    let known = metadata(&mut connect(&args.node)?, Some(&names))?;
+    let known = metadata(&mut args.node.connect()?, Some(&names))?;
     let wanted = wanted(args, &known, &before)?;
     let after = positions(args, &known, &wanted)?;
     if args.execute {
@@ -461,11 +453,7 @@ fn positions(
     Ok(all)
 }
 
-fn commit(
-    client: &mut Client<TcpStream>,
-    group: &str,
-    offsets: &BTreeMap<Partition, i64>,
-) -> Result<(), Failure> {
+fn commit(client: &mut Connection, group: &str, offsets: &BTreeMap<Partition, i64>) -> Result<(), Failure> {
     let mut topics: Vec<OffsetCommitRequestTopic> = Vec::new();
     for ((name, partition_index), offset) in offsets {
         if topics.last().is_none_or(|last| last.name != *name) {

@@ -5,6 +5,7 @@
 //! checkpoint file. A file's kind is detected from its magic bytes, or from its name if the magic is unknown.
 
 mod adopted;
+pub(super) mod args;
 mod checkpoint;
 mod file;
 mod index;

@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 
 use serde_json::json;
 
-use super::table::printable;
-use super::{AskOffsets, Leader, Outcome, leaders, metadata, name_of, offsets, words_of};
+use super::{AskOffsets, Leader, leaders, metadata, name_of, offsets};
+use crate::cli::output::{Outcome, printable, words_of};
 use crate::cli::{Before, DeleteRecordsArgs};
 use crate::client::Client;
 use crate::error::Failure;

@@ -3,22 +3,22 @@
 //! The commands run on the main thread of a process without shards, and work with any node that speaks the protocol.
 //! Every topic of a command is tried. The topics that succeeded are printed before the command fails for the others.
 
+pub(super) mod args;
 mod delete_records;
-pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::time::Duration;
 
 use highwater_shards::ids::TopicId;
 use serde_json::{Value, json};
 
+use crate::cli::connect::Connection;
+use crate::cli::output::{Align, Outcome, Table, pretty, print, printable};
 use crate::cli::{CreateArgs, DeleteArgs, DescribeArgs, NodeArgs, TopicCommand};
 use crate::client::Client;
-use crate::error::{ExitStatus, Failure};
+use crate::error::Failure;
 use crate::kafka::messages::admin::{
     CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteTopicState, DeleteTopicsRequest,
 };
@@ -29,7 +29,6 @@ use crate::kafka::messages::metadata::{
 use crate::kafka::messages::offsets::{
     DeleteRecordsRequest, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic,
 };
-use table::{Align, Table, printable};
 
 const TOPIC_EXISTS: i16 = 36;
 const UNKNOWN_TOPIC: i16 = 3;
@@ -45,9 +44,9 @@ impl TopicCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let node = self.node();
-        let mut client = Client::connect(&node.bootstrap, node.timeout())?;
+        let mut client = node.connect()?;
         let mut offsets_of = |leader: &Leader, request: &ListOffsetsRequest| {
-            let mut client = leader.connect(node.timeout())?;
+            let mut client = leader.connect(node)?;
             client.call(1, request)
         };
         match self {
@@ -57,23 +56,12 @@ impl TopicCommand {
             Self::Delete(args) => delete(&mut client, args, out),
             Self::DeleteRecords(args) => {
                 let mut ask = |leader: &Leader, request: &DeleteRecordsRequest| {
-                    let mut client = leader.connect(node.timeout())?;
+                    let mut client = leader.connect(node)?;
                     client.call(0, request)
                 };
                 delete_records::delete_records(&mut client, args, &mut ask, &mut offsets_of, out)
             }
         }
-    }
-}
-
-impl NodeArgs {
-    /// Returns how long to wait for the node at each step (`--timeout`).
-    pub fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout_s.into())
-    }
-
-    fn timeout_ms(&self) -> i32 {
-        i32::try_from(self.timeout().as_millis()).unwrap_or(i32::MAX)
     }
 }
 
@@ -209,8 +197,8 @@ pub(crate) struct Leader {
 
 impl Leader {
     /// Connects to this node.
-    pub fn connect(&self, timeout: Duration) -> Result<Client<TcpStream>, Failure> {
-        Client::connect_one(&self.address, timeout).map_err(|failure| {
+    pub(in crate::cli) fn connect(&self, node: &NodeArgs) -> Result<Connection, Failure> {
+        node.connect_to(&self.address).map_err(|failure| {
             let why = format!(
                 "{}; node {}, the leader of the partition, advertises this address \
                  (`cluster.client_addr_advertised`)",
@@ -425,85 +413,5 @@ fn counted(count: i32, noun: &str, before: &str) -> String {
         1 => format!("{before}1 {noun}"),
         _ if count < 0 => String::new(),
         _ => format!("{before}{count} {noun}s"),
-    }
-}
-
-/// The results of a command, topic by topic.
-pub(in crate::cli) struct Outcome {
-    json: bool,
-    lines: Vec<String>,
-    values: Vec<Value>,
-    pub failures: Vec<String>,
-}
-
-impl Outcome {
-    pub fn new(json: bool) -> Self {
-        Self { json, lines: Vec::new(), values: Vec::new(), failures: Vec::new() }
-    }
-
-    pub fn done(&mut self, line: String, value: Value) {
-        self.lines.push(line);
-        self.values.push(value);
-    }
-
-    pub fn failed(&mut self, name: &str, code: i16, message: Option<&str>) {
-        let why = match message.filter(|message| !message.is_empty()) {
-            Some(message) => printable(message),
-            None => words_of(code),
-        };
-        self.failures.push(format!("{name}: {why}"));
-    }
-
-    /// Prints the topics that succeeded, then returns the failures of the others as one error.
-    pub fn finish(mut self, asked: &[String], answered: usize, out: &mut dyn Write) -> Result<(), Failure> {
-        if self.json {
-            print(out, &pretty(&self.values.into()))?;
-        } else if !self.lines.is_empty() {
-            print(out, &(self.lines.join("\n") + "\n"))?;
-        }
-        if answered < asked.len() {
-            self.failures.push(format!("the node answered for {answered} of {} topics", asked.len()));
-        }
-        match self.failures.as_slice() {
-            [] => Ok(()),
-            failures => Err(Failure::new(ExitStatus::Refused, failures.join("\n"))),
-        }
-    }
-}
-
-/// Returns what an error code of the protocol means, for nodes that send no message with the code.
-pub(in crate::cli) fn words_of(code: i16) -> String {
-    let words = match code {
-        3 => "there is no such topic; `highwater topic list` shows all",
-        5 => "no leader is known at the moment; try again",
-        6 => "the node is no longer the leader of the partition; try again",
-        14..=16 => "the group has no coordinator at the moment; try again",
-        68 => "the group still has members: stop them first",
-        69 => "there is no such group; `highwater group list` shows all",
-        7 => "the node did not finish in time; look at it with `highwater topic list` before trying again",
-        17 => "not a topic name: letters, digits, `.`, `_` and `-`, at most 249",
-        29 => "not allowed for this client",
-        36 => "the topic exists already",
-        37 => "the node does not accept this number of partitions",
-        38 => "the replication factor is invalid, or larger than the number of nodes",
-        40 => "a setting in --config is unknown or out of bounds",
-        41 => "the node is not the controller; try again",
-        44 => "a policy of the node forbids it",
-        _ => return format!("the node answered with error {code}"),
-    };
-    words.into()
-}
-
-pub(in crate::cli) fn pretty(value: &Value) -> String {
-    format!("{value:#}\n")
-}
-
-/// Prints to standard output. A closed pipe, as after `| head`, is not a failure.
-pub(in crate::cli) fn print(out: &mut dyn Write, text: &str) -> Result<(), Failure> {
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => {
-            Err(Failure::new(ExitStatus::Environment, format!("standard output cannot be written: {e}")))
-        }
-        _ => Ok(()),
     }
 }

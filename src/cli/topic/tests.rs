@@ -3,12 +3,14 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::delete_records::delete_records;
 use super::*;
 use crate::cli::{Before, DeleteRecordsArgs, Target};
+use crate::error::ExitStatus;
 use crate::kafka::api::{ApiKey, Call, Head, response_frame};
 use crate::kafka::messages::admin::{
     CreatableTopicResult, CreateTopicsResponse, DeletableTopicResult, DeleteTopicsResponse,
@@ -100,7 +102,7 @@ fn request<C: Call>(sent: &[u8]) -> C {
 }
 
 fn node_args(json: bool) -> NodeArgs {
-    NodeArgs { bootstrap: "test:1".into(), json, timeout_s: 30 }
+    NodeArgs { bootstrap: "test:1".into(), json, timeout_s: 30, access: Default::default() }
 }
 
 fn names(names: &[&str]) -> Vec<String> {
@@ -352,7 +354,7 @@ fn a_closed_port_and_a_bad_address_say_what_to_do() {
         )
     );
     let leader = Leader { id: 7, address: address.clone() };
-    let failure = leader.connect(Duration::from_secs(5)).unwrap_err();
+    let failure = leader.connect(&node_args(false)).err().unwrap();
     assert!(
         failure
             .message

@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock and waits")]
 
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,11 +10,12 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 
-use super::Admin;
+use super::AdminArgs;
+use super::output::{print, printable};
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
 
@@ -24,6 +26,46 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 pub(super) struct Answer {
     pub status: u16,
     pub body: Value,
+}
+
+/// Delay before retrying a change or polling its progress.
+pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(300);
+
+/// The requests that the commands send to a node. Tests replace the node with a scripted one.
+pub(super) trait Admin {
+    fn get(&mut self, path: &str) -> Result<Answer, Failure>;
+    fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure>;
+    /// Waits for `time`. Returns false if the command's timeout is over.
+    fn pause(&mut self, time: Duration) -> bool;
+}
+
+/// Retries a change until the node applies it, rejects it permanently, or the timeout expires.
+pub(super) fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Failure> {
+    loop {
+        let answer = node.post(path, body)?;
+        if answer.status == 200 {
+            return Ok(answer.body["done"].as_str().unwrap_or("done").to_owned());
+        }
+        let try_again = answer.body["try_again"].as_bool().unwrap_or(false);
+        if !try_again || !node.pause(LOOK_AGAIN) {
+            return Err(Failure::new(ExitStatus::Refused, words(answer.status, &answer.body)));
+        }
+    }
+}
+
+pub(super) fn words(status: u16, body: &Value) -> String {
+    let said = body["error"].as_str().or(body.as_str()).map(str::trim).filter(|said| !said.is_empty());
+    match said {
+        Some(said) => printable(said),
+        None => format!("the node answered with status {status}"),
+    }
+}
+
+pub(super) fn report(out: &mut dyn Write, args: &AdminArgs, done: &str) -> Result<(), Failure> {
+    match args.json {
+        true => print(out, &format!("{:#}\n", json!({ "done": done }))),
+        false => print(out, &format!("{}\n", printable(done))),
+    }
 }
 
 pub(super) struct Client {

@@ -1,0 +1,199 @@
+//! The arguments of `highwater cluster`, `highwater members` and `highwater dev`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+use crate::cli::AdminArgs;
+use crate::cli::values::{host_port, key_and_value};
+
+/// The subcommands of `highwater cluster`.
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    /// Show the nodes, which of them vote and which one leads
+    Status(AdminArgs),
+    /// Let a node without a cluster join the cluster of another node
+    Join(JoinArgs),
+    /// Remove a node from the cluster, and wait until it is removed
+    Remove(RemoveArgs),
+    /// Let a dead node that lost its disk come back under its id, with an empty data directory
+    Replace(ReplaceArgs),
+    /// Make another node the leader of the metadata
+    TransferLeader(TransferArgs),
+}
+
+impl ClusterCommand {
+    /// Returns the options that all `cluster` subcommands share: admin address, output format and timeout.
+    pub fn admin(&self) -> &AdminArgs {
+        match self {
+            Self::Status(admin) => admin,
+            Self::Join(args) => &args.admin,
+            Self::Remove(args) => &args.admin,
+            Self::Replace(args) => &args.admin,
+            Self::TransferLeader(args) => &args.admin,
+        }
+    }
+}
+
+/// The arguments of `highwater cluster join`.
+#[derive(Debug, Args)]
+pub struct JoinArgs {
+    /// Address at which a node of the cluster listens for other nodes, its `cluster.cluster_addr`
+    #[arg(value_name = "HOST:PORT", value_parser = host_port)]
+    pub through: String,
+    /// The node's admin address, the output format and the timeout.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// The arguments of `highwater cluster remove`.
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    /// The id of the node
+    #[arg(value_name = "NODE")]
+    pub node: u32,
+    /// Remove a dead node although it holds replicas: they are dropped wherever others remain
+    #[arg(long)]
+    pub force: bool,
+    /// The node's admin address, the output format and the timeout.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// The arguments of `highwater cluster replace`.
+#[derive(Debug, Args)]
+pub struct ReplaceArgs {
+    /// The id of the node
+    #[arg(value_name = "NODE")]
+    pub node: u32,
+    /// The node's admin address, the output format and the timeout.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// The arguments of `highwater cluster transfer-leader`.
+#[derive(Debug, Args)]
+pub struct TransferArgs {
+    /// The node that shall lead [default: the voter that is least behind]
+    #[arg(long, value_name = "NODE")]
+    pub to: Option<u32>,
+    /// The node's admin address, the output format and the timeout.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// The arguments of `highwater members`.
+#[derive(Debug, Args)]
+pub struct MembersArgs {
+    /// The node's admin address, the output format and the timeout.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+    /// The subcommand; without one, the members are listed.
+    #[command(subcommand)]
+    pub command: Option<MembersCommand>,
+}
+
+/// The subcommands of `highwater members`.
+#[derive(Debug, Subcommand)]
+pub enum MembersCommand {
+    /// Show or change the gossip keys of this one node
+    #[command(subcommand)]
+    Keys(KeysCommand),
+}
+
+/// The subcommands of `highwater members keys`.
+#[derive(Debug, Subcommand)]
+pub enum KeysCommand {
+    /// Show the keys, which of them is in use, and how many datagrams arrived under each
+    List(AdminArgs),
+    /// Accept datagrams under another key as well
+    Install(InstallArgs),
+    /// Send datagrams under an installed key
+    Use(KeyArgs),
+    /// Refuse datagrams under a key that is not in use
+    Remove(KeyArgs),
+}
+
+/// The arguments of `highwater members keys install`.
+#[derive(Debug, Args)]
+pub struct InstallArgs {
+    /// A file that holds the secret and nothing else, 16 bytes or more
+    #[arg(value_name = "SECRET_FILE")]
+    pub secret_file: PathBuf,
+    /// The node's admin address, the output format and the timeout.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// The arguments of `highwater members keys use` and `highwater members keys remove`.
+#[derive(Debug, Args)]
+pub struct KeyArgs {
+    /// The number of the key, as `list` shows it
+    #[arg(value_name = "KEY")]
+    pub key: u8,
+    /// The node's admin address, the output format and the timeout.
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+/// The subcommands of `highwater dev`.
+#[derive(Debug, Subcommand)]
+pub enum DevCommand {
+    /// Run a cluster of small nodes on this machine until Ctrl-C
+    #[command(after_help = DEV_HELP)]
+    Cluster(DevClusterArgs),
+}
+
+/// The arguments of `highwater dev cluster`.
+#[derive(Debug, Args)]
+pub struct DevClusterArgs {
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
+    pub nodes: u16,
+    /// Folder for the data of the nodes and the secret that they share
+    #[arg(long, value_name = "DIR", default_value = "./highwater-dev")]
+    pub data_dir: PathBuf,
+    /// Port of node 1 for Kafka clients; the next two are for other
+    /// nodes and for metrics, and each further node uses ports 10 higher
+    #[arg(long, value_name = "PORT", default_value_t = 9092, value_parser = clap::value_parser!(u16).range(1024..=65_000))]
+    pub port: u16,
+    /// Set any key on all nodes, such as log.level=warn; may be repeated
+    #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
+    pub set: Vec<(String, String)>,
+}
+
+pub(in crate::cli) const CLUSTER_HELP: &str = "\
+Examples:
+  highwater cluster status
+  highwater cluster status --admin 10.0.0.2:9094 --json
+  highwater cluster remove 3
+  highwater cluster remove 3 --force
+  highwater cluster replace 3
+  highwater cluster transfer-leader --to 2
+
+A new node needs no command: with the `cluster.seeds` of the others it joins by itself. The id of a node that was removed is
+never taken again. A node that lost its disk is not removed but replaced: it comes back under its id with an empty data
+directory, and gets its replicas anew.
+";
+
+pub(in crate::cli) const MEMBERS_HELP: &str = "\
+Examples:
+  highwater members
+  highwater members --admin 10.0.0.2:9094 --json
+  highwater members keys list
+  highwater members keys install ./new-secret
+
+A key is changed on one node at a time, from its own host. To change it for a cluster without a gap, run each step on every
+node before the next one: `install` the new secret, `use` its key, and `remove` the old key once `list` shows that nothing
+arrives under it. A node keeps its keys in its data directory. One with an empty directory starts with the key of the
+cluster's secret: `install` and `use` the key of the others there too.
+";
+
+const DEV_HELP: &str = "\
+Examples:
+  highwater dev cluster
+  highwater dev cluster --nodes 5 --data-dir /tmp/hw --set log.level=warn
+
+Topics get three replicas, so records stay available while one node is away: `kill` or `kill -9` one of the processes and
+watch the others take over. It starts again after 10 s. A node that fails by itself ends them all with its exit status.
+";

@@ -1,0 +1,38 @@
+//! The arguments of `highwater log`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+/// The subcommands of `highwater log`.
+#[derive(Debug, Subcommand)]
+pub enum LogCommand {
+    /// Print what journal, segment, index and checkpoint files hold, and verify every bit of it
+    #[command(after_help = INSPECT_HELP)]
+    Inspect(InspectArgs),
+}
+
+/// The arguments of `highwater log inspect`.
+#[derive(Debug, Args)]
+pub struct InspectArgs {
+    /// A file of the log, or a folder: a data directory, or the folder of a journal or a partition
+    #[arg(value_name = "PATH")]
+    pub path: PathBuf,
+    /// Also list every batch, the entries of an index, and the logs of a checkpoint
+    #[arg(long)]
+    pub batches: bool,
+    /// Print JSON instead of text, one object per line
+    #[arg(long)]
+    pub json: bool,
+}
+
+const INSPECT_HELP: &str = "\
+Examples:
+  highwater log inspect ./highwater-data
+  highwater log inspect ./highwater-data/journal-0 --batches
+  highwater log inspect ./highwater-data/partitions/<topic id>-0/00000000000000000000-000000.log --json
+
+It only reads, takes no lock, and may run beside a node. A running node writes on and deletes while this reads: then the
+tail of a file may look torn, and a file may be gone. What is not right is printed with file, position and reason:
+`damaged` ends with exit status 6; `torn` is what a crash may leave behind what was promised, and is cut off at start.
+";

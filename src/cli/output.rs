@@ -1,0 +1,160 @@
+//! What the commands print: tables, JSON and the meaning of error codes.
+
+use std::io::Write;
+
+use serde_json::Value;
+
+use crate::error::{ExitStatus, Failure};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Align {
+    Left,
+    Right,
+}
+
+/// A table with headings, in which each column is as wide as its widest cell.
+#[derive(Debug)]
+pub struct Table {
+    aligns: Vec<Align>,
+    rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    pub fn new(columns: &[(&str, Align)]) -> Self {
+        Self {
+            aligns: columns.iter().map(|(_, align)| *align).collect(),
+            rows: vec![columns.iter().map(|(heading, _)| (*heading).to_owned()).collect()],
+        }
+    }
+
+    pub fn row<const N: usize>(&mut self, cells: [String; N]) {
+        assert_eq!(N, self.aligns.len(), "a row has a cell for each column");
+        self.rows.push(cells.into());
+    }
+
+    /// Returns all rows as lines that begin with `indent`. There are
+    /// two spaces between columns, and none at the end of a line.
+    pub fn render(&self, indent: &str) -> String {
+        let width =
+            |column: usize| self.rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+        let widths: Vec<usize> = (0..self.aligns.len()).map(width).collect();
+        let mut out = String::new();
+        for row in &self.rows {
+            let mut line = String::new();
+            for ((cell, width), align) in row.iter().zip(&widths).zip(&self.aligns) {
+                let cell = match align {
+                    Align::Left => format!("{cell:<width$}  "),
+                    Align::Right => format!("{cell:>width$}  "),
+                };
+                line.push_str(&cell);
+            }
+            out.push_str(indent);
+            out.push_str(line.trim_end());
+            out.push('\n');
+        }
+        out
+    }
+}
+
+/// Returns `text` with its control characters replaced, so that the terminal does not interpret them.
+pub fn printable(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
+}
+
+/// The results of a command, topic by topic.
+pub struct Outcome {
+    json: bool,
+    lines: Vec<String>,
+    values: Vec<Value>,
+    pub failures: Vec<String>,
+}
+
+impl Outcome {
+    pub fn new(json: bool) -> Self {
+        Self { json, lines: Vec::new(), values: Vec::new(), failures: Vec::new() }
+    }
+
+    pub fn done(&mut self, line: String, value: Value) {
+        self.lines.push(line);
+        self.values.push(value);
+    }
+
+    pub fn failed(&mut self, name: &str, code: i16, message: Option<&str>) {
+        let why = match message.filter(|message| !message.is_empty()) {
+            Some(message) => printable(message),
+            None => words_of(code),
+        };
+        self.failures.push(format!("{name}: {why}"));
+    }
+
+    /// Prints the topics that succeeded, then returns the failures of the others as one error.
+    pub fn finish(mut self, asked: &[String], answered: usize, out: &mut dyn Write) -> Result<(), Failure> {
+        if self.json {
+            print(out, &pretty(&self.values.into()))?;
+        } else if !self.lines.is_empty() {
+            print(out, &(self.lines.join("\n") + "\n"))?;
+        }
+        if answered < asked.len() {
+            self.failures.push(format!("the node answered for {answered} of {} topics", asked.len()));
+        }
+        match self.failures.as_slice() {
+            [] => Ok(()),
+            failures => Err(Failure::new(ExitStatus::Refused, failures.join("\n"))),
+        }
+    }
+}
+
+/// Returns what an error code of the protocol means, for nodes that send no message with the code.
+pub fn words_of(code: i16) -> String {
+    let words = match code {
+        3 => "there is no such topic; `highwater topic list` shows all",
+        5 => "no leader is known at the moment; try again",
+        6 => "the node is no longer the leader of the partition; try again",
+        14..=16 => "the group has no coordinator at the moment; try again",
+        68 => "the group still has members: stop them first",
+        69 => "there is no such group; `highwater group list` shows all",
+        7 => "the node did not finish in time; look at it with `highwater topic list` before trying again",
+        17 => "not a topic name: letters, digits, `.`, `_` and `-`, at most 249",
+        29 => "not allowed for this client",
+        36 => "the topic exists already",
+        37 => "the node does not accept this number of partitions",
+        38 => "the replication factor is invalid, or larger than the number of nodes",
+        40 => "a setting in --config is unknown or out of bounds",
+        41 => "the node is not the controller; try again",
+        44 => "a policy of the node forbids it",
+        _ => return format!("the node answered with error {code}"),
+    };
+    words.into()
+}
+
+pub fn pretty(value: &Value) -> String {
+    format!("{value:#}\n")
+}
+
+/// Prints to standard output. A closed pipe, as after `| head`, is not a failure.
+pub fn print(out: &mut dyn Write, text: &str) -> Result<(), Failure> {
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => {
+            Err(Failure::new(ExitStatus::Environment, format!("standard output cannot be written: {e}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn columns_are_as_wide_as_their_widest_cell() {
+        let mut table = Table::new(&[("NAME", Align::Left), ("N", Align::Right), ("END", Align::Left)]);
+        table.row(["a".into(), "100".into(), "x".into()]);
+        table.row(["longer".into(), "7".into(), String::new()]);
+        assert_eq!(table.render(" "), " NAME      N  END\n a       100  x\n longer    7\n");
+    }
+
+    #[test]
+    fn escape_sequences_do_not_reach_the_terminal() {
+        assert_eq!(printable("a\u{1b}[2Jb\n"), "a?[2Jb?");
+    }
+}
