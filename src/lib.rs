@@ -43,10 +43,13 @@
 //! | `node`, or `kafka` | [`api`], with `raft` and `swim`. Every node has the Kafka front, through which handles reach other nodes |
 //! | `metrics` | [`Engine::metrics`], and `/metrics`, health and administration over HTTP |
 //! | `compression` | compacted topics and consumers that look into compressed records; needs a C compiler |
+//! | `tls` | encryption between nodes, TLS listeners and OAUTHBEARER; needs a C compiler. Use [`Wiping`] with it |
+//! | `quic` | `cluster.transport: quic` |
 //! | `cli` | [`cli`] and the `highwater` program |
 //! | `full`, the default | all of the above |
 //! | `glommio` | `cores.runtime: glommio`, and `Config::hosted` for executors of your own; needs git and a C compiler |
 
+mod allocator;
 #[cfg(feature = "node")]
 pub mod api;
 #[cfg(feature = "cli")]
@@ -61,6 +64,8 @@ pub mod error;
 mod handle;
 #[cfg(feature = "cli")]
 pub mod logging;
+#[cfg(feature = "node")]
+mod pem;
 #[cfg(feature = "raft")]
 pub mod raft;
 #[cfg(feature = "swim")]
@@ -68,6 +73,7 @@ pub mod runtime;
 #[cfg(feature = "raft")]
 pub mod store;
 
+pub use allocator::Wiping;
 #[cfg(feature = "node")]
 pub use api::{
     AppendId, Caller, Calls, Consumer, Core, Delivery, Engine, Event, Group, GroupEvent, Partition, Placed,

@@ -5,6 +5,7 @@
 use std::io::Write as _;
 use std::process::ExitCode;
 
+use highwater::Wiping;
 use highwater::api::Engine;
 use highwater::cli::{Cli, Command, DevCommand};
 use highwater::config::{Loaded, LogFormat};
@@ -19,7 +20,10 @@ use serde_json::json;
 /// is too small for that, so with glibc's allocator a shard needs 50% more time.
 #[cfg(feature = "mimalloc")]
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Wiping<mimalloc::MiMalloc> = Wiping(mimalloc::MiMalloc);
+#[cfg(not(feature = "mimalloc"))]
+#[global_allocator]
+static ALLOCATOR: Wiping<std::alloc::System> = Wiping(std::alloc::System);
 
 fn main() -> ExitCode {
     let mut format = LogFormat::Human;

@@ -69,6 +69,8 @@ const PACKAGES: [Package; 2] = [
             ("groups", Pure(0)),
             ("control", Pure(1)),
             ("kafka", Pure(1)),
+            ("allocator", Driver),
+            ("pem", Driver),
             ("config", Driver),
             ("entropy", Driver),
             ("error", Driver),
@@ -119,7 +121,7 @@ const IMPURE: [&[&str]; 19] = [
 ];
 
 /// The only files that may contain `unsafe`.
-const UNSAFE_FILES: [&str; 14] = [
+const UNSAFE_FILES: [&str; 15] = [
     "shards/src/reactor/glommio/eventfd.rs",
     "shards/src/reactor/uring/guest.rs",
     "shards/src/reactor/uring/accept.rs",
@@ -133,6 +135,7 @@ const UNSAFE_FILES: [&str; 14] = [
     "shards/src/reactor/uring/post.rs",
     "shards/src/reactor/uring/ring.rs",
     "shards/src/reactor/uring/send.rs",
+    "src/allocator.rs",
     "src/runtime/bell.rs",
 ];
 

@@ -90,6 +90,12 @@ pub trait Front: Sized + 'static {
         false
     }
 
+    /// Whether clients of this listener must use TLS. They are refused until the shard has the listener's certificate.
+    #[expect(unused_variables, reason = "named for those who implement it")]
+    fn has_tls(&self, listener: u8) -> bool {
+        false
+    }
+
     /// Whether the shard opens an in-process session for the embedding program, under the id [`ConnId::INSIDE`].
     /// The session gets an empty frame after each metadata change and each call of `Gate::knock`. Bytes that it
     /// sends are discarded.

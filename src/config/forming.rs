@@ -7,7 +7,7 @@ use super::{Config, Mode, Routing, SECRET_BYTES_MIN, SHARDS_MAX, overlap_ip};
 /// Minimum number of heartbeats in the shortest election timeout. With fewer, one late heartbeat could depose a leader.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 3;
 
-type Contradictions = Vec<(&'static [&'static str], String)>;
+pub(super) type Contradictions = Vec<(&'static [&'static str], String)>;
 
 impl Config {
     /// Adds the contradictions in `cluster` and `security` to `out`. Each entry names the keys and says what to do.

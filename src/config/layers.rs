@@ -176,7 +176,7 @@ pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<Loaded,
 /// Validates a configuration built in code, by the same rules as a configuration file.
 pub fn check(config: &Config) -> Result<Loaded, Problems> {
     let mut reader = Reader::default();
-    for Key { path, set, expected, show, .. } in KEYS {
+    for Key { path, set, expected, show, .. } in KEYS.iter() {
         // A port that the system chooses has no place in a file, and a secret is not shown.
         if is_secret(path) || (*path == "cluster.client_addr" && config.cluster.client_addr.port() == 0) {
             continue;
@@ -184,7 +184,7 @@ pub fn check(config: &Config) -> Result<Loaded, Problems> {
         let shown = show(config);
         let node = yaml::parse(&format!("key: {shown}")).ok();
         let raw = node.and_then(|node| match node.value {
-            Value::Section(mut entries) if entries.len() == 1 => Some(raw_of(&entries.remove(0).value)),
+            Value::Section(mut entries) if entries.len() == 1 => Some(Raw::of(&entries.remove(0).value)),
             _ => None,
         });
         if !raw.is_some_and(|raw| set(&mut config.clone(), &raw)) {
@@ -317,7 +317,7 @@ impl Reader {
 
     fn walk(&mut self, section: &str, node: &Node, origin: &dyn Fn(usize) -> Origin) {
         let Value::Section(entries) = &node.value else {
-            let found = raw_of(node).describe();
+            let found = Raw::of(node).describe();
             let message = match section {
                 "" => format!("a configuration is a section of keys such as `cluster:`, found {found}"),
                 _ => format!(
@@ -330,7 +330,7 @@ impl Reader {
         for entry in entries {
             let path = join(section, &entry.key);
             if is_key(&path) {
-                self.assign(&path, raw_of(&entry.value), origin(entry.line));
+                self.assign(&path, Raw::of(&entry.value), origin(entry.line));
             } else if !SECTIONS.iter().any(|(name, _)| *name == path) {
                 self.problem(origin(entry.line), unknown_key(section, &entry.key));
             } else {
@@ -452,7 +452,7 @@ impl Reader {
         let mut config = Config::default();
         let mut origins = vec![Origin::Default; KEYS.len()];
         for Assignment { key, mut raw, origin } in std::mem::take(&mut self.assignments) {
-            let Key { path, set, expected, .. } = &KEYS[key];
+            let Key { path, set, expected, found, .. } = &KEYS[key];
             if *path == "cluster.node_id"
                 && raw.text() == Some(HOST_NAME)
                 && let Some(host) = &self.host
@@ -462,11 +462,16 @@ impl Reader {
             if set(&mut config, &raw) {
                 origins[key] = origin;
             } else {
-                let found = if is_secret(path) { raw.describe_secret() } else { raw.describe() };
+                let found = if is_secret(path) { raw.describe_secret() } else { found(&raw) };
                 self.problem(origin, format!("`{path}` must be {}, found {found}", expected()));
             }
         }
         choose_shards(&mut config, &mut origins);
+        let client_addr = config.cluster.client_addr;
+        let is_set = key_index("cluster.client_addr").is_some_and(|key| origins[key] != Origin::Default);
+        if is_set && config.listeners().iter().all(|listener| listener.addr != client_addr) {
+            self.warnings.push("`cluster.client_addr` is ignored: `kafka.listeners` replaces it".into());
+        }
         for (path, of, sentence) in config.advertise_host(self.host.as_deref()) {
             let index = |path| key_index(path).expect("the table has it");
             origins[index(path)] = origins[index(of)].clone();
@@ -502,23 +507,6 @@ fn choose_shards(config: &mut Config, origins: &mut [Origin]) {
         Ordering::Less => (config.cores.shards, origins[list]) = (None, origins[count].clone()),
         Ordering::Greater => (config.cores.shard_count, origins[count]) = (None, origins[list].clone()),
         Ordering::Equal => {}
-    }
-}
-
-fn raw_of(node: &Node) -> Raw {
-    match &node.value {
-        Value::Empty => Raw::Empty,
-        Value::Text(text) => Raw::Text(text.clone()),
-        Value::Section(_) => Raw::Nested("a section"),
-        Value::List(items) => {
-            let texts = items.iter().map(|item| match &item.value {
-                Value::Text(text) => Some(text.clone()),
-                _ => None,
-            });
-            texts
-                .collect::<Option<Vec<_>>>()
-                .map_or(Raw::Nested("a list with nested or empty items"), Raw::List)
-        }
     }
 }
 
@@ -593,7 +581,7 @@ mod tests {
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), KEYS.len());
-        for key in KEYS {
+        for key in KEYS.iter() {
             let section = key.path.rsplit_once('.').map_or("", |(section, _)| section);
             assert!(section.is_empty() || SECTIONS.iter().any(|(name, _)| *name == section), "{}", key.path);
         }

@@ -12,6 +12,7 @@ mod forming;
 mod host;
 mod keys;
 mod layers;
+mod listeners;
 mod memory;
 mod names;
 mod others;
@@ -39,6 +40,7 @@ pub use layers::{
     ENV_CONFIG, ENV_PREFIX, Loaded, Origin, Problem, Problems, Setting, Sources, check, cores_settings, load,
     log_format,
 };
+pub use listeners::{ClientAuth, Listener, Tls, TlsFiles};
 pub use memory::Memory;
 pub use render::{render_effective, render_reference};
 pub use secret::{SECRET_BYTES_MAX, SECRET_BYTES_MIN, Secret};
@@ -204,6 +206,8 @@ pub struct Security {
     pub cluster_secret: Option<Secret>,
     /// A file that holds the cluster's secret and nothing else. It is read at start.
     pub cluster_secret_file: Option<PathBuf>,
+    /// The certificate for clients and the admin port.
+    pub tls: Tls,
 }
 
 impl Security {
@@ -318,6 +322,8 @@ pub struct Storage {
 /// The `kafka` section: routing and limits for Kafka clients.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Kafka {
+    /// Named listeners. If there are any, they replace `cluster.client_addr`.
+    pub listeners: Vec<Listener>,
     /// Whether a missing topic is created when a client first requests it.
     pub auto_create_topics: bool,
     /// Whether clients see the node as one broker, or each shard as a broker.
@@ -424,7 +430,7 @@ impl Default for Config {
                 },
                 placement: Placement::default(),
             },
-            security: Security { cluster_secret: None, cluster_secret_file: None },
+            security: Security { cluster_secret: None, cluster_secret_file: None, tls: Tls::default() },
             cores: Cores::default(),
             storage: Storage {
                 data_dir: PathBuf::from("./highwater-data"),
@@ -438,6 +444,7 @@ impl Default for Config {
                 compaction_bytes_per_second: 64 << 20,
             },
             kafka: Kafka {
+                listeners: Vec::new(),
                 auto_create_topics: true,
                 routing: Routing::Node,
                 core_port_first: 19092,
@@ -618,6 +625,7 @@ impl Config {
             ));
         }
         self.cluster_contradictions(&mut out);
+        self.listener_contradictions(&mut out);
         out
     }
 }

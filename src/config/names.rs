@@ -62,6 +62,16 @@ impl Config {
             told.push((key, of, sentence("other nodes", &at, key)));
             cluster.cluster_addr_advertised = Some(at);
         }
+        for listener in self.kafka.listeners.iter_mut().filter(|listener| listener.addr.ip().is_unspecified())
+        {
+            if listener.advertised.is_none()
+                && let Some(at) = at(listener.addr.port())
+            {
+                let who = format!("clients of listener {}", listener.name);
+                told.push(("kafka.listeners", "kafka.listeners", sentence(&who, &at, "advertised")));
+                listener.advertised = Some(at);
+            }
+        }
         told
     }
 }

@@ -34,7 +34,7 @@ pub fn render_reference() -> String {
         env_name("cluster.node_id")
     );
     let mut section = None;
-    for key in KEYS {
+    for key in KEYS.iter() {
         let parent = key.path.rsplit_once('.').map(|(parent, _)| parent);
         let indent = "  ".repeat(key.path.matches('.').count());
         if parent != section {

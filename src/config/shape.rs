@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::cores::CoreId;
+use super::yaml::{Node, Value};
 
 /// A value from a file, a variable or a flag, before a [`Shape`] has parsed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,17 +18,39 @@ pub enum Raw {
     Text(String),
     /// A list of plain values, as the user wrote them.
     List(Vec<String>),
-    /// A section, or a list that contains more than plain values. The text says which of the two it is.
+    /// The keys of a section with their values.
+    Section(Vec<(String, Raw)>),
+    /// A list that contains more than plain values, with its description.
     Nested(&'static str),
 }
 
 impl Raw {
+    pub fn of(node: &Node) -> Self {
+        match &node.value {
+            Value::Empty => Self::Empty,
+            Value::Text(text) => Self::Text(text.clone()),
+            Value::Section(entries) => Self::Section(
+                entries.iter().map(|entry| (entry.key.clone(), Self::of(&entry.value))).collect(),
+            ),
+            Value::List(items) => {
+                let texts = items.iter().map(|item| match &item.value {
+                    Value::Text(text) => Some(text.clone()),
+                    _ => None,
+                });
+                texts
+                    .collect::<Option<Vec<_>>>()
+                    .map_or(Self::Nested("a list with nested or empty items"), Self::List)
+            }
+        }
+    }
+
     /// Describes what was found, for a message. Long values are shortened so that the message stays on one line.
     pub fn describe(&self) -> String {
         match self {
             Self::Empty => "nothing".into(),
             Self::Text(text) => format!("`{}`", shorten(text)),
             Self::List(items) => format!("the list [{}]", shorten(&items.join(", "))),
+            Self::Section(_) => "a section".into(),
             Self::Nested(what) => (*what).into(),
         }
     }
@@ -37,7 +60,7 @@ impl Raw {
         match self {
             Self::Text(text) => format!("{} bytes", text.trim().len()),
             Self::List(_) => "a list".into(),
-            Self::Empty | Self::Nested(_) => self.describe(),
+            Self::Empty | Self::Section(_) | Self::Nested(_) => self.describe(),
         }
     }
 
@@ -60,7 +83,7 @@ impl Raw {
                 let inner = list.unwrap_or(text).trim();
                 Some(if inner.is_empty() { Vec::new() } else { inner.split(',').map(str::trim).collect() })
             }
-            Self::Empty | Self::Nested(_) => None,
+            Self::Empty | Self::Section(_) | Self::Nested(_) => None,
         }
     }
 }
@@ -80,6 +103,10 @@ pub trait Shape {
     fn expected(&self) -> String;
     /// Parses `raw`. Returns `None` if it has the wrong form or is out of bounds.
     fn read(&self, raw: &Raw) -> Option<Self::Value>;
+    /// Describes a refused value, to follow "found" in an error message.
+    fn found(&self, raw: &Raw) -> String {
+        raw.describe()
+    }
     /// Returns the value as YAML on one line, which [`Shape::read`] accepts.
     fn show(&self, value: &Self::Value) -> String;
 }
@@ -508,7 +535,7 @@ impl Shape for CoreList {
                 let inner = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
                 super::cores::parse_cores(inner)?
             }
-            Raw::Empty | Raw::Nested(_) => return None,
+            Raw::Empty | Raw::Section(_) | Raw::Nested(_) => return None,
         };
         (!cores.is_empty()).then_some(cores)
     }

@@ -96,7 +96,7 @@ fn later_layers_win_and_each_value_knows_its_origin() {
 
 #[test]
 fn every_key_can_be_set_by_its_variable_and_by_a_flag() {
-    for key in KEYS {
+    for key in KEYS.iter() {
         let mut value = (key.show)(&Config::default());
         if value == "none" && key.path == "profile" {
             value = "dev".into();
@@ -121,7 +121,9 @@ fn a_file_reads_into_the_type_that_programs_fill_in() {
 
 #[test]
 fn every_key_sets_its_own_field_and_no_other() {
-    const SAMPLES: [&str; 22] = [
+    const SAMPLES: &[&str] = &[
+        "required",
+        "{SSL: {addr: ':1'}}",
         "false",
         "7",
         "2000",
@@ -146,7 +148,7 @@ fn every_key_sets_its_own_field_and_no_other() {
         "glommio",
     ];
     let defaults = Config::default();
-    for key in KEYS {
+    for key in KEYS.iter() {
         let changed = SAMPLES.iter().find_map(|sample| {
             let mut config = defaults.clone();
             let set = (key.set)(&mut config, &super::shape::Raw::Text((*sample).into()));
@@ -404,7 +406,7 @@ fn the_reference_is_complete_documented_and_equal_to_the_defaults() {
     let text = render_reference();
     let loaded = load(&from_file(&text)).unwrap_or_else(|problems| panic!("{problems}\n{text}"));
     assert_eq!(loaded.config, Config::default());
-    for key in KEYS {
+    for key in KEYS.iter() {
         assert!(
             matches!(loaded.origin(key.path), Some(Origin::File(..))),
             "{} is not in the reference",

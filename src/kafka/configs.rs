@@ -10,6 +10,7 @@ use highwater_shards::ids::NodeId;
 
 use super::asking::Asking;
 use super::errors::{ErrorCode, refused};
+use super::listener;
 use super::messages::cluster::{
     AlterConfigsResource, AlterConfigsResourceResponse, DescribeConfigsRequest, DescribeConfigsResource,
     DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym,
@@ -166,9 +167,11 @@ fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
     let config = &kafka.config;
     let entry = |name, value, kind, doc| ConfigEntry { name, value, source: ConfigSource::File, kind, doc };
     let listeners = image.nodes.get(&config.node).map_or(String::new(), |node| {
-        let all: Vec<_> =
-            Brokers::of(node).map(|(_, at)| format!("PLAINTEXT://{}:{}", at.host, at.port)).collect();
-        all.join(",")
+        let listeners = std::iter::once(&listener::DEFAULT).chain(&config.listeners);
+        let all = listeners.flat_map(|listener| {
+            Brokers::of(node, listener).map(|(_, at)| format!("{}://{}:{}", listener.name, at.host, at.port))
+        });
+        Vec::from_iter(all.collect::<std::collections::BTreeSet<_>>()).join(",")
     });
     vec![
         entry(

@@ -9,6 +9,7 @@ use highwater_shards::front::Cx;
 
 use super::api::ApiKey;
 use super::errors::ErrorCode;
+use super::listener::Listener;
 use super::messages::coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
@@ -49,7 +50,7 @@ pub(super) fn answer(
     let brokers = Brokers { image, this: kafka.config.node };
     let keys = if header.v.number < 4 { vec![request.key] } else { request.coordinator_keys };
     let mut all: Vec<Coordinator> =
-        keys.into_iter().map(|key| coordinator(kafka, brokers, key, request.key_type)).collect();
+        keys.into_iter().map(|key| coordinator(kafka, header, brokers, key, request.key_type)).collect();
     if header.v.number >= 4 {
         return header
             .answer(&FindCoordinatorResponse { coordinators: all, ..FindCoordinatorResponse::default() });
@@ -65,9 +66,15 @@ pub(super) fn answer(
     })
 }
 
-fn coordinator(kafka: &mut Kafka, brokers: Brokers<'_>, key: String, key_type: i8) -> Coordinator {
+fn coordinator(
+    kafka: &mut Kafka,
+    header: &Header,
+    brokers: Brokers<'_>,
+    key: String,
+    key_type: i8,
+) -> Coordinator {
     let found = match key_type {
-        KEY_GROUP => of_group(brokers, &key)
+        KEY_GROUP => of_group(brokers, kafka.config.listener(header.conn), &key)
             .ok_or((ErrorCode::CoordinatorNotAvailable, "the group has no coordinator at the moment")),
         KEY_TRANSACTION => {
             Err((ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not supported"))
@@ -91,10 +98,10 @@ fn coordinator(kafka: &mut Kafka, brokers: Brokers<'_>, key: String, key_type: i
 }
 
 /// Returns the id and the address of the broker that coordinates a group.
-fn of_group(brokers: Brokers<'_>, group: &str) -> Option<(i32, String, i32)> {
+fn of_group(brokers: Brokers<'_>, listener: &Listener, group: &str) -> Option<(i32, String, i32)> {
     let slot = brokers.image.slot_of_group(group)?;
     let node = slot.coordinator.filter(|&node| brokers.serves(node))?;
     let id = brokers.replica(node, slot.partition);
-    let (_, at) = Brokers::of(brokers.image.nodes.get(&node)?).find(|(broker, _)| *broker == id)?;
+    let (_, at) = Brokers::of(brokers.image.nodes.get(&node)?, listener).find(|(broker, _)| *broker == id)?;
     Some((id, at.host.clone(), at.port.into()))
 }

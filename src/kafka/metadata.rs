@@ -12,6 +12,7 @@ use highwater_shards::ids::{PartitionIndex, TopicId};
 
 use super::api::ApiKey;
 use super::errors::ErrorCode;
+use super::listener::Listener;
 use super::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use super::messages::cluster::{DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse};
 use super::messages::metadata::{
@@ -128,13 +129,17 @@ fn answer(
     refused: &BTreeMap<String, Refusal>,
 ) -> Parts {
     let brokers = Brokers { image, this: kafka.config.node };
+    let listener = &kafka.config.listener(header.conn).clone();
     let operations = |asked, all| if asked { all } else { i32::MIN };
     let topic_operations = operations(request.include_topic_authorized_operations, TOPIC_OPERATIONS);
     let describe = |topic: &Topic| MetadataResponseTopic {
         name: Some(topic.name.clone()),
         topic_id: topic.id,
         is_internal: header.v.number > 0 && &*topic.name == OFFSETS_TOPIC,
-        partitions: (0..).take(topic.partitions.len()).map(|at| partition(brokers, topic, at)).collect(),
+        partitions: (0..)
+            .take(topic.partitions.len())
+            .map(|at| partition(brokers, listener, topic, at))
+            .collect(),
         topic_authorized_operations: topic_operations,
         ..MetadataResponseTopic::default()
     };
@@ -167,11 +172,13 @@ fn answer(
     let response = MetadataResponse {
         brokers: nodes
             .flat_map(|node| {
-                Brokers::of(node).map(|(node_id, at)| MetadataResponseBroker {
-                    node_id,
-                    host: at.host.clone(),
-                    port: at.port.into(),
-                    rack: node.rack.clone(),
+                Brokers::of(node, kafka.config.listener(header.conn)).map(|(node_id, at)| {
+                    MetadataResponseBroker {
+                        node_id,
+                        host: at.host.clone(),
+                        port: at.port.into(),
+                        rack: node.rack.clone(),
+                    }
                 })
             })
             .collect(),
@@ -209,10 +216,17 @@ fn find<'i>(
     }
 }
 
-fn partition(brokers: Brokers<'_>, topic: &Topic, index: u32) -> MetadataResponsePartition {
+fn partition(
+    brokers: Brokers<'_>,
+    listener: &Listener,
+    topic: &Topic,
+    index: u32,
+) -> MetadataResponsePartition {
     let id = topic.partition_id(PartitionIndex(index));
     let state = topic.partition(id.index).expect("the caller counts the partitions");
-    let leader = brokers.leader(state);
+    let leader = brokers
+        .leader(state)
+        .filter(|node| brokers.image.nodes.get(node).is_some_and(|node| Brokers::listens(node, listener)));
     let replicas = |nodes: &[_]| nodes.iter().map(|&node| brokers.replica(node, id)).collect();
     let offline: Vec<_> = state.replicas.iter().copied().filter(|&node| !brokers.serves(node)).collect();
     MetadataResponsePartition {
@@ -252,12 +266,14 @@ pub(super) fn describe_cluster(
         controller_id: brokers.controller().unwrap_or(-1),
         brokers: shown
             .flat_map(|node| {
-                Brokers::of(node).map(|(broker_id, at)| DescribeClusterBroker {
-                    broker_id,
-                    host: at.host.clone(),
-                    port: at.port.into(),
-                    rack: node.rack.clone(),
-                    is_fenced: node.fenced,
+                Brokers::of(node, kafka.config.listener(header.conn)).map(|(broker_id, at)| {
+                    DescribeClusterBroker {
+                        broker_id,
+                        host: at.host.clone(),
+                        port: at.port.into(),
+                        rack: node.rack.clone(),
+                        is_fenced: node.fenced,
+                    }
                 })
             })
             .collect(),

@@ -20,6 +20,7 @@ mod gather;
 mod groups;
 mod heartbeats;
 mod listed;
+mod listener;
 pub mod messages;
 mod metadata;
 mod offsets;
@@ -34,5 +35,6 @@ mod stats;
 mod tests;
 pub mod wire;
 
+pub use listener::{Listener, SecurityProtocol};
 pub use request::{Kafka, KafkaConfig};
 pub use session::Session;

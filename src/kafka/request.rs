@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use highwater_shards::ids::NodeId;
+use highwater_shards::ids::{ConnId, NodeId};
 use highwater_shards::mail::Token;
 use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
 use super::heartbeats::Heartbeats;
 use super::listed::Listed;
+use super::listener::{self, Listener};
 use super::stats::Stats;
 use super::wire::{DecodeError, Reader, Version, Wire};
 use highwater_metadata::topic_config::TopicDefaults;
@@ -21,6 +22,8 @@ use highwater_metadata::topic_config::TopicDefaults;
 pub struct KafkaConfig {
     /// This node's id.
     pub node: NodeId,
+    /// The listener behind each of the shard's addresses, in their order. An address without an entry is plaintext.
+    pub listeners: Vec<Listener>,
     /// Whether a Metadata request creates the topics that it names if they do not exist.
     pub auto_create_topics: bool,
     /// Values for the settings that a topic does not set itself.
@@ -37,10 +40,21 @@ pub struct KafkaConfig {
     pub waiting_bytes_max: usize,
 }
 
+impl KafkaConfig {
+    /// Returns the listener on which a connection arrived.
+    pub fn listener(&self, conn: ConnId) -> &Listener {
+        match conn.listener() {
+            ConnId::NODES => &listener::NODES,
+            index => self.listeners.get(usize::from(index)).unwrap_or(&listener::DEFAULT),
+        }
+    }
+}
+
 impl Default for KafkaConfig {
     fn default() -> Self {
         Self {
             node: NodeId(1),
+            listeners: Vec::new(),
             auto_create_topics: true,
             topic_defaults: TopicDefaults::default(),
             request_bytes_max: 100 * 1024 * 1024,
@@ -99,6 +113,7 @@ impl<W> Step<W> {
 /// The context of a request that is available before its body is decoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Header {
+    pub conn: ConnId,
     pub api: ApiKey,
     pub v: Version,
     pub correlation: i32,

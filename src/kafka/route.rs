@@ -6,6 +6,7 @@ use std::sync::Arc;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId, TopicId};
 
 use super::errors::ErrorCode;
+use super::listener::{self, Listener};
 use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
 
@@ -115,12 +116,28 @@ pub struct Brokers<'i> {
     pub this: NodeId,
 }
 
-impl<'i> Brokers<'i> {
-    /// Returns all brokers of a node, each with its id and address.
-    pub fn of(node: &'i NodeInfo) -> impl Iterator<Item = (i32, &'i Endpoint)> {
-        let by_node = node.shard_clients.is_empty().then_some((wire(node.id), &node.client));
-        let by_core = (0..).zip(&node.shard_clients);
-        by_node.into_iter().chain(by_core.map(|(shard, at)| (shard_broker(node.id, shard), at)))
+impl Brokers<'_> {
+    /// Returns all brokers of a node, each with its id and its address on `listener`. A node without that listener
+    /// has none.
+    pub fn of(node: &NodeInfo, listener: &Listener) -> impl Iterator<Item = (i32, Endpoint)> + use<> {
+        let (shared, by_core) = match node.listeners.iter().find(|named| named.name == listener.name) {
+            Some(named) => {
+                let at = |&port| Endpoint { host: named.host.clone(), port };
+                (Some(at(&named.port)), named.shard_ports.iter().map(at).collect())
+            }
+            None if Self::listens(node, listener) => (Some(node.client.clone()), node.shard_clients.clone()),
+            None => (None, Vec::new()),
+        };
+        let id = node.id;
+        let by_node = shared.filter(|_| by_core.is_empty()).map(|at| (wire(id), at));
+        by_node.into_iter().chain((0..).zip(by_core).map(move |(shard, at)| (shard_broker(id, shard), at)))
+    }
+
+    /// Whether a node has a listener with the name of `listener`.
+    pub fn listens(node: &NodeInfo, listener: &Listener) -> bool {
+        *listener == listener::NODES
+            || (node.listeners.is_empty() && listener.name == listener::DEFAULT.name)
+            || node.listeners.iter().any(|named| named.name == listener.name)
     }
 
     /// Returns the id of the broker that handles requests about the node as a whole.
@@ -204,8 +221,11 @@ mod tests {
         image.nodes.insert(NodeId(1), node(1, 0));
         image.nodes.insert(NodeId(2), node(2, 2));
         let brokers = Brokers { image: &image, this: NodeId(2) };
-        let ids =
-            |id| Brokers::of(&image.nodes[&NodeId(id)]).map(|(id, at)| (id, at.port)).collect::<Vec<_>>();
+        let ids = |id| {
+            Brokers::of(&image.nodes[&NodeId(id)], &listener::DEFAULT)
+                .map(|(id, at)| (id, at.port))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(ids(1), [(1, 9092)]);
         assert_eq!(ids(2), [(2048, 9100), (2049, 9101)]);
         assert_eq!((brokers.id(NodeId(1)), brokers.id(NodeId(2))), (1, 2048));

@@ -125,6 +125,10 @@ impl Front for Kafka {
         topic.map_or(i64::MAX, |t| timestamp_ahead_ms_max(t, view, &self.config.topic_defaults))
     }
 
+    fn has_tls(&self, listener: u8) -> bool {
+        self.config.listeners.get(usize::from(listener)).is_some_and(|listener| listener.protocol.has_tls())
+    }
+
     fn on_view(&mut self, now: Instant, view: &Self::View) {
         self.listed.on_view(now, view);
     }
@@ -363,6 +367,7 @@ impl Kafka {
         let Head { api_key, version, correlation } = Head::decode(r)?;
         let api = ApiKey::from_wire(api_key).ok_or(Unreadable::Unsupported { api_key, version })?;
         let header = Header {
+            conn: cx.conn,
             api,
             v: api.version(version),
             correlation,

@@ -13,6 +13,7 @@ use super::envelope::{self, EnvelopeError, Schema};
 use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};
 use super::key_values::StoreOp;
+use super::listeners::Advertised;
 
 /// Number of producer ids in a block: the most that one [`Command::ReserveProducerIds`] can reserve.
 pub const PRODUCER_ID_BLOCK: u32 = 1000;
@@ -159,6 +160,15 @@ pub enum Command {
     },
     /// An operation on the embedding program's key-value space. This requires [`FeatureLevel::STORE`].
     Store(StoreOp),
+    /// Replaces a node's named listeners, and raises the cluster's feature level to [`FeatureLevel::LISTENERS`].
+    SetListeners {
+        /// The node that proposes this.
+        node: NodeId,
+        /// The node's current registration epoch.
+        epoch: RegistrationEpoch,
+        /// All its listeners.
+        listeners: Vec<Advertised>,
+    },
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -362,6 +372,9 @@ impl Command {
             Self::GrowStaged { more, .. } => 10 + more.weight(),
             Self::ChangeGroups { changes, .. } => 8 + changes.iter().map(GroupChange::weight).sum::<usize>(),
             Self::Store(op) => op.weight(),
+            Self::SetListeners { listeners, .. } => {
+                18 + listeners.iter().map(Advertised::weight).sum::<usize>()
+            }
             Self::ReserveProducerIds { .. }
             | Self::FenceNode { .. }
             | Self::UnfenceNode { .. }

@@ -15,6 +15,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
 
+use super::listeners::Advertised;
 use crate::groups::{GroupUpdate, StoredGroup};
 use crate::key_values::KeyValues;
 use crate::placement::NodeLoad;
@@ -61,8 +62,10 @@ impl FeatureLevel {
     pub const GROUPS: Self = Self(3);
     /// At this level and above, the metadata log may hold the key-value space of an embedding program.
     pub const STORE: Self = Self(4);
+    /// At this level and above, nodes may advertise named listeners.
+    pub const LISTENERS: Self = Self(5);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self::STORE;
+    pub const HIGHEST: Self = Self(5);
 }
 
 impl Default for FeatureLevel {
@@ -149,6 +152,8 @@ pub struct NodeInfo {
     /// Address at which Kafka clients reach each shard, if clients see every
     /// core as a broker of its own (`routing: core`); otherwise empty.
     pub shard_clients: Vec<Endpoint>,
+    /// The node's named listeners. If there are none, it has only `client` and `shard_clients`.
+    pub listeners: Vec<Advertised>,
     /// Address at which other nodes reach the node's control core.
     pub cluster: Endpoint,
     /// Port at which other nodes reach each shard, at the host of `cluster`.

@@ -10,6 +10,7 @@ pub mod envelope;
 pub mod groups;
 pub mod image;
 pub mod key_values;
+pub mod listeners;
 pub mod node_config;
 pub mod placement;
 pub mod request;

@@ -17,8 +17,11 @@ use super::image::{
     RegistrationEpoch, Staged, Topic,
 };
 use super::key_values::KeyValues;
+use super::listeners::Advertised;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 5 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 6 };
+/// The schema without [`Level5`], written while the feature level is below 5.
+const WITHOUT_LEVEL_5: Schema = Schema { schema: 5, ..SNAPSHOT };
 /// The schema without the key-value space, written while the feature level is below [`FeatureLevel::STORE`].
 const WITHOUT_STORE: Schema = Schema { schema: 4, ..SNAPSHOT };
 /// The schema without consumer groups, written while the feature level is below [`FeatureLevel::GROUPS`].
@@ -50,6 +53,12 @@ struct WithGroups {
 struct WithStore {
     rest: WithGroups,
     store: Vec<(Bytes, Bytes)>,
+}
+
+/// What feature level 5 adds. It follows a [`WithStore`].
+#[derive(Default, Serialize, Deserialize)]
+struct Level5 {
+    listeners: BTreeMap<NodeId, Vec<Advertised>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -163,20 +172,35 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::STORE {
         return envelope::seal(WITHOUT_STORE, &rest);
     }
-    envelope::seal(SNAPSHOT, &WithStore { rest, store: image.store.list(&[]) })
+    let rest = WithStore { rest, store: image.store.list(&[]) };
+    if image.feature_level < FeatureLevel::LISTENERS {
+        return envelope::seal(WITHOUT_LEVEL_5, &rest);
+    }
+    let level_5 =
+        Level5 { listeners: image.nodes.values().map(|node| (node.id, node.listeners.clone())).collect() };
+    envelope::seal(SNAPSHOT, &(rest, level_5))
 }
 
-/// Decodes the output of [`encode`]. The result has no partition-to-shard mapping.
-pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
-    let without_groups = |snapshot| WithGroups { snapshot, groups: Vec::new() };
-    let WithStore { rest: WithGroups { snapshot, groups }, store } = match envelope::open(SNAPSHOT, bytes) {
-        Err(EnvelopeError::Newer { found, .. }) if found < SNAPSHOT.schema => {
+/// Opens a snapshot of any schema. What an older schema lacks is empty.
+fn open(bytes: &[u8]) -> Result<(WithStore, Level5), EnvelopeError> {
+    let older = match envelope::open(SNAPSHOT, bytes) {
+        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_LEVEL_5.schema => {
+            envelope::open(WITHOUT_LEVEL_5, bytes)?
+        }
+        Err(EnvelopeError::Newer { found, .. }) if found < WITHOUT_LEVEL_5.schema => {
+            let without_groups = |snapshot| WithGroups { snapshot, groups: Vec::new() };
             let rest =
                 envelope::open_or_upgrade(WITHOUT_STORE, WITHOUT_GROUPS.schema, without_groups, bytes)?;
             WithStore { rest, store: Vec::new() }
         }
-        opened => opened?,
+        opened => return opened,
     };
+    Ok((older, Level5::default()))
+}
+
+/// Decodes the output of [`encode`]. The result has no partition-to-shard mapping.
+pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
+    let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5) = open(bytes)?;
     let mut image = Image::default();
     image.store = KeyValues::restore(store);
     image.revision = snapshot.revision;
@@ -196,6 +220,7 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
             rack: node.rack,
             client: node.client,
             shard_clients: node.shard_clients,
+            listeners: level_5.listeners.remove(&node.id).unwrap_or_default(),
             cluster: node.cluster,
             shard_peers: node.shard_peers,
             feature_level: node.feature_level,

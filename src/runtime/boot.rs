@@ -7,21 +7,21 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use highwater_shards::reactor::boot::{Executors, Shards, start_on};
+use highwater_shards::reactor::boot::{Executors, start_on};
 use highwater_shards::reactor::clock::wall_ms;
+use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{mpsc, watch};
 
 pub use super::ask;
+use super::certificates::Certificates;
 use super::cluster::{GossipSetup, PeersSetup, Setup};
 use super::control_core::{self, ControlCore};
 use super::data_dir::DataDir;
 use super::reshard::reshard;
 use super::shards::{entropy, shard_setups};
-use super::{COMMANDS_MAX, Command, NodeError, reserve};
-use crate::config::{
-    Config, CoreClaims, CorePlan, Host, Loaded, Memory, Mode, Routing, Runtime, memory_limit,
-};
+use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
+use crate::config::{Config, CoreClaims, CorePlan, Host, Loaded, Memory, Mode, Runtime, memory_limit};
 use crate::control::forming::{ClusterId, Founders, Member};
 use crate::control::lease::Times;
 use crate::control::{Control, ControlConfig};
@@ -30,7 +30,7 @@ use crate::metadata::command::RegisterNode;
 use crate::metadata::image::{self, Capabilities, Endpoint, Image, Incarnation};
 use crate::net::auth::Secret;
 use crate::raft::{self, DiskId, RaftConfig, RaftError};
-use crate::runtime::fronts::{Fronts, Protocol};
+use crate::runtime::fronts::Protocol;
 use crate::store::{self, Identity, StoreConfig};
 
 /// Maximum number of protocols that a program adds to a node.
@@ -49,7 +49,7 @@ pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
 /// The addresses on which a started node listens.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Addresses {
-    /// The address for Kafka clients, shared by all shards.
+    /// The address for Kafka clients, shared by all shards: that of the listener PLAINTEXT, or else of the first.
     pub clients: Option<SocketAddr>,
     /// The address of each shard, if clients connect directly to the cores. Otherwise empty.
     pub shards: Vec<SocketAddr>,
@@ -108,6 +108,7 @@ pub fn boot_with(
         return Err(NodeError::Memory(why));
     }
     tracing::info!("memory: {memory}");
+    let mut certificates = Certificates::load(config, protocols.len()).map_err(NodeError::Tls)?;
     let data_dir = DataDir::hold(&config.storage.data_dir)?;
     if let Some(why) = data_dir.refusal() {
         return Err(NodeError::OlderCopy(why));
@@ -147,22 +148,30 @@ pub fn boot_with(
     });
     let shards =
         start_on(&executors, shard_setups(config, plan, &data_dir, &image, protocols)?)?.cancelled_on_drop();
+    for (listener, tls) in certificates.news() {
+        for link in &shards.links {
+            let sent = link.hand_over(ToDriver::SetTls { listener, tls: Arc::clone(&tls) });
+            assert!(sent.is_ok(), "an empty mailbox has room for all listeners");
+        }
+    }
+    let bound = listeners::bound(config, &shards.addresses);
     let addresses = Addresses {
+        clients: Some(bound[0].shared),
+        shards: bound[0].by_shard.clone(),
         peers: peers.as_ref().and_then(|peers| peers.listener.local_addr().ok()),
-        ..addresses_of(&shards, config, admin.as_ref())
+        admin: admin.as_ref().and_then(|listener| listener.local_addr().ok()),
+        protocols: shards.addresses[0][listeners::of_sessions(config).len()..].to_vec(),
     };
+    let first = &bound[0].advertised;
+    let endpoint = |&port| Endpoint { host: first.host.clone(), port };
     let cluster = cluster_setup(config, &opened.identity, storage, peers, shard_count)?;
     let roles = config.cluster.roles;
     let register = RegisterNode {
         node: config.cluster.node_id,
         incarnation: opened.identity.incarnation,
         rack: config.cluster.rack.clone(),
-        client: advertised(config, addresses.clients),
-        shard_clients: addresses
-            .shards
-            .iter()
-            .map(|at| Endpoint { host: config.cluster.advertised().host, port: at.port() })
-            .collect(),
+        client: endpoint(&first.port),
+        shard_clients: first.shard_ports.iter().map(endpoint).collect(),
         disk: opened.identity.disk,
         capabilities: Capabilities { voter: roles.voter, leader: roles.leader, replica: roles.replica },
         cluster: cluster.member.at.clone(),
@@ -183,7 +192,8 @@ pub fn boot_with(
             seed: entropy()?,
         },
         image,
-    );
+    )
+    .with_listeners(listeners::named(&bound));
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
     let (ready_sender, ready) = watch::channel(false);
     let core = ControlCore {
@@ -195,6 +205,7 @@ pub fn boot_with(
         commands: inbox,
         ready: ready_sender,
         images: images_sender,
+        certificates,
         data_dir,
     };
     let core_id = plan.control.map(|core| usize::from(core.0));
@@ -295,33 +306,4 @@ fn listen_admin(address: SocketAddr) -> Result<std::net::TcpListener, NodeError>
     let listener = std::net::TcpListener::bind(address).map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;
     Ok(listener)
-}
-
-fn addresses_of(
-    shards: &Shards<Fronts>,
-    config: &Config,
-    admin: Option<&std::net::TcpListener>,
-) -> Addresses {
-    let own = |listens: &Vec<SocketAddr>| listens.get(1).copied();
-    let for_kafka = if config.kafka.routing == Routing::Core { 2 } else { 1 };
-    Addresses {
-        clients: shards.addresses.first().and_then(|listens| listens.first()).copied(),
-        shards: match config.kafka.routing {
-            Routing::Node => Vec::new(),
-            Routing::Core => shards.addresses.iter().filter_map(own).collect(),
-        },
-        peers: None,
-        admin: admin.and_then(|listener| listener.local_addr().ok()),
-        protocols: shards.addresses.first().map_or_else(Vec::new, |listens| listens[for_kafka..].to_vec()),
-    }
-}
-
-/// Returns the endpoint that is advertised to clients. If the configured port is 0, it is replaced by the bound port.
-fn advertised(config: &Config, bound: Option<SocketAddr>) -> Endpoint {
-    let told = config.cluster.advertised();
-    let port = match (told.port, bound) {
-        (0, Some(bound)) => bound.port(),
-        (port, _) => port,
-    };
-    Endpoint { host: told.host, port }
 }

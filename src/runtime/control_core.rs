@@ -20,6 +20,7 @@ use highwater_shards::time::Instant;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::bell::Bell;
+use super::certificates::Certificates;
 use super::cluster::{Cluster, ClusterView, Effect, Next, Pin, Setup};
 use super::data_dir::DataDir;
 use super::loop_stats::Watch;
@@ -53,6 +54,7 @@ const RING_RETRY: Duration = Duration::from_millis(1);
 pub(super) struct ControlCore {
     pub control: Control,
     pub shards: Shards<Fronts>,
+    pub certificates: Certificates,
     pub store: Store,
     pub identity: Identity,
     pub store_events: mpsc::UnboundedReceiver<StoreEvent>,
@@ -86,6 +88,7 @@ pub(super) fn run(
     local.block_on(&runtime, async move {
         pin.hold()?;
         let cluster = Cluster::new(setup, pin)?;
+        core.certificates.start_reloading();
         #[cfg(feature = "metrics")]
         if let Some((listener, commands)) = admin {
             let listener = tokio::net::TcpListener::from_std(listener).map_err(|error| failed(&error))?;
@@ -210,9 +213,24 @@ impl Loop {
                 self.core.shards.doorbell.up();
                 self.on_command(command.unwrap_or(Command::Stop))?;
             }
+            () = self.core.certificates.changed() => {
+                self.core.shards.doorbell.up();
+                self.hand_out_certificates();
+            }
             () = timeout => self.core.shards.doorbell.up(),
         }
         Ok(())
+    }
+
+    fn hand_out_certificates(&mut self) {
+        for (listener, tls) in self.core.certificates.news() {
+            for at in 0..self.backlog.len() {
+                self.tell(
+                    self.core.shards.links[at].shard,
+                    ToDriver::SetTls { listener, tls: Arc::clone(&tls) },
+                );
+            }
+        }
     }
 
     fn wake_at(&self) -> Option<Instant> {
@@ -337,7 +355,8 @@ impl Loop {
     fn hand_over(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
         let is_far_behind = self.backlog[usize::from(shard.0)].len() >= STREAMS_BACKLOG_MAX;
         match message {
-            ToDriver::Adopt(adopted) if is_far_behind => {
+            ToDriver::AdoptClient { .. } if is_far_behind => {}
+            ToDriver::Adopt(adopted) | ToDriver::AdoptTls(adopted, _) if is_far_behind => {
                 if adopted.dialed {
                     let (node, remote) = (adopted.node, adopted.remote_shard);
                     self.tell(shard, ToDriver::DialFailed { node, shard: remote });
@@ -480,6 +499,7 @@ impl Loop {
                 net,
                 gossip,
                 group_offsets: self.core.control.group_offsets().take(GROUP_OFFSETS_MAX).collect(),
+                certificates: self.core.certificates.stats(),
                 shards: asked.shards,
             };
             // The requester may be gone.

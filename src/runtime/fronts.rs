@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use highwater_shards::front::{Act, Cx, Front};
+use highwater_shards::front::{Act, ClientCertificate, Cx, Front};
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::FrontStats;
@@ -47,6 +47,13 @@ impl Protocol {
 /// A type-erased protocol of the embedding program.
 trait Own {
     fn is_raw(&self) -> bool;
+    fn has_tls(&self) -> bool;
+    fn on_certificate(
+        &mut self,
+        cx: &mut Cx<'_, Fronts>,
+        session: &mut dyn Any,
+        certificate: &ClientCertificate,
+    );
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any>;
     fn on_frame(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes);
@@ -70,6 +77,19 @@ fn session_of<F: Front>(session: &mut dyn Any) -> &mut F::Session {
 impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held<F> {
     fn is_raw(&self) -> bool {
         self.front.is_raw(0)
+    }
+
+    fn has_tls(&self) -> bool {
+        self.front.has_tls(0)
+    }
+
+    fn on_certificate(
+        &mut self,
+        cx: &mut Cx<'_, Fronts>,
+        session: &mut dyn Any,
+        certificate: &ClientCertificate,
+    ) {
+        call(cx, &mut self.acts, |cx| self.front.on_certificate(cx, session_of::<F>(session), certificate));
     }
 
     fn on_view(&mut self, now: Instant, view: &Arc<Image>) {
@@ -172,7 +192,8 @@ impl Front for Fronts {
         if let Some(inside) = self.inside.filter(|_| cx.conn == ConnId::INSIDE) {
             return Session::Own(inside, self.own[inside].open(cx, peer));
         }
-        match cx.conn.listener().checked_sub(self.kafka_listeners) {
+        let listener = cx.conn.listener();
+        match listener.checked_sub(self.kafka_listeners).filter(|_| listener != ConnId::NODES) {
             None => Session::Kafka(call(cx, &mut self.kafka_acts, |cx| self.kafka.open(cx, peer))),
             Some(own) => Session::Own(own.into(), self.own[usize::from(own)].open(cx, peer)),
         }
@@ -232,6 +253,27 @@ impl Front for Fronts {
 
     fn is_raw(&self, listener: u8) -> bool {
         listener.checked_sub(self.kafka_listeners).is_some_and(|own| self.own[usize::from(own)].is_raw())
+    }
+
+    fn has_tls(&self, listener: u8) -> bool {
+        match listener.checked_sub(self.kafka_listeners) {
+            None => self.kafka.has_tls(listener),
+            Some(own) => self.own[usize::from(own)].has_tls(),
+        }
+    }
+
+    fn on_certificate(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        certificate: &ClientCertificate,
+    ) {
+        match session {
+            Session::Kafka(session) => {
+                call(cx, &mut self.kafka_acts, |cx| self.kafka.on_certificate(cx, session, certificate));
+            }
+            Session::Own(own, session) => self.own[*own].on_certificate(cx, &mut **session, certificate),
+        }
     }
 
     fn has_inside(&self) -> bool {

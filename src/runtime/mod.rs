@@ -6,6 +6,8 @@ mod bell;
 #[cfg(feature = "node")]
 pub mod boot;
 #[cfg(feature = "node")]
+mod certificates;
+#[cfg(feature = "node")]
 mod cluster;
 #[cfg(feature = "node")]
 mod control_core;
@@ -15,6 +17,8 @@ mod data_dir;
 pub mod fronts;
 #[cfg(feature = "metrics")]
 mod http;
+#[cfg(feature = "node")]
+mod listeners;
 #[cfg(feature = "node")]
 mod loop_stats;
 #[cfg(feature = "metrics")]
@@ -33,6 +37,7 @@ pub mod swim;
 
 #[cfg(feature = "node")]
 pub use self::{
+    certificates::CertificateStats,
     cluster::{GossipView, KeyChange, KeySecret, MemberInfo},
     data_dir::DataDirError,
     loop_stats::LoopStats,

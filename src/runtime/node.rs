@@ -20,6 +20,7 @@ use crate::net::stats::NetStats;
 use crate::raft::{RaftError, RaftStats, Status};
 use crate::store::StoreError;
 
+use super::certificates::CertificateStats;
 use super::cluster::{GossipView, KeyChange};
 use super::data_dir::DataDirError;
 use super::loop_stats::LoopStats;
@@ -93,6 +94,8 @@ pub struct Snapshot {
     pub net: Option<NetStats>,
     /// The members as this node's gossip sees them. `None` for a standalone node, and while the node is in no cluster.
     pub gossip: Option<GossipView>,
+    /// The certificate of each listener with TLS.
+    pub certificates: Vec<CertificateStats>,
     /// Counters of each shard. `None` for a shard that did not answer in time.
     pub shards: Vec<(ShardId, Option<ShardStats>)>,
 }
@@ -143,6 +146,9 @@ pub enum NodeError {
     /// The cluster secret is missing or unusable, or the gossip key file cannot be used.
     #[error("cannot use the cluster secret: {0}")]
     Secret(String),
+    /// A certificate or its key cannot be used.
+    #[error("cannot serve TLS on {0}")]
+    Tls(String),
     /// The node cannot form or join a cluster.
     #[error(transparent)]
     Forming(crate::control::forming::Fatal),
@@ -223,6 +229,7 @@ impl NodeError {
             | Self::Control(ControlFatal::RegistrationRefused(_))
             | Self::Control(ControlFatal::Removed)
             | Self::Secret(_)
+            | Self::Tls(_)
             | Self::Forming(_)
             | Self::Raft(RaftError::OlderCopy { .. })
             | Self::OlderCopy(_)

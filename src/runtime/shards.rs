@@ -1,7 +1,7 @@
 //! Creates the settings with which the shards of a node are started.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+
 use std::sync::Arc;
 
 use highwater_shards::ids::ShardId;
@@ -10,10 +10,10 @@ use highwater_shards::reactor::boot::{Listen, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
 use highwater_shards::shard::{Shard, ShardConfig};
 
-use super::NodeError;
 use super::data_dir::DataDir;
 use super::fronts::{Fronts, Protocol};
-use crate::config::{Config, CorePlan, Memory, Routing, memory_limit};
+use super::{NodeError, listeners};
+use crate::config::{Config, CorePlan, Memory, memory_limit};
 use crate::kafka::{Kafka, KafkaConfig};
 use crate::metadata::image::Image;
 
@@ -46,6 +46,7 @@ pub(super) fn shard_setups(
     };
     let front = KafkaConfig {
         node: config.cluster.node_id,
+        listeners: listeners::of_sessions(config),
         auto_create_topics: kafka.auto_create_topics,
         topic_defaults: config.topic_defaults(),
         request_bytes_max: usize::try_from(kafka.request_bytes_max).unwrap_or(usize::MAX),
@@ -74,8 +75,8 @@ pub(super) fn shard_setups(
             replication: config.replication_of_shard(count, u64::from_ne_bytes(entropy()?)),
         };
         let (front, own) = (front.clone(), protocols.to_vec());
-        let mut listen = listeners(config, number);
-        let for_kafka = u8::try_from(listen.len()).expect("one or two");
+        let mut listen = listeners::of_shard(config, number);
+        let for_kafka = u8::try_from(listen.len()).expect("the keys allow few listeners");
         listen.extend(own.iter().filter_map(|protocol| protocol.address).map(Listen::Shared));
         setups.push(ShardSetup {
             shard,
@@ -94,18 +95,6 @@ pub(super) fn shard_setups(
         });
     }
     Ok(setups)
-}
-
-fn listeners(config: &Config, shard: u16) -> Vec<Listen> {
-    let shared = Listen::Shared(config.cluster.client_addr);
-    match config.kafka.routing {
-        Routing::Node => vec![shared],
-        Routing::Core => {
-            let port = config.kafka.core_port_first + u32::from(shard);
-            let port = u16::try_from(port).expect("the keys leave room for all shards' ports");
-            vec![shared, Listen::Own(SocketAddr::new(config.cluster.client_addr.ip(), port))]
-        }
-    }
 }
 
 pub(super) fn entropy<const N: usize>() -> Result<[u8; N], NodeError> {

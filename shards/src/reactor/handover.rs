@@ -7,7 +7,9 @@
 
 use std::fmt;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
+use super::tls::{ListenerTls, Tls};
 use crate::front::Front;
 use crate::ids::{NodeId, RegistrationEpoch, ShardId};
 use crate::mail::FromControl;
@@ -21,6 +23,22 @@ pub enum ToDriver<F: Front> {
     Control(ToShard<F>),
     /// An authenticated peer connection that the driver takes over.
     Adopt(Adopted),
+    /// An authenticated peer connection on which the driver first makes a TLS handshake.
+    AdoptTls(Adopted, Tls),
+    /// The authenticated connection of a node that acts as a client, on the listener [`crate::ids::ConnId::NODES`].
+    AdoptClient {
+        /// A stream socket whose next bytes belong to the shard.
+        socket: OwnedFd,
+        /// The settings of the TLS handshake that comes first, if any.
+        tls: Option<Tls>,
+    },
+    /// New TLS settings of a listener, see [`Front::has_tls`].
+    SetTls {
+        /// The index of the listener.
+        listener: u8,
+        /// The certificate to show, and the CAs of clients.
+        tls: Arc<ListenerTls>,
+    },
     /// The shard's dial request failed.
     DialFailed {
         /// The node that was dialed.
@@ -34,7 +52,9 @@ impl<F: Front> fmt::Debug for ToDriver<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Control(message) => message.fmt(f),
-            Self::Adopt(adopted) => adopted.fmt(f),
+            Self::Adopt(adopted) | Self::AdoptTls(adopted, _) => adopted.fmt(f),
+            Self::AdoptClient { .. } => f.write_str("a client connection of another node"),
+            Self::SetTls { listener, .. } => write!(f, "TLS settings of listener {listener}"),
             Self::DialFailed { node, shard } => write!(f, "no connection to shard {shard} of node {node}"),
         }
     }

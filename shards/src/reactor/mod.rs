@@ -15,6 +15,7 @@ mod lifecycle;
 pub mod mailbox;
 pub mod outside;
 mod places;
+pub mod tls;
 pub mod uring;
 
 /// The atomics that `bell.rs` uses. For the loom test, the file is

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{CONTROL, ClientInput, Output, Shard, Stop, Timer};
-use crate::front::{Act, CloseReason, Cx, Front};
+use crate::front::{Act, ClientCertificate, CloseReason, Cx, Front};
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
 use crate::time::Instant;
@@ -34,6 +34,8 @@ struct Client<F: Front> {
     peer: SocketAddr,
     /// The client's session, or `None` until the node is ready. Until then, arriving frames are kept in `waiting`.
     session: Option<F::Session>,
+    /// The client's TLS certificate, until there is a session to take it.
+    certificate: Option<ClientCertificate>,
     unsent_bytes: usize,
     /// Frames queued while the client's requests are paused. The driver stops receiving during a pause, so these are
     /// only the frames that it had already read.
@@ -113,6 +115,7 @@ impl<F: Front> Shard<F> {
         let client = Client {
             peer,
             session: None,
+            certificate: None,
             unsent_bytes: 0,
             waiting: VecDeque::new(),
             receiving: true,
@@ -153,7 +156,20 @@ impl<F: Front> Shard<F> {
             let mut acts = std::mem::take(&mut self.clients.acts);
             let mut cx = Cx { now: self.replicas.now, shard: self.config.shard, conn, view, acts: &mut acts };
             client.session = Some(self.front.open(&mut cx, client.peer));
+            let certificate = client.certificate.take();
             self.run_acts(conn, acts);
+            if let Some(certificate) = certificate {
+                self.certify(conn, certificate);
+            }
+        }
+    }
+
+    pub(super) fn certify(&mut self, conn: ConnId, certificate: ClientCertificate) {
+        match self.clients.by_id.get_mut(&conn) {
+            Some(client) if client.session.is_none() => client.certificate = Some(certificate),
+            _ => {
+                self.with_session(conn, |front, cx, session| front.on_certificate(cx, session, &certificate))
+            }
         }
     }
 

@@ -24,7 +24,7 @@ pub use config::{ReplicationConfig, ShardMemory};
 pub use io::{ClientInput, FatalReason, Input, Output, PeerInput};
 pub use look::ReplicaLook;
 
-use crate::front::Front;
+use crate::front::{ClientCertificate, Front};
 use crate::ids::{ConnId, NodeId, PartitionId, Revision, ShardId, TopicId};
 use crate::log::journal::{Cut, RecoveryReport};
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
@@ -62,6 +62,17 @@ pub trait Machine {
 
     /// Returns the time at which the next [`Input::Timeout`] is due. It may change whenever outputs are drained.
     fn poll_timeout(&self) -> Option<Instant>;
+
+    /// Whether clients of this listener must use TLS, see [`Front::has_tls`].
+    fn has_tls(&self, listener: u8) -> bool {
+        let _ = listener;
+        false
+    }
+
+    /// Takes a client's verified certificate. This directly follows the connection's [`ClientInput::Opened`].
+    fn on_certificate(&mut self, conn: ConnId, certificate: ClientCertificate) {
+        let _ = (conn, certificate);
+    }
 
     /// Whether this listener carries an unframed byte stream, see [`Front::is_raw`].
     fn is_raw(&self, listener: u8) -> bool {
@@ -365,6 +376,14 @@ impl<F: Front> Machine for Shard<F> {
 
     fn is_raw(&self, listener: u8) -> bool {
         self.front.is_raw(listener)
+    }
+
+    fn has_tls(&self, listener: u8) -> bool {
+        self.front.has_tls(listener)
+    }
+
+    fn on_certificate(&mut self, conn: ConnId, certificate: ClientCertificate) {
+        self.certify(conn, certificate);
     }
 
     fn has_inside(&self) -> bool {

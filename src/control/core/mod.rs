@@ -42,6 +42,7 @@ use highwater_groups::{AskId, Coordinator, GroupStats};
 use highwater_metadata::command::{Entry, RegisterNode};
 use highwater_metadata::delta::Delta;
 use highwater_metadata::image::{Image, NodeInfo};
+use highwater_metadata::listeners::Advertised;
 use highwater_metadata::placement::Placement;
 use highwater_metadata::request::{Refusal, Reply, Request, Why};
 use highwater_metadata::topic_config::TopicDefaults;
@@ -99,6 +100,8 @@ pub struct ControlStats {
 #[derive(Debug)]
 pub struct Control {
     config: ControlConfig,
+    /// The named listeners that this node advertises.
+    listeners: Vec<Advertised>,
     phase: Phase,
     /// All committed metadata, and the placement of this node's
     /// partitions on its shards. The placement may not be durable yet.
@@ -233,6 +236,7 @@ impl Control {
     pub fn new(config: ControlConfig, image: Image) -> Self {
         assert!(config.shards > 0, "a node has at least one shard");
         Self {
+            listeners: Vec::new(),
             phase: Phase::Starting,
             is_registered: false,
             leader: None,
@@ -270,6 +274,12 @@ impl Control {
             image,
             config,
         }
+    }
+
+    /// Sets the node's named listeners. They are advertised as soon as no node of an older release is in the cluster.
+    #[must_use]
+    pub fn with_listeners(self, listeners: Vec<Advertised>) -> Self {
+        Self { listeners, ..self }
     }
 
     /// Handles one input. Inputs are ignored once the control core has stopped or failed.

@@ -17,7 +17,7 @@ use crate::limits::{
 use crate::plan::{Basis, Plan, Step};
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, Entry, PRODUCER_ID_BLOCK};
-use highwater_metadata::image::Image;
+use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::topic_config;
 
@@ -38,6 +38,7 @@ pub(super) struct Proposed {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Own {
     Register,
+    Listeners,
     Unfence,
     TakeControl,
     /// Sets cluster-wide defaults from this node's config file, for those settings that must be the same on all nodes.
@@ -205,6 +206,13 @@ impl Control {
                 all.push((Own::Register, Command::RegisterNode(self.config.register.clone())));
             }
             let has_applied = matches!(self.phase, Phase::Joining { .. } | Phase::Serving);
+            if has_applied
+                && let Some(this) = self.this().filter(|this| this.listeners != self.listeners)
+                && self.image.nodes.values().all(|node| node.feature_level >= FeatureLevel::LISTENERS)
+            {
+                let listeners = self.listeners.clone();
+                all.push((Own::Listeners, Command::SetListeners { node, epoch: this.epoch, listeners }));
+            }
             if has_applied && let Some(this) = self.this().filter(|this| this.fenced) {
                 all.push((Own::Unfence, Command::UnfenceNode { node, epoch: this.epoch }));
             }
@@ -394,6 +402,7 @@ impl Control {
             (Own::Unfence | Own::Stop | Own::Fence, Outcome::Fenced(_))
             | (Own::TakeControl, Outcome::ControlTaken(_))
             | (Own::Defaults, Outcome::ClusterConfigSet(_))
+            | (Own::Listeners, Outcome::NodeConfigSet(_))
             // A later pass looks again at partitions that could not be changed.
             | (Own::Review, Outcome::Elected(_))
             | (Own::Refill, Outcome::Reassigned(_) | Outcome::NodeRemoved(_)) => {}
@@ -451,8 +460,13 @@ impl Control {
                 Own::Fence => self.liveness.on_failed(),
                 Own::Refill => self.refill.restart(),
                 Own::Review => self.review.restart(),
-                Own::Register | Own::Unfence | Own::TakeControl | Own::Defaults | Own::Stop | Own::Depart => {
-                }
+                Own::Register
+                | Own::Listeners
+                | Own::Unfence
+                | Own::TakeControl
+                | Own::Defaults
+                | Own::Stop
+                | Own::Depart => {}
             }
         }
         self.wait_to_retry(now);

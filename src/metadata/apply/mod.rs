@@ -62,7 +62,7 @@ pub enum Outcome {
     ControlTaken(Result<(), Refusal>),
     /// Result of [`Command::SetFeatureLevel`].
     FeatureLevelSet(Result<(), Refusal>),
-    /// Result of [`Command::SetNodeConfig`].
+    /// Result of [`Command::SetNodeConfig`] and [`Command::SetListeners`].
     NodeConfigSet(Result<(), Refusal>),
     /// One result per partition of [`Command::AlterIsr`].
     IsrAltered(Vec<Result<(), Refusal>>),
@@ -118,6 +118,9 @@ impl Image {
             }
             Command::SetNodeConfig { node, changes } => {
                 Outcome::NodeConfigSet(self.set_node_config(*node, changes, delta))
+            }
+            Command::SetListeners { node, epoch, listeners } => {
+                Outcome::NodeConfigSet(self.set_listeners(*node, *epoch, listeners, delta))
             }
             Command::AlterIsr(alter) => Outcome::IsrAltered(self.alter_isr(alter, delta)),
             Command::ElectLeaders(elect) => Outcome::Elected(self.elect_leaders(elect, delta)),

@@ -12,6 +12,7 @@ use crate::command::{ConfigChange, RegisterNode};
 use crate::delta::Delta;
 use crate::election::Target;
 use crate::image::{DiskId, FeatureLevel, Image, Incarnation, NodeInfo, PartitionState, RegistrationEpoch};
+use crate::listeners::Advertised;
 use crate::node_config;
 use crate::request::{Refusal, Why};
 
@@ -54,6 +55,7 @@ impl Image {
             rack: new.rack.clone(),
             client: new.client.clone(),
             shard_clients: new.shard_clients.clone(),
+            listeners: self.nodes.get(&id).map(|known| known.listeners.clone()).unwrap_or_default(),
             cluster: new.cluster.clone(),
             shard_peers: new.shard_peers.clone(),
             feature_level: new.feature_level,
@@ -279,6 +281,20 @@ impl Image {
             self.feature_level = level;
             delta.cluster = true;
         }
+        Ok(())
+    }
+
+    pub(super) fn set_listeners(
+        &mut self,
+        node: NodeId,
+        epoch: RegistrationEpoch,
+        listeners: &[Advertised],
+        delta: &mut Delta,
+    ) -> Result<(), Refusal> {
+        let info =
+            NodeInfo { listeners: listeners.to_vec(), ..NodeInfo::clone(self.known_life(node, epoch)?) };
+        self.set_feature_level(self.feature_level.max(FeatureLevel::LISTENERS), delta)?;
+        self.put_node(info, delta);
         Ok(())
     }
 

@@ -33,6 +33,7 @@ fn node(ready: bool, second: Option<ShardStats>) -> Snapshot {
         image: Arc::default(),
         group_offsets: Vec::new(),
         raft: None,
+        certificates: Vec::new(),
         forming: None,
         net: None,
         gossip: None,

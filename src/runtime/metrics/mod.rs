@@ -4,6 +4,7 @@
 //! declared in tables, so a new counter is one line. At most [`PARTITIONS_MAX`] partitions are listed one by one,
 //! however many the node has.
 
+mod certificates;
 mod lag;
 mod peers;
 mod replication;
@@ -359,6 +360,7 @@ fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
     if let Some(view) = &snapshot.gossip {
         gossip(&mut out, view);
     }
+    certificates::render(&mut out, &snapshot.certificates);
     shards(&mut out, snapshot);
     partitions(&mut out, snapshot);
     groups(&mut out, snapshot);

@@ -134,6 +134,7 @@ fn snapshot() -> Snapshot {
         }],
         image: Arc::new(image),
         raft: None,
+        certificates: Vec::new(),
         forming: None,
         net: None,
         control_loop: LoopStats::default(),

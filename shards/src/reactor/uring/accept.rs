@@ -13,6 +13,7 @@ use std::time::Duration;
 use io_uring::{opcode, types};
 use tracing::warn;
 
+use super::conn::address_of;
 use super::ring::{Completion, Kind, Ring, Tag, error_of};
 use crate::time::{Instant, LogLimit};
 
@@ -95,9 +96,7 @@ impl Listeners {
         if self.stopped {
             return None;
         }
-        // A connection that was reset while it waited has no peer address any more.
-        let peer = rustix::net::getpeername(&socket).ok().flatten()?;
-        Some((socket, SocketAddr::try_from(peer).ok()?))
+        address_of(&socket).map(|peer| (socket, peer))
     }
 
     /// Stops accepting. The sockets stay open until the operations on them have ended.

@@ -5,10 +5,13 @@
 //! - If much of a large frame is missing, it is a single operation that writes directly into the frame's body.
 //! - If the kernel has no multishot receives, it is a single operation that writes into a plain buffer. This form is
 //!   also used between large frames, so that a stream of them does not have to cancel a multishot receive for each.
+//!
+//! With TLS, the handshake uses plain buffers, and no receive writes into a frame's body.
 
 #![expect(unsafe_code, reason = "driver: the kernel writes into receive buffers")]
 
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, AsRawFd, OwnedFd};
 
 use bytes::Bytes;
 use io_uring::{opcode, types};
@@ -17,11 +20,12 @@ use super::buffers::GROUP;
 use super::intake::Intake;
 use super::ring::{Kind, Ring, SLOT_BITS, Tag};
 use super::send::SendQueue;
+use super::tls::Layer;
 use crate::frame::{Body, FrameAssembler, FrameError};
-use crate::front::{CloseReason, Front};
+use crate::front::{ClientCertificate, CloseReason};
 use crate::ids::ConnId;
 use crate::reactor::places::Place;
-use crate::shard::{ClientInput, Input, PeerInput};
+use crate::shard::{ClientInput, Input, Machine, PeerInput};
 use crate::time::Instant;
 
 /// If at least this many bytes of a frame are missing, they are received directly into the frame's body.
@@ -31,14 +35,30 @@ const BULK: usize = 64 * 1024;
 pub(super) enum Event {
     Client(ClientInput),
     Peer(PeerInput),
+    Certificate(ConnId, ClientCertificate),
 }
 
 impl Event {
-    pub fn into_input<F: Front>(self) -> Input<F> {
+    pub fn deliver(self, now: Instant, machine: &mut impl Machine) {
         match self {
-            Self::Client(input) => Input::Client(input),
-            Self::Peer(input) => Input::Peer(input),
+            Self::Client(input) => machine.handle(now, Input::Client(input)),
+            Self::Peer(input) => machine.handle(now, Input::Peer(input)),
+            Self::Certificate(conn, certificate) => machine.on_certificate(conn, certificate),
         }
+    }
+}
+
+/// Why nothing more can be received from a connection.
+pub(super) enum Broken {
+    /// The other end has closed the connection.
+    Ended,
+    Frame(FrameError),
+    Tls(String),
+}
+
+impl From<String> for Broken {
+    fn from(why: String) -> Self {
+        Self::Tls(why)
     }
 }
 
@@ -105,6 +125,9 @@ pub(super) struct Conn {
     /// The number of bytes that are reserved at the shard's [`Intake`] for the frame that is being received.
     pub reserved: usize,
     pub send: SendQueue,
+    pub tls: Option<Box<Layer>>,
+    /// The `Opened` event, while it waits for the end of the TLS handshake.
+    pub opening: Option<Box<Event>>,
     pub closing: Option<Closing>,
     /// Whether the connection is queued for `Links::flush`.
     pub dirty: bool,
@@ -136,36 +159,73 @@ impl Conn {
 
     /// Cancels the multishot receive if the rest of a large frame can be received directly into the frame's body.
     pub fn make_way_for_bulk(&mut self, ring: &mut Ring) {
-        if matches!(self.recv, Recv::Multi) && self.frames.missing() >= BULK {
+        if matches!(self.recv, Recv::Multi) && self.frames.missing() >= BULK && self.tls.is_none() {
             self.stop_receiving(ring);
         }
     }
 
-    /// Splits received bytes into frames.
+    pub fn address(&self) -> Option<SocketAddr> {
+        address_of(&self.socket)
+    }
+
+    /// Whether received bytes wait for a step of the TLS handshake.
+    pub fn waits_for_handshake(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| !tls.held.is_empty())
+    }
+
+    /// Returns the event that reports the end of this connection, if the state machine expects one.
+    pub fn last_event(&self, reason: CloseReason) -> Option<Event> {
+        match self.opening.as_deref() {
+            None => Some(self.whose.closed(self.id, reason)),
+            Some(&Event::Peer(PeerInput::Opened { node, remote_shard: shard, dialed: true, .. })) => {
+                Some(Event::Peer(PeerInput::DialFailed { node, shard }))
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// Decrypts received bytes if the connection has TLS, and splits them into frames.
     ///
     /// # Errors
     ///
-    /// Fails if the length that a frame announces is not acceptable. The connection must then be closed.
+    /// Fails if the connection must be closed.
     pub fn take_in(
         &mut self,
         bytes: &[u8],
         intake: &mut Intake,
         events: &mut Vec<Event>,
-    ) -> Result<(), FrameError> {
+    ) -> Result<(), Broken> {
         if self.closing.is_some() {
             return Ok(());
         }
+        let Some(mut tls) = self.tls.take() else { return self.take_in_plain(bytes, intake, events) };
+        let mut fed = Ok(());
+        let has_ended = if self.opening.is_some() {
+            tls.held.extend_from_slice(bytes);
+            Ok(false)
+        } else {
+            // After an error of framing, every further piece gives the same error.
+            tls.session.decrypt(bytes, &mut |plain| fed = self.take_in_plain(plain, intake, events))
+        };
+        self.tls = Some(tls);
+        if has_ended? { fed.and(Err(Broken::Ended)) } else { fed }
+    }
+
+    pub fn take_in_plain(
+        &mut self,
+        bytes: &[u8],
+        intake: &mut Intake,
+        events: &mut Vec<Event>,
+    ) -> Result<(), Broken> {
         let (conn, whose) = (self.id, self.whose);
         let fed = self.frames.feed(bytes, |frame| {
             if frame.len() >= BULK && whose == Whose::Client {
+                intake.release(&mut self.reserved);
                 intake.deliver(&frame);
             }
             events.push(whose.frame(conn, frame));
         });
-        if self.frames.missing() == 0 {
-            intake.release(&mut self.reserved);
-        }
-        fed
+        fed.map_err(Broken::Frame)
     }
 
     pub fn take_in_bulk(
@@ -205,7 +265,7 @@ impl Conn {
     pub fn start_receive(&mut self, ring: &mut Ring, with: RecvWith<'_>) {
         let fd = types::Fd(self.socket.as_raw_fd());
         let missing = self.frames.missing();
-        let entry = if missing >= BULK || (self.bulky && missing > 0) {
+        let entry = if self.tls.is_none() && (missing >= BULK || (self.bulky && missing > 0)) {
             let mut body = self.frames.take_body().expect("bytes are missing of a body");
             let missing = body.missing();
             let room = body.bytes.spare_capacity_mut();
@@ -213,7 +273,7 @@ impl Conn {
             let entry = opcode::Recv::new(fd, room.as_mut_ptr().cast(), len).build();
             self.recv = Recv::Bulk(body);
             entry
-        } else if with.multi && !self.bulky {
+        } else if with.multi && !self.bulky && self.opening.is_none() {
             self.recv = Recv::Multi;
             opcode::RecvMulti::new(fd, GROUP).build()
         } else {
@@ -229,11 +289,29 @@ impl Conn {
         unsafe { ring.push(entry, self.tag(Kind::Recv)) };
     }
 
+    pub fn queue(&mut self, parts: Vec<Bytes>) {
+        match &mut self.tls {
+            Some(tls) => tls.plain.extend(parts),
+            None => self.send.push(parts),
+        }
+    }
+
     /// Sends the queued parts unless a send is in flight. If `may_at_once` is set, a small send is made by
     /// a system call before this returns. The result is the number of bytes that were sent in this way.
+    /// With TLS, the result is the plaintext whose records were all sent since the last call.
     pub fn start_send(&mut self, ring: &mut Ring, may_at_once: bool) -> usize {
         let tag = self.tag(Kind::Send);
-        self.send.start(ring, std::os::fd::AsFd::as_fd(&self.socket), tag, may_at_once)
+        let socket = self.socket.as_fd();
+        let taken = self.send.start(ring, socket, tag, may_at_once);
+        let Some(tls) = &mut self.tls else { return taken };
+        let mut plain = 0;
+        while self.send.is_done() && self.closing.is_none_or(|closing| closing.flush) {
+            plain += tls.sending;
+            let Some(records) = tls.encrypt(self.closing.is_some()) else { break };
+            self.send.push([records]);
+            self.send.start(ring, socket, tag, may_at_once);
+        }
+        plain
     }
 
     /// Reports to the state machine that the kernel accepted `bytes` of the queued bytes.
@@ -241,4 +319,9 @@ impl Conn {
         self.moved_at = now;
         events.push(self.whose.sent(self.id, bytes));
     }
+}
+
+/// Returns the address of a socket's other end. A connection that was reset has none.
+pub(super) fn address_of(socket: &OwnedFd) -> Option<SocketAddr> {
+    rustix::net::getpeername(socket).ok()??.try_into().ok()
 }

@@ -21,7 +21,7 @@ use tracing::{error, info};
 
 use super::accept::Listeners;
 use super::files::{Files, Journal, Partitions};
-use super::links::{LinkConfig, Links};
+use super::links::{Entrance, LinkConfig, Links};
 use super::post::{Came, Post};
 use super::ring::{Completion, Kind, Ring, Tag, Wait};
 use super::spin::Spinner;
@@ -180,8 +180,9 @@ impl<M: Machine> Driver<M> {
                 Kind::Accept => {
                     if let Some((socket, peer)) = self.listeners.on_completion(now, &c) {
                         let listener = u8::try_from(c.tag.slot).expect("a shard has few listeners");
-                        let is_raw = self.machine.is_raw(listener);
-                        self.links.on_accepted(now, listener, is_raw, socket, peer);
+                        let (is_raw, has_tls) =
+                            (self.machine.is_raw(listener), self.machine.has_tls(listener));
+                        self.links.on_accepted(now, Entrance { listener, is_raw, has_tls }, socket, peer);
                     }
                 }
                 Kind::Wake => self.post.on_wake_completion(&c),
@@ -210,7 +211,16 @@ impl<M: Machine> Driver<M> {
                 Came::FromControl(ToDriver::DialFailed { node, shard }) => {
                     Input::Peer(PeerInput::DialFailed { node, shard })
                 }
-                Came::FromControl(ToDriver::Adopt(adopted)) => return self.links.adopt(now, adopted),
+                Came::FromControl(ToDriver::Adopt(adopted)) => return self.links.adopt(now, adopted, None),
+                Came::FromControl(ToDriver::AdoptTls(adopted, tls)) => {
+                    return self.links.adopt(now, adopted, Some(&tls));
+                }
+                Came::FromControl(ToDriver::AdoptClient { socket, tls }) => {
+                    return self.links.adopt_client(now, socket, tls.as_ref());
+                }
+                Came::FromControl(ToDriver::SetTls { listener, tls }) => {
+                    return self.links.set_tls(listener, tls);
+                }
                 Came::Cancel => {
                     self.exit.get_or_insert(ShardExit::Fatal(FatalReason::Cancelled));
                     return;
@@ -225,7 +235,7 @@ impl<M: Machine> Driver<M> {
             self.listeners.stop(&mut self.ring);
         }
         for event in self.links.events.drain(..) {
-            self.machine.handle(now, event.into_input());
+            event.deliver(now, &mut self.machine);
         }
         if self.machine.poll_timeout().is_some_and(|at| at <= now) {
             self.counters.timeouts += 1;
@@ -361,6 +371,8 @@ impl<M: Machine> Driver<M> {
             ("mail_overflowed", self.post.counters.overflowed),
             ("accept_pauses", self.listeners.pauses),
             ("connections_refused", links.refused),
+            ("tls_handshakes", links.tls_handshakes),
+            ("tls_failures", links.tls_failures),
             ("peers_opened", links.peers_opened),
             ("peers_closed", links.peers_closed),
             ("peers_refused", links.peers_refused),

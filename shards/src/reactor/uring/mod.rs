@@ -1,7 +1,7 @@
 //! The io_uring driver of a shard core: one loop over one ring, and no executor.
 //!
 //! `thread` sets a shard up and runs `driver`, the loop. `ring` submits operations to the kernel and reaps their
-//! completions. `accept`, `links`, `conn` and `send` are the sockets of clients and of other nodes' shards, and
+//! completions. `accept`, `links`, `conn`, `tls` and `send` are the sockets of clients and of other nodes' shards, and
 //! `intake` bounds the memory of large requests. `files` holds the journal's files and the segments, `post` the
 //! messages between cores. `spin` decides when to spin before sleeping, and `buffers` is memory shared with the kernel.
 //! `guest` runs the same loop on a thread that belongs to an executor.
@@ -25,6 +25,7 @@ mod spin;
 #[cfg(test)]
 mod tests;
 mod thread;
+mod tls;
 
 pub use links::LinkConfig;
 pub use ring::KernelUse;

@@ -60,7 +60,7 @@ impl SendQueue {
         self.in_flight
     }
 
-    pub fn push(&mut self, parts: Vec<Bytes>) {
+    pub fn push(&mut self, parts: impl IntoIterator<Item = Bytes>) {
         self.waiting.extend(parts.into_iter().filter(|p| !p.is_empty()));
     }
 
@@ -326,7 +326,7 @@ mod tests {
         let mut wire = Wire::tcp();
         let mut sent = 0;
         while !wire.queue.is_in_flight() {
-            wire.queue.push((0..4).map(|i| part(4000 + i, (sent + i) as u8)).collect());
+            wire.queue.push((0..4).map(|i| part(4000 + i, (sent + i) as u8)));
             sent += 4;
             wire.start();
         }

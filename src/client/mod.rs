@@ -2,8 +2,10 @@
 //!
 //! Each step has a timeout and each response a size limit. Every failure becomes a message that says what to do.
 
+mod access;
+
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::net::TcpStream;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,13 +13,11 @@ use bytes::Bytes;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
 use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsRequest};
+use access::{ADDRESSES_MAX, open, why_unreachable};
+pub use access::{Access, Login, Transport};
 
 /// Maximum size of a response in bytes, enough for the metadata of a large cluster.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// At most this many addresses of `--bootstrap` are tried, and at most this many IP addresses of each host name.
-const ADDRESSES_MAX: usize = 16;
-/// Extra time to wait for a response, beyond the timeout in the request.
-const ANSWER_GRACE: Duration = Duration::from_secs(5);
 const CLIENT_ID: &str = "highwater-cli";
 
 /// A connection that knows which API versions the node offers.
@@ -34,19 +34,7 @@ impl Client<TcpStream> {
     /// Tries the comma-separated addresses in `bootstrap` in order, and connects to the first node
     /// that answers. `timeout` limits each single step: connecting, and every wait for bytes.
     pub fn connect(bootstrap: &str, timeout: Duration) -> Result<Self, Failure> {
-        let mut failure = None;
-        for address in bootstrap.split(',').map(str::trim).filter(|a| !a.is_empty()).take(ADDRESSES_MAX) {
-            match Self::connect_one(address, timeout) {
-                Ok(client) => return Ok(client),
-                Err(e) => _ = failure.get_or_insert(e),
-            }
-        }
-        let mut failure = failure
-            .unwrap_or_else(|| Failure::new(ExitStatus::Usage, "--bootstrap is empty; expected HOST:PORT"));
-        if failure.status == ExitStatus::Unreachable {
-            failure.message += "; if the node listens elsewhere, name that with --bootstrap HOST:PORT";
-        }
-        Err(failure)
+        first_of(bootstrap, |address| Self::connect_one(address, timeout))
     }
 
     /// Connects to one address. `timeout` has the same meaning as for [`Self::connect`].
@@ -55,44 +43,32 @@ impl Client<TcpStream> {
     }
 }
 
-fn open(address: &str, timeout: Duration) -> Result<TcpStream, Failure> {
-    let unreachable = |e: &io::Error| Failure::new(ExitStatus::Unreachable, why_unreachable(address, e));
-    let resolved = address.to_socket_addrs().map_err(|e| match e.kind() {
-        ErrorKind::InvalidInput => Failure::new(
-            ExitStatus::Usage,
-            format!("--bootstrap {address}: expected HOST:PORT, such as 127.0.0.1:9092"),
-        ),
-        _ => Failure::new(ExitStatus::Unreachable, format!("the name in {address} cannot be resolved: {e}")),
-    })?;
-    let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
-    for resolved in resolved.take(ADDRESSES_MAX) {
-        match TcpStream::connect_timeout(&resolved, timeout) {
-            Ok(stream) => {
-                let prepared = stream
-                    .set_read_timeout(Some(timeout + ANSWER_GRACE))
-                    .and_then(|()| stream.set_write_timeout(Some(timeout)))
-                    .and_then(|()| stream.set_nodelay(true));
-                return prepared.map(|()| stream).map_err(|e| unreachable(&e));
-            }
-            Err(e) => last = e,
-        }
+impl Client<Box<dyn Transport>> {
+    /// Connects like [`Client::connect`], with the TLS settings and the login of `access`.
+    pub fn connect_with(bootstrap: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
+        first_of(bootstrap, |address| Self::connect_one_with(address, timeout, access))
     }
-    Err(unreachable(&last))
+
+    /// Connects to one address, with the TLS settings and the login of `access`.
+    pub fn connect_one_with(address: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
+        Self::start(access.open(address, timeout)?, address)
+    }
 }
 
-fn why_unreachable(address: &str, e: &io::Error) -> String {
-    match e.kind() {
-        ErrorKind::ConnectionRefused => format!("nothing listens on {address}"),
-        ErrorKind::TimedOut | ErrorKind::WouldBlock => {
-            format!(
-                "{address} did not answer in time: no node is there, it is overloaded, or a firewall is between"
-            )
+fn first_of<T>(bootstrap: &str, connect: impl Fn(&str) -> Result<T, Failure>) -> Result<T, Failure> {
+    let mut failure = None;
+    for address in bootstrap.split(',').map(str::trim).filter(|a| !a.is_empty()).take(ADDRESSES_MAX) {
+        match connect(address) {
+            Ok(client) => return Ok(client),
+            Err(e) => _ = failure.get_or_insert(e),
         }
-        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-            format!("{address} closed the connection; is it a port for Kafka clients?")
-        }
-        _ => format!("{address}: {e}"),
     }
+    let mut failure = failure
+        .unwrap_or_else(|| Failure::new(ExitStatus::Usage, "--bootstrap is empty; expected HOST:PORT"));
+    if failure.status == ExitStatus::Unreachable {
+        failure.message += "; if the node listens elsewhere, name that with --bootstrap HOST:PORT";
+    }
+    Err(failure)
 }
 
 impl<S: Read + Write> Client<S> {

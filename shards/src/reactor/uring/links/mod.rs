@@ -11,8 +11,10 @@
 //!
 //! This module does not parse frames, and sends only the state machine's output.
 
+mod handshakes;
+
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +23,21 @@ use bytes::Bytes;
 use tracing::{debug, warn};
 
 use super::buffers::RecvBuffers;
-use super::conn::{Closing, Conn, Event, Recv, RecvWith, Whose};
+use super::conn::{Broken, Closing, Conn, Event, Recv, RecvWith, Whose, address_of};
 use super::intake::Intake;
 use super::ring::{Completion, Ring, SLOT_BITS, Tag, is_transient};
 use super::send::SendQueue;
+use super::tls::{Layer, wipe_stack};
 use crate::frame::{FrameAssembler, FrameError, foreign_protocol};
 use crate::front::CloseReason;
 use crate::ids::ConnId;
 use crate::reactor::handover::Adopted;
 use crate::reactor::places::{Place, Places};
+use crate::reactor::tls::Tls;
 use crate::shard::{ClientInput, PeerInput};
 use crate::stream;
 use crate::time::{Instant, LogLimit, TimerTable};
+use handshakes::Handshakes;
 
 /// Limits of one shard's connections.
 #[derive(Clone, Copy, Debug)]
@@ -77,6 +82,18 @@ const SPARE_MAX: usize = 64;
 /// one io_uring submission. Batching makes it 5 to 10 % cheaper to serve 64 clients that each wait for a response.
 const AT_ONCE_CONNECTIONS: usize = 4;
 
+/// The address of a client inside this process.
+const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
+/// The listener on which a client arrived.
+#[derive(Clone, Copy)]
+pub(super) struct Entrance {
+    pub listener: u8,
+    /// Whether the client's bytes are passed on without being split into frames.
+    pub is_raw: bool,
+    pub has_tls: bool,
+}
+
 struct Slot {
     generation: u32,
     conn: Option<Box<Conn>>,
@@ -100,6 +117,10 @@ pub(super) struct LinkCounters {
     pub sends: u64,
     /// How many sends were submitted through io_uring.
     pub ring_sends: u64,
+    /// How many TLS handshakes succeeded.
+    pub tls_handshakes: u64,
+    /// How many connections were closed for a TLS error or an invalid certificate.
+    pub tls_failures: u64,
 }
 
 impl LinkCounters {
@@ -126,6 +147,7 @@ pub(super) struct Links {
     intake: Intake,
     /// Idle deadlines of client connections, by connection table index.
     idle: TimerTable<u32>,
+    handshakes: Handshakes,
     /// Table indexes of the connections that [`Self::flush`] has to handle.
     dirty: Vec<u32>,
     /// Events for the state machine, in order.
@@ -161,6 +183,7 @@ impl Links {
             spare: Vec::new(),
             intake: Intake::new(requests_bytes_max),
             idle: TimerTable::default(),
+            handshakes: Handshakes::default(),
             dirty: Vec::new(),
             events: Vec::new(),
             counters: LinkCounters::default(),
@@ -174,7 +197,7 @@ impl Links {
 
     /// Returns the time at which [`Self::on_time`] must be called next.
     pub fn next(&self) -> Option<Instant> {
-        self.idle.next()
+        self.idle.next().into_iter().chain(self.handshakes.next()).min()
     }
 
     /// Returns the number of connections to shards of other nodes, including those that are being closed.
@@ -183,15 +206,44 @@ impl Links {
         usize::try_from(open).expect("connections are bounded below 2^24")
     }
 
-    /// Takes over the connection of a client. With `is_raw`, its bytes are not split into frames.
-    pub fn on_accepted(
+    /// Takes over the connection of a client.
+    pub fn on_accepted(&mut self, now: Instant, at: Entrance, socket: OwnedFd, peer: SocketAddr) {
+        let begin = || match self.handshakes.listeners.get(&at.listener) {
+            Some(settings) => Ok(Layer::new(settings.tls.begin()?, Some(Arc::clone(settings)))),
+            None => Err("its listener has no certificate yet".to_owned()),
+        };
+        match at.has_tls.then(begin).transpose() {
+            Ok(tls) => self.add_client(now, at, socket, peer, tls),
+            Err(why) => self.refuse(now, peer, &why),
+        }
+    }
+
+    /// Takes over the connection of another node that acts as a client.
+    pub fn adopt_client(&mut self, now: Instant, socket: OwnedFd, tls: Option<&Tls>) {
+        let peer = address_of(&socket).unwrap_or(NO_ADDRESS);
+        let at = Entrance { listener: ConnId::NODES, is_raw: false, has_tls: tls.is_some() };
+        match prepare(&socket, tls) {
+            Ok(tls) => self.add_client(now, at, socket, peer, tls),
+            Err(why) => self.refuse(now, peer, &why),
+        }
+    }
+
+    fn refuse(&mut self, now: Instant, peer: SocketAddr, why: &str) {
+        self.counters.refused += 1;
+        if self.full.is_due(now) {
+            warn!("refusing a client at {peer}: {why}");
+        }
+    }
+
+    fn add_client(
         &mut self,
         now: Instant,
-        listener: u8,
-        is_raw: bool,
+        at: Entrance,
         socket: OwnedFd,
         peer: SocketAddr,
+        tls: Option<Box<Layer>>,
     ) {
+        let Entrance { listener, is_raw, .. } = at;
         let clients = self.open() - self.peers();
         let max = self.config.connections_max as usize;
         if clients >= max || self.open() >= 1 << SLOT_BITS {
@@ -213,33 +265,34 @@ impl Links {
         };
         let (slot, conn) = self.put(now, socket, Whose::Client, listener, frames, Some(place));
         self.idle.set(slot, now + self.config.connection_idle);
-        self.events.push(Event::Client(ClientInput::Opened { conn, peer }));
+        self.announce(now, conn, Event::Client(ClientInput::Opened { conn, peer }), tls);
     }
 
     /// Takes over a peer connection from the control core. On failure the socket is closed, which the peer notices, and
     /// the state machine gets `DialFailed` if it had requested the connection.
-    pub fn adopt(&mut self, now: Instant, adopted: Adopted) {
+    pub fn adopt(&mut self, now: Instant, adopted: Adopted, tls: Option<&Tls>) {
         let Adopted { socket, node, remote_shard, epoch, dialed } = adopted;
         let room = self.peers() < self.config.peers_max as usize && self.open() < 1 << SLOT_BITS;
-        // On a non-blocking socket, the ring's operations would fail instead of waiting for bytes.
-        let waits = rustix::io::ioctl_fionbio(&socket, false);
-        if !room || waits.is_err() {
-            self.counters.peers_refused += 1;
-            warn!(
-                %node, shard = %remote_shard,
-                "refusing a connection to a shard of another node: {}",
-                if room { "its socket cannot be set to blocking mode" } else { "too many such connections are open" }
-            );
-            if dialed {
+        let prepared =
+            if room { prepare(&socket, tls) } else { Err("too many such connections are open".into()) };
+        let tls = match prepared {
+            Ok(tls) => tls,
+            Err(why) => {
+                self.counters.peers_refused += 1;
+                warn!(%node, shard = %remote_shard, "refusing a connection to a shard of another node: {why}");
                 let failed = PeerInput::DialFailed { node, shard: remote_shard };
-                self.events.push(Event::Peer(failed));
+                return self.events.extend(dialed.then_some(Event::Peer(failed)));
             }
-            return;
-        }
+        };
         self.counters.peers_opened += 1;
         let (_, conn) =
             self.put(now, socket, Whose::Peer, 0, FrameAssembler::new(stream::FRAME_BYTES_MAX), None);
-        self.events.push(Event::Peer(PeerInput::Opened { conn, node, remote_shard, epoch, dialed }));
+        self.announce(
+            now,
+            conn,
+            Event::Peer(PeerInput::Opened { conn, node, remote_shard, epoch, dialed }),
+            tls,
+        );
     }
 
     fn put(
@@ -271,6 +324,8 @@ impl Links {
             bulky: false,
             reserved: 0,
             send: SendQueue::default(),
+            tls: None,
+            opening: None,
             closing: None,
             dirty: false,
             moved_at: now,
@@ -284,7 +339,7 @@ impl Links {
         if let Some((slot, conn)) = self.find(id)
             && conn.closing.is_none()
         {
-            conn.send.push(parts);
+            conn.queue(parts);
             self.mark(slot);
         }
     }
@@ -300,8 +355,7 @@ impl Links {
 
     /// Opens the embedding program's session, which has no socket.
     pub fn open_inside(&mut self) {
-        let peer = SocketAddr::from((std::net::Ipv4Addr::UNSPECIFIED, 0));
-        self.events.push(Event::Client(ClientInput::Opened { conn: ConnId::INSIDE, peer }));
+        self.events.push(Event::Client(ClientInput::Opened { conn: ConnId::INSIDE, peer: NO_ADDRESS }));
     }
 
     pub fn close(&mut self, ring: &mut Ring, id: ConnId, flush: bool, reason: CloseReason) {
@@ -335,9 +389,10 @@ impl Links {
         }
     }
 
-    /// Closes connections whose idle timeout has expired. A deadline is extended only when its timer fires, so that
-    /// receiving bytes needs no timer update.
+    /// Advances TLS handshakes, and closes connections whose idle timeout has expired. A deadline is extended only when
+    /// its timer fires, so that receiving bytes needs no timer update.
     pub fn on_time(&mut self, ring: &mut Ring, now: Instant) {
+        self.advance_handshakes(ring, now);
         while let Some(slot) = self.idle.pop_due(now) {
             let conn = self.slots[slot as usize].conn.as_ref().expect("a free slot has no deadline");
             let is_in_the_way = conn.reserved > 0 && self.intake.is_short();
@@ -356,7 +411,7 @@ impl Links {
         let slot = c.tag.slot;
         let conn = conn_of(&mut self.slots, c.tag);
         let came = usize::try_from(c.result).unwrap_or(0);
-        let (mut fed, mut reason) = (Ok(()), None);
+        let mut fed = Ok(());
         if came > 0 {
             conn.moved_at = now;
             if conn.whose == Whose::Peer {
@@ -383,15 +438,6 @@ impl Links {
                 Recv::Bulk(body) => conn.take_in_bulk(body, came, &mut self.intake, &mut self.events),
             }
         }
-        if let Err(error) = fed {
-            reason = Some(CloseReason::FrameTooLarge);
-            let peer = rustix::net::getpeername(&conn.socket).ok().flatten();
-            let peer = peer.and_then(|peer| SocketAddr::try_from(peer).ok());
-            if let (Some(peer), Whose::Client) = (peer, conn.whose) {
-                self.on_stranger(now, peer, error);
-            }
-        }
-        let conn = conn_of(&mut self.slots, c.tag);
         match -c.result {
             ..0 | libc::ECANCELED => {}
             // The client has closed its sending half while answers are still being sent. It may still read them.
@@ -399,14 +445,34 @@ impl Links {
             libc::ENOBUFS => self.counters.no_buffers += 1,
             errno if errno > 0 && is_transient(errno) => {}
             // The stream has ended, or the connection is broken.
-            _ => reason = reason.or(Some(CloseReason::Peer)),
+            _ => fed = fed.and(Err(Broken::Ended)),
         }
-        if let Some(reason) = reason {
-            self.begin_close(ring, slot, Closing { reason, flush: false });
-        } else {
-            conn.make_way_for_bulk(ring);
+        match fed {
+            Err(broken) => self.on_broken(ring, now, slot, broken),
+            Ok(()) if conn.waits_for_handshake() => self.handshakes.queue.push_back(conn.id),
+            Ok(()) => conn.make_way_for_bulk(ring),
         }
         self.mark(slot);
+    }
+
+    fn on_broken(&mut self, ring: &mut Ring, now: Instant, slot: u32, broken: Broken) {
+        let conn = self.slots[slot as usize].conn.as_ref().expect("only a connection breaks");
+        let closing = match broken {
+            Broken::Ended => Closing { reason: CloseReason::Peer, flush: false },
+            Broken::Frame(error) => {
+                if let (Some(peer), Whose::Client) = (conn.address(), conn.whose) {
+                    self.on_stranger(now, peer, error);
+                }
+                Closing { reason: CloseReason::FrameTooLarge, flush: false }
+            }
+            Broken::Tls(why) => {
+                // A failed handshake sends its alert. A plain client gets no byte: Java reads an alert as a huge length.
+                let flush = conn.opening.is_some() && conn.tls.as_ref().is_some_and(|tls| tls.has_begun);
+                self.log_failure(now, slot, &why);
+                Closing { reason: CloseReason::Malformed, flush }
+            }
+        };
+        self.begin_close(ring, slot, closing);
     }
 
     /// Logs why a client's connection is closed, at most once a minute for each protocol that the client
@@ -431,7 +497,10 @@ impl Links {
         let conn = conn_of(&mut self.slots, c.tag);
         let taken = usize::try_from(c.result).unwrap_or(0);
         conn.send.on_completion(taken);
-        if taken > 0 {
+        if taken > 0 && conn.tls.is_some() {
+            // `flush` reports the plaintext once all its records are sent.
+            conn.moved_at = now;
+        } else if taken > 0 {
             conn.sent(now, taken, &mut self.events);
             self.counters.sent(conn, taken);
         } else if !is_transient(-c.result) {
@@ -463,20 +532,28 @@ impl Links {
             self.counters.ring_sends += u64::from(!was_in_flight && conn.send.is_in_flight());
             if let Some(Closing { reason, .. }) = conn.closing {
                 if conn.send.is_done() && matches!(conn.recv, Recv::None) {
-                    self.events.push(conn.whose.closed(conn.id, reason));
+                    self.events.extend(conn.last_event(reason));
                     self.counters.peers_closed += u64::from(conn.whose == Whose::Peer);
                     self.intake.release(&mut conn.reserved);
+                    if conn.tls.take().is_some() {
+                        self.handshakes.deadlines.cancel(slot);
+                        wipe_stack();
+                    }
                     place.conn = None;
                     self.idle.cancel(slot);
                     self.free.push(slot);
                 }
-            } else if conn.receive_on && matches!(conn.recv, Recv::None) {
+            } else if conn.receive_on && (matches!(conn.recv, Recv::None) || conn.tls.is_some()) {
                 let had = conn.reserved;
                 if !conn.has_room(&mut self.intake) {
+                    conn.stop_receiving(ring);
                     continue;
                 }
                 if had == 0 && conn.reserved > 0 {
                     self.idle.set(slot, now + STALL_MAX);
+                }
+                if !matches!(conn.recv, Recv::None) || conn.waits_for_handshake() {
+                    continue;
                 }
                 let with = RecvWith {
                     multi: self.buffers.is_some(),
@@ -522,6 +599,13 @@ impl Links {
         }
         self.mark(slot);
     }
+}
+
+/// Prepares a socket that the control core has handed over.
+fn prepare(socket: &OwnedFd, tls: Option<&Tls>) -> Result<Option<Box<Layer>>, String> {
+    // On a non-blocking socket, the ring's operations would fail instead of waiting for bytes.
+    rustix::io::ioctl_fionbio(socket, false).map_err(|_| "its socket cannot be set to blocking mode")?;
+    tls.map(|tls| Ok(Layer::new(tls.begin()?, None))).transpose()
 }
 
 fn conn_of(slots: &mut [Slot], tag: Tag) -> &mut Conn {

@@ -1,0 +1,75 @@
+//! The TLS settings that the control core gives to shards, and the interface between a driver and its TLS library.
+//!
+//! Without the feature `tls` the settings cannot be created, so drivers need no conditional code.
+
+#[cfg(feature = "tls")]
+mod session;
+
+use std::io::IoSlice;
+#[cfg(feature = "tls")]
+use std::sync::Arc;
+
+use crate::front::ClientCertificate;
+#[cfg(feature = "tls")]
+pub use session::provider;
+
+/// A shard's role in a TLS handshake, with its settings.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Tls {
+    /// The shard begins the handshake. It names no server, so the verifier must not depend on a name.
+    #[cfg(feature = "tls")]
+    Client(Arc<rustls::ClientConfig>),
+    /// The other end begins the handshake.
+    #[cfg(feature = "tls")]
+    Server(Arc<rustls::ServerConfig>),
+}
+
+/// The TLS settings of a listener.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ListenerTls {
+    /// The settings of new connections.
+    pub tls: Tls,
+    #[cfg(feature = "tls")]
+    verifier: Arc<dyn rustls::server::danger::ClientCertVerifier>,
+}
+
+#[cfg(feature = "tls")]
+impl ListenerTls {
+    /// Creates the settings. `verifier` is the one inside `config`: the shard also applies it to open connections.
+    pub fn new(
+        config: Arc<rustls::ServerConfig>,
+        verifier: Arc<dyn rustls::server::danger::ClientCertVerifier>,
+    ) -> Self {
+        Self { tls: Tls::Server(config), verifier }
+    }
+}
+
+impl Tls {
+    pub(super) fn begin(&self) -> Result<Box<dyn Session>, String> {
+        match *self {
+            #[cfg(feature = "tls")]
+            Self::Client(ref config) => session::client(config),
+            #[cfg(feature = "tls")]
+            Self::Server(ref config) => session::server(config),
+        }
+    }
+}
+
+/// One end of a TLS connection, without I/O. Errors are sentences for the log.
+pub(super) trait Session {
+    fn is_handshaking(&self) -> bool;
+
+    /// Processes received bytes and passes their plaintext to `each`. Returns whether the other end has closed.
+    fn decrypt(&mut self, records: &[u8], each: &mut dyn FnMut(&[u8])) -> Result<bool, String>;
+
+    /// Appends pending protocol messages and the records of `plain` to `records`. `is_last` adds `close_notify`.
+    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>);
+
+    /// Returns the client's certificate and its expiry in ms since 1970, if the client has shown one.
+    fn certificate(&self) -> Result<Option<(ClientCertificate, i64)>, String>;
+
+    /// Verifies the client's certificate again, now against `listener`.
+    fn verify(&self, listener: &ListenerTls) -> Result<(), String>;
+}

@@ -1,0 +1,141 @@
+//! TLS sessions on rustls. They use its buffered API, which encrypts scattered parts into shared records.
+
+use std::io::{BufRead as _, IoSlice, Write as _};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::{self, cipher_suite, kx_group};
+use rustls::pki_types::UnixTime;
+use rustls::{
+    AlertDescription as Alert, CertificateError, ClientConfig, ClientConnection, Connection, Error,
+    ServerConfig, ServerConnection,
+};
+use x509_cert::certificate::Certificate;
+use x509_cert::der::Decode as _;
+
+use super::{ListenerTls, Session};
+use crate::front::ClientCertificate;
+
+/// Returns the cryptography of all TLS in a node: ring, with the fastest ciphers and groups first. A key exchange on
+/// P-384 takes six times as long as one on X25519.
+pub fn provider() -> Arc<CryptoProvider> {
+    let fastest = [
+        cipher_suite::TLS13_AES_128_GCM_SHA256,
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    ];
+    #[allow(
+        deprecated,
+        reason = "ring lacks post-quantum key exchange, but encrypts 50 % faster than aws-lc"
+    )]
+    let mut provider = ring::default_provider();
+    provider.cipher_suites.sort_by_key(|suite| !fastest.contains(suite));
+    provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    Arc::new(provider)
+}
+
+pub(super) fn client(config: &Arc<ClientConfig>) -> Result<Box<dyn Session>, String> {
+    boxed(ClientConnection::new(Arc::clone(config), Ipv4Addr::UNSPECIFIED.into()).map(Connection::from))
+}
+
+pub(super) fn server(config: &Arc<ServerConfig>) -> Result<Box<dyn Session>, String> {
+    boxed(ServerConnection::new(Arc::clone(config)).map(Connection::from))
+}
+
+fn boxed(connection: Result<Connection, Error>) -> Result<Box<dyn Session>, String> {
+    let mut connection = connection.map_err(explain)?;
+    // The driver bounds what it encrypts at a time.
+    connection.set_buffer_limit(None);
+    Ok(Box::new(connection))
+}
+
+impl Session for Connection {
+    fn is_handshaking(&self) -> bool {
+        rustls::CommonState::is_handshaking(self)
+    }
+
+    fn decrypt(&mut self, mut records: &[u8], each: &mut dyn FnMut(&[u8])) -> Result<bool, String> {
+        while !records.is_empty() {
+            let read = self.read_tls(&mut records).map_err(|error| error.to_string())?;
+            let state = self.process_new_packets().map_err(explain)?;
+            let mut reader = self.reader();
+            while let Ok(plain @ [_, ..]) = reader.fill_buf() {
+                each(plain);
+                let len = plain.len();
+                reader.consume(len);
+            }
+            if read == 0 || state.peer_has_closed() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) {
+        if !plain.is_empty() {
+            let taken = self.writer().write_vectored(plain).ok();
+            assert_eq!(taken, Some(plain.iter().map(|part| part.len()).sum()), "the buffer has no limit");
+        }
+        if is_last {
+            self.send_close_notify();
+        }
+        while self.wants_write() {
+            self.write_tls(records).expect("a vector takes all bytes");
+        }
+    }
+
+    fn certificate(&self) -> Result<Option<(ClientCertificate, i64)>, String> {
+        let Some([leaf, ..]) = self.peer_certificates() else { return Ok(None) };
+        let leaf = Certificate::from_der(leaf).map_err(|e| format!("its certificate cannot be read: {e}"))?;
+        let leaf = leaf.tbs_certificate();
+        let expiry_ms = leaf.validity().not_after.to_unix_duration().as_millis();
+        let certificate = ClientCertificate { subject: leaf.subject().to_string() };
+        Ok(Some((certificate, i64::try_from(expiry_ms).unwrap_or(i64::MAX))))
+    }
+
+    fn verify(&self, listener: &ListenerTls) -> Result<(), String> {
+        match self.peer_certificates() {
+            Some([leaf, chain @ ..]) if listener.verifier.offer_client_auth() => {
+                listener.verifier.verify_client_cert(leaf, chain, UnixTime::now()).map(drop).map_err(explain)
+            }
+            _ if listener.verifier.client_auth_mandatory() => Err(explain(Error::NoCertificatesPresented)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Describes what the other end did wrong, and the remedy.
+fn explain(error: Error) -> String {
+    let cause = match &error {
+        Error::NoCertificatesPresented => {
+            "it shows no certificate, and this listener requires one: give it a certificate from a trusted CA"
+        }
+        Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+            "its certificate is not signed by a trusted CA: add that CA to this node's CA file"
+        }
+        Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
+            "its certificate has expired: renew it"
+        }
+        Error::InvalidCertificate(
+            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
+        ) => "its certificate is not valid yet: compare the clocks",
+        Error::InvalidCertificate(_) => {
+            "its certificate is refused: it must be X.509 v3 and allow clientAuth"
+        }
+        Error::AlertReceived(Alert::UnknownCA) => {
+            "it does not trust this node's certificate: give it the CA, and put intermediate CAs into the certificate file"
+        }
+        Error::AlertReceived(Alert::CertificateExpired) => {
+            "it finds this node's certificate expired: renew it"
+        }
+        Error::AlertReceived(Alert::BadCertificate | Alert::CertificateUnknown) => {
+            "it refuses this node's certificate: it must trust the CA, and connect by a name that the certificate has"
+        }
+        Error::PeerIncompatible(_) => {
+            "it offers no acceptable version or cipher: it needs TLS 1.2 or 1.3 with ECDHE, and AES-GCM or ChaCha20"
+        }
+        _ => return error.to_string(),
+    };
+    format!("{cause} ({error})")
+}

@@ -1,0 +1,149 @@
+//! TLS handshakes of a shard's connections, and the end of connections whose certificates are no longer valid.
+//!
+//! Public-key operations take 0.1 to 1 ms, so one event loop iteration does them for one connection only. The state
+//! machine learns of a connection when its handshake has succeeded.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::warn;
+
+use super::Links;
+use crate::frame::foreign_protocol;
+use crate::front::CloseReason;
+use crate::ids::ConnId;
+use crate::reactor::clock;
+use crate::reactor::tls::ListenerTls;
+use crate::reactor::uring::conn::{Broken, Closing, Event, Whose};
+use crate::reactor::uring::ring::Ring;
+use crate::reactor::uring::tls::{Layer, wipe_stack};
+use crate::time::{Instant, LogLimit, TimerTable};
+
+/// Time limit for a whole handshake.
+const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
+/// A certificate's expiry is compared with the wall clock at least this often, because that clock can jump.
+const EXPIRY_CHECK: Duration = Duration::from_secs(60);
+/// The first byte of a TLS handshake record.
+const HANDSHAKE_RECORD: u8 = 22;
+/// Maximum number of causes of failure that get a separate log rate limit.
+const CAUSES_MAX: usize = 32;
+
+#[derive(Default)]
+pub(super) struct Handshakes {
+    /// The current settings of each listener with TLS.
+    pub listeners: BTreeMap<u8, Arc<ListenerTls>>,
+    /// Connections that wait for a step of their handshake, or for another check of their certificate.
+    pub queue: VecDeque<ConnId>,
+    /// The deadlines of handshakes and certificates, by connection table index.
+    pub deadlines: TimerTable<u32>,
+    logged: BTreeMap<String, LogLimit>,
+}
+
+impl Handshakes {
+    pub fn next(&self) -> Option<Instant> {
+        if self.queue.is_empty() { self.deadlines.next() } else { Some(Instant::ZERO) }
+    }
+}
+
+impl Links {
+    /// Replaces a listener's settings. Its clients are verified again, and closed if they fail.
+    pub fn set_tls(&mut self, listener: u8, tls: Arc<ListenerTls>) {
+        self.handshakes.listeners.insert(listener, tls);
+        let conns = self.slots.iter().filter_map(|slot| slot.conn.as_deref());
+        let clients = conns.filter(|conn| conn.whose == Whose::Client && conn.id.listener() == listener);
+        self.handshakes.queue.extend(clients.map(|conn| conn.id));
+    }
+
+    /// Reports a new connection to the state machine: at once without TLS, and otherwise after the handshake.
+    pub(super) fn announce(&mut self, now: Instant, id: ConnId, opened: Event, tls: Option<Box<Layer>>) {
+        let Some((slot, conn)) = self.find(id).filter(|_| tls.is_some()) else {
+            return self.events.push(opened);
+        };
+        (conn.tls, conn.opening) = (tls, Some(Box::new(opened)));
+        self.handshakes.deadlines.set(slot, now + HANDSHAKE_MAX);
+    }
+
+    /// Serves the first connection of the queue, and closes those whose deadline has passed.
+    pub(super) fn advance_handshakes(&mut self, ring: &mut Ring, now: Instant) {
+        if let Some((slot, _)) = self.handshakes.queue.pop_front().and_then(|id| self.find(id)) {
+            if let Err(broken) = self.step(now, slot) {
+                self.on_broken(ring, now, slot, broken);
+            }
+            wipe_stack();
+            self.mark(slot);
+        }
+        while let Some(slot) = self.handshakes.deadlines.pop_due(now) {
+            let conn = self.slots[slot as usize].conn.as_ref().expect("a free slot has no deadline");
+            let left_ms = conn.tls.as_ref().and_then(|tls| tls.expiry_ms).map(|at| at - clock::wall_ms());
+            let why = match left_ms.map(u64::try_from) {
+                Some(Ok(left_ms)) => {
+                    let left = Duration::from_millis(left_ms + 1);
+                    self.handshakes.deadlines.set(slot, now + left.min(EXPIRY_CHECK));
+                    continue;
+                }
+                Some(Err(_)) => "its certificate has expired: renew it".into(),
+                None => format!("it did not finish the handshake within {HANDSHAKE_MAX:?}"),
+            };
+            self.log_failure(now, slot, &why);
+            self.begin_close(ring, slot, Closing { reason: CloseReason::Idle, flush: false });
+        }
+    }
+
+    fn step(&mut self, now: Instant, slot: u32) -> Result<(), Broken> {
+        let conn = self.slots[slot as usize].conn.as_mut().expect("the caller has found it");
+        let Some(tls) = conn.tls.as_mut().filter(|_| conn.closing.is_none()) else { return Ok(()) };
+        let held = std::mem::take(&mut tls.held);
+        if tls.listener.is_some()
+            && !tls.has_begun
+            && held.first().is_some_and(|&byte| byte != HANDSHAKE_RECORD)
+        {
+            let speaks = held.first_chunk().and_then(|bytes| foreign_protocol(u32::from_be_bytes(*bytes)));
+            let speaks = speaks.unwrap_or(self.protocol);
+            return Err(Broken::Tls(format!(
+                "it speaks plain {speaks}, and this port needs TLS: switch TLS on in the client (security.protocol)"
+            )));
+        }
+        tls.has_begun |= !held.is_empty();
+        // The first requests may arrive together with the end of the handshake.
+        let mut early = Vec::new();
+        let has_ended = tls.session.decrypt(&held, &mut |plain| early.extend_from_slice(plain))?;
+        if !tls.session.is_handshaking() {
+            if let Some(verified) = &mut tls.listener
+                && let Some(current) = self.handshakes.listeners.get(&conn.id.listener())
+                && !Arc::ptr_eq(verified, current)
+            {
+                tls.session.verify(current)?;
+                *verified = Arc::clone(current);
+            }
+            if conn.opening.is_some() {
+                let certificate = if tls.listener.is_some() { tls.session.certificate()? } else { None };
+                self.counters.tls_handshakes += 1;
+                self.handshakes.deadlines.cancel(slot);
+                self.events.extend(conn.opening.take().map(|opened| *opened));
+                if let Some((certificate, expiry_ms)) = certificate {
+                    tls.expiry_ms = Some(expiry_ms);
+                    self.handshakes.deadlines.set(slot, now);
+                    self.events.push(Event::Certificate(conn.id, certificate));
+                }
+                conn.take_in_plain(&early, &mut self.intake, &mut self.events)?;
+            }
+        }
+        if has_ended { Err(Broken::Ended) } else { Ok(()) }
+    }
+
+    /// Counts a TLS failure and logs it, at most once a minute for each cause.
+    pub(super) fn log_failure(&mut self, now: Instant, slot: u32, why: &str) {
+        let conn = self.slots[slot as usize].conn.as_ref().expect("only a connection fails");
+        self.counters.tls_failures += 1;
+        let logged = &mut self.handshakes.logged;
+        // The details in brackets differ from client to client.
+        let cause =
+            why.split('(').next().filter(|cause| logged.len() < CAUSES_MAX || logged.contains_key(*cause));
+        if logged.entry(cause.unwrap_or_default().into()).or_default().is_due(now) {
+            let who = if conn.whose == Whose::Client { "a client" } else { "a node" };
+            let at = conn.address().map(|address| format!(" at {address}")).unwrap_or_default();
+            warn!("TLS: the connection of {who}{at} is closed: {why}");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The TLS state of one connection, between its socket and its frames.
+//!
+//! It belongs to one shard core. Plaintext waits here until the socket has taken the previous records, so all responses
+//! of one event loop iteration share records.
+
+use std::collections::VecDeque;
+use std::io::IoSlice;
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+
+use crate::reactor::tls::{ListenerTls, Session};
+
+/// Maximum plaintext that is encrypted for one send, in bytes. This takes about 60 us.
+const SEND_BYTES_MAX: usize = 256 * 1024;
+/// Maximum plaintext of a TLS record, and an upper bound of the bytes that the record adds.
+const RECORD_BYTES: usize = 16 * 1024;
+const RECORD_OVERHEAD: usize = 32;
+/// An upper bound of the stack that a handshake uses, in bytes.
+const STACK_BYTES: usize = if cfg!(debug_assertions) { 256 * 1024 } else { 48 * 1024 };
+
+pub(super) struct Layer {
+    pub session: Box<dyn Session>,
+    /// Bytes of the handshake that wait to be processed. Nothing is received while there are any.
+    pub held: Vec<u8>,
+    /// Whether any bytes were processed.
+    pub has_begun: bool,
+    /// The listener's settings against which the client was last verified; `None` for other nodes.
+    pub listener: Option<Arc<ListenerTls>>,
+    /// The expiry of the client's certificate, in ms since 1970.
+    pub expiry_ms: Option<i64>,
+    pub plain: VecDeque<Bytes>,
+    /// The plaintext size of the records in the connection's send queue.
+    pub sending: usize,
+}
+
+impl Layer {
+    pub fn new(session: Box<dyn Session>, listener: Option<Arc<ListenerTls>>) -> Box<Self> {
+        let (held, plain) = Default::default();
+        Box::new(Self { session, held, has_begun: false, listener, expiry_ms: None, plain, sending: 0 })
+    }
+
+    /// Returns the next records to send. With `is_closing`, `close_notify` follows the last plaintext.
+    pub fn encrypt(&mut self, is_closing: bool) -> Option<Bytes> {
+        let mut parts = Vec::new();
+        let mut len = 0;
+        for part in &self.plain {
+            let part = &part[..part.len().min(SEND_BYTES_MAX - len)];
+            parts.push(IoSlice::new(part));
+            len += part.len();
+            if len == SEND_BYTES_MAX {
+                break;
+            }
+        }
+        let mut records = Vec::with_capacity(len + len.div_ceil(RECORD_BYTES) * RECORD_OVERHEAD);
+        self.session.encrypt(&parts, is_closing && len < SEND_BYTES_MAX, &mut records);
+        self.sending = len;
+        while let Some(part) = self.plain.front_mut() {
+            if part.len() > len {
+                part.advance(len);
+                break;
+            }
+            len -= part.len();
+            self.plain.pop_front();
+        }
+        (!records.is_empty()).then(|| records.into())
+    }
+}
+
+/// Overwrites the stack below the caller, where the TLS library leaves copies of keys.
+#[inline(never)]
+pub(super) fn wipe_stack() {
+    std::hint::black_box(&mut [0u8; STACK_BYTES]);
+}

@@ -1,0 +1,304 @@
+//! The keys of the section `cluster`.
+
+use super::*;
+
+pub(super) const KEYS: &[Key] = &[
+    key!(
+        "cluster.node_id",
+        NodeNumber,
+        |c| c.cluster.node_id.0,
+        [
+            "The id that clients see as the broker's. It must not change once the node has data. A name that ends in a number",
+            "stands for it: `node-1` is 1, and `auto` takes the name of this host, as pods of a StatefulSet have them.",
+        ]
+    ),
+    key!(
+        "cluster.mode",
+        words::<Mode>(),
+        |c| c.cluster.mode,
+        [
+            "`standalone`: one node, which is its own cluster. `cluster`: a node among others, found by `seeds`.",
+        ]
+    ),
+    key!(
+        "cluster.rack",
+        Or("none", Text { what: "a text", len_max: 255 }),
+        |c| c.cluster.rack,
+        [
+            "The failure domain of this node. Replicas are spread over racks, and consumers that name theirs (client.rack)",
+            "read from a replica there that is in sync.",
+        ]
+    ),
+    key!("cluster.client_addr", Addr, |c| c.cluster.client_addr, ["IP address and port for Kafka clients."]),
+    key!(
+        "cluster.client_addr_advertised",
+        Or("auto", Advertised),
+        |c| c.cluster.client_addr_advertised,
+        [
+            "HOST:PORT that clients are told to connect to. `auto`: the same as client_addr, or the name of this host when that",
+            "is 0.0.0.0 or [::]. Needed when clients know the host by another name, or behind address translation.",
+        ]
+    ),
+    key!(
+        "cluster.cluster_addr",
+        Addr,
+        |c| c.cluster.cluster_addr,
+        ["With `mode: cluster`: IP address and port for the other nodes.",]
+    ),
+    key!(
+        "cluster.cluster_addr_advertised",
+        Or("auto", Advertised),
+        |c| c.cluster.cluster_addr_advertised,
+        [
+            "HOST:PORT that other nodes are told to connect to. `auto`: the same as cluster_addr, or the name of this host when",
+            "that is 0.0.0.0 or [::]. Needed when they know the host by another name, or behind address translation.",
+        ]
+    ),
+    key!(
+        "cluster.seeds",
+        HostPorts { what: "hosts", count_max: SEEDS_MAX },
+        |c| c.cluster.seeds,
+        [
+            "The first nodes, such as [n1.example:9093, n2.example:9093, n3.example:9093]; the same on all nodes, but each may",
+            "leave itself out. Together they found the cluster, once all run, and vote. Later nodes join through any of them.",
+        ]
+    ),
+    key!(
+        "cluster.roles",
+        RolesShape,
+        |c| c.cluster.roles,
+        [
+            "What this node may become: `voter` (agrees on metadata), `replica-eligible` (keeps partitions),",
+            "`leader-eligible` (leads partitions that it keeps).",
+        ]
+    ),
+    key!(
+        "cluster.raft.voters",
+        Or("auto", count("a number", 1, SEEDS_MAX_U32)),
+        |c| c.cluster.raft.voters,
+        [
+            "How many nodes vote on metadata, when there are so many; half of them, rounded down, may fail together.",
+            "`auto`: 3 in clusters of up to 4 nodes, 5 in larger ones.",
+        ]
+    ),
+    key!(
+        "cluster.raft.heartbeat_interval_ms",
+        ms(10, 10_000),
+        |c| c.cluster.raft.heartbeat_interval,
+        ["How often the leader says that it is there.",]
+    ),
+    key!(
+        "cluster.raft.election_timeout_ms",
+        ms(50, 60_000),
+        |c| c.cluster.raft.election_timeout,
+        [
+            "How long a leader must be silent, at least, before another stands; each wait is drawn from once to twice that.",
+            "A new leader stands within four times that. The same on all nodes.",
+        ]
+    ),
+    key!(
+        "cluster.raft.snapshot_threshold",
+        count("a number", 100, 10_000_000),
+        |c| c.cluster.raft.snapshot_threshold,
+        [
+            "How many changes of the metadata come between two snapshots of it. After each the log before it is given up.",
+        ]
+    ),
+    key!(
+        "cluster.replication.lag_max_ms",
+        ms(500, 600_000),
+        |c| c.cluster.replication.lag_max,
+        [
+            "How long a replica may lack records of its leader's log before the leader has it taken out of the in-sync",
+            "replicas; a produce with `acks=all` waits for a silent one as long.",
+        ]
+    ),
+    key!(
+        "cluster.replication.stream_credit_bytes",
+        size(MIB, GIB, 1),
+        |c| c.cluster.replication.stream_credit_bytes,
+        [
+            "Record bytes that may be on their way from one shard to one that follows it. More fills longer distances and",
+            "takes more memory: so much for each shard that a shard follows.",
+        ]
+    ),
+    key!(
+        "cluster.replication.catch_up_bytes_per_second",
+        Or("none", size(MIB, 1024 * GIB, 1)),
+        |c| c.cluster.replication.catch_up_bytes_per_second,
+        [
+            "How fast replicas that are not in sync may read from this node, shared by the shards.",
+            "`none`: as fast as those in sync leave room for, and faster while they do not come closer to the end.",
+        ]
+    ),
+    key!(
+        "cluster.groups.first_rebalance_delay_ms",
+        ms(0, 60_000),
+        |c| c.cluster.groups.first_rebalance_delay,
+        [
+            "How long the first members of a group wait for others, so that these do not begin with a rebalance. The wait",
+            "begins anew for each that comes.",
+        ]
+    ),
+    key!(
+        "cluster.swim.port",
+        Or("auto", count("a port", 1, 65_535)),
+        |c| c.cluster.swim.port,
+        [
+            "The UDP port, at the address of cluster_addr; the same on all nodes, unless it is `auto`: then each node takes",
+            "the number of its TCP port for the other nodes.",
+        ]
+    ),
+    key!(
+        "cluster.swim.addr_advertised",
+        Or("auto", Addr),
+        |c| c.cluster.swim.addr_advertised,
+        [
+            "IP address and UDP port that other nodes are told to send to. `auto`: that of cluster_addr_advertised, whose",
+            "host name is resolved at each start. Needed when that name means something else here than elsewhere.",
+        ]
+    ),
+    key!(
+        "cluster.swim.ping_interval_ms",
+        ms(20, 60_000),
+        |c| c.cluster.swim.ping_interval,
+        [
+            "Each node asks one other in each interval whether it is there. A crash is known to all after about five of",
+            "them in a small cluster.",
+        ]
+    ),
+    key!(
+        "cluster.swim.ping_timeout_ms",
+        ms(5, 30_000),
+        |c| c.cluster.swim.ping_timeout,
+        [
+            "How long it waits for the answer before it asks others to try. Above the usual round trip, below the interval.",
+        ]
+    ),
+    key!(
+        "cluster.swim.indirect_probes",
+        count("a number", 0, 16),
+        |c| c.cluster.swim.indirect_probes,
+        ["How many others it asks.",]
+    ),
+    key!(
+        "cluster.swim.suspicion_multiplier",
+        count("a number", 1, 100),
+        |c| c.cluster.swim.suspicion_multiplier,
+        [
+            "How long a silent node is suspected, and can object, before it counts as dead: this many intervals when others",
+            "confirm it, times the logarithm to base 10 of the number of nodes; longer when nobody does.",
+        ]
+    ),
+    key!(
+        "cluster.topic_defaults.partitions",
+        count("a number", 1, 10_000),
+        |c| c.cluster.topic_defaults.partitions,
+        ["Partitions of a topic.",]
+    ),
+    key!(
+        "cluster.topic_defaults.replication_factor",
+        count("a number", 1, 32),
+        |c| c.cluster.topic_defaults.replication_factor,
+        ["Replicas of each partition of a topic: as many nodes have to be there when it is made.",]
+    ),
+    key!(
+        "cluster.topic_defaults.min_insync_replicas",
+        count("a number", 1, 32),
+        |c| c.cluster.topic_defaults.isr_min,
+        [
+            "In-sync replicas without which a produce with acks=all is refused. The first node to lead the cluster's metadata",
+            "makes this and `durability` defaults of the whole cluster; change them there from then on.",
+        ]
+    ),
+    key!(
+        "cluster.topic_defaults.durability",
+        words::<Durability>(),
+        |c| c.cluster.topic_defaults.durability,
+        [
+            "`fsync`: a record is acknowledged when it is on disk.",
+            "`replicated`: when it is in memory; a power cut may lose what came within storage.flush_interval_ms.",
+        ]
+    ),
+    key!(
+        "cluster.topic_defaults.batch_bytes_max",
+        size(KIB, BATCH_BYTES_LIMIT as u64, 1),
+        |c| c.cluster.topic_defaults.batch_bytes_max,
+        ["The largest record batch a producer may send.",]
+    ),
+    key!(
+        "cluster.topic_defaults.cleanup_policy",
+        words::<CleanupPolicy>(),
+        |c| c.cluster.topic_defaults.cleanup_policy,
+        [
+            "What happens to old records (Kafka's cleanup.policy): `delete` removes them by age and size, `compact` keeps",
+            "the last record of each key, `compact,delete` does both.",
+        ]
+    ),
+    key!(
+        "cluster.topic_defaults.retention_ms",
+        Or("none", ms(0, CENTURY_MS)),
+        |c| c.cluster.topic_defaults.retention,
+        ["How long records are kept, such as 7d (retention.ms). `none`: for ever.",]
+    ),
+    key!(
+        "cluster.topic_defaults.retention_bytes",
+        Or("none", size(0, i64::MAX as u64, 1)),
+        |c| c.cluster.topic_defaults.retention_bytes,
+        ["How many bytes each partition keeps (retention.bytes). `none`: all.",]
+    ),
+    key!(
+        "cluster.topic_defaults.segment_bytes",
+        size(SEGMENT_BYTES_MIN as u64, i32::MAX as u64, 1),
+        |c| c.cluster.topic_defaults.segment_bytes,
+        ["The size of the files that hold a partition (segment.bytes); records are deleted by whole files.",]
+    ),
+    key!(
+        "cluster.topic_defaults.segment_ms",
+        ms(1, CENTURY_MS),
+        |c| c.cluster.topic_defaults.segment_age,
+        ["The age at which such a file is closed and the next one begun, however small (segment.ms).",]
+    ),
+    key!(
+        "cluster.topic_defaults.tombstone_ms",
+        ms(0, CENTURY_MS),
+        |c| c.cluster.topic_defaults.tombstone_age,
+        ["How long a compacted topic keeps the deletion of a key (delete.retention.ms).",]
+    ),
+    key!(
+        "cluster.topic_defaults.compaction_lag_ms",
+        ms(0, CENTURY_MS),
+        |c| c.cluster.topic_defaults.compaction_lag,
+        ["How long records of a compacted topic stay as they are (min.compaction.lag.ms).",]
+    ),
+    key!(
+        "cluster.topic_defaults.dirty_permille",
+        count("a number", 0, 1000),
+        |c| c.cluster.topic_defaults.dirty_permille,
+        [
+            "How much of a compacted log, in thousandths, must be new before it is compacted again",
+            "(min.cleanable.dirty.ratio).",
+        ]
+    ),
+    key!(
+        "cluster.placement.strategy",
+        words::<Strategy>(),
+        |c| c.cluster.placement.strategy,
+        [
+            "`round_robin`: each topic evenly over all nodes. `least_loaded`: on the nodes with the fewest replicas.",
+            "`consistent_hash`: near a partition's point on a hash ring, with loads kept near the mean.",
+        ]
+    ),
+    key!(
+        "cluster.placement.virtual_nodes",
+        count("a number", 1, VIRTUAL_NODES_MAX),
+        |c| c.cluster.placement.virtual_nodes,
+        ["Points of each node on the ring of `consistent_hash`.",]
+    ),
+    key!(
+        "cluster.placement.rack_aware",
+        Flag,
+        |c| c.cluster.placement.rack_aware,
+        ["Whether the replicas of a partition are spread over racks (cluster.rack), with any strategy.",]
+    ),
+];

@@ -1,0 +1,300 @@
+//! The table of all keys. An entry has the key's name, the [`Shape`]
+//! of its values, the field that it sets, and its documentation.
+//!
+//! This is the only list of keys. A key that is not in it is
+//! unknown, and `config show-default` prints exactly these keys.
+
+use std::marker::PhantomData;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use super::listeners::{ClientAuth, Listeners};
+use super::names::NodeNumber;
+use super::shape::*;
+use super::{
+    CleanupPolicy, Config, Durability, LogFormat, Mode, OnDamage, Profile, Roles, Routing, Runtime,
+    SECRET_BYTES_MAX, SECRET_BYTES_MIN, SHARDS_MAX, Secret,
+};
+use crate::metadata::placement::{Strategy, VIRTUAL_NODES_MAX};
+use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, SEGMENT_BYTES_MIN};
+
+#[derive(Clone, Copy)]
+pub struct Key {
+    /// The key's section and name, joined by dots.
+    pub path: &'static str,
+    /// Documentation of the key for the reference file, one line per entry.
+    pub doc: &'static [&'static str],
+    /// Describes the valid values of this key, to follow "must be" in an error message.
+    pub expected: fn() -> String,
+    /// Describes a refused value, to follow "found" in an error message.
+    pub found: fn(&Raw) -> String,
+    /// Parses a value and stores it in the key's field. Returns false if the value is not valid for this key.
+    pub set: fn(&mut Config, &Raw) -> bool,
+    /// Returns the field's value as YAML on one line.
+    pub show: fn(&Config) -> String,
+}
+
+impl Key {
+    /// Returns the last part of the path, which is the key's name within its section.
+    pub fn name(&self) -> &'static str {
+        self.path.rsplit('.').next().unwrap_or(self.path)
+    }
+}
+
+macro_rules! key {
+    ($path:literal, $shape:expr, |$c:ident| $field:expr, [$($doc:literal),+ $(,)?]) => {
+        Key {
+            path: $path,
+            doc: &[$($doc),+],
+            expected: || $shape.expected(),
+            found: |raw| $shape.found(raw),
+            set: |$c, raw| match $shape.read(raw) {
+                Some(value) => {
+                    $field = value;
+                    true
+                }
+                None => false,
+            },
+            show: |$c| $shape.show(&$field),
+        }
+    };
+}
+
+mod cluster;
+mod node;
+mod security;
+
+const fn words<T>() -> OneOf<T> {
+    OneOf(PhantomData)
+}
+
+const fn ms(min: u64, max: u64) -> Time {
+    Time { unit: TimeUnit::Ms, min: Duration::from_millis(min), max: Duration::from_millis(max) }
+}
+
+const fn us(min: u64, max: u64) -> Time {
+    Time { unit: TimeUnit::Us, min: Duration::from_micros(min), max: Duration::from_micros(max) }
+}
+
+const fn size(min: u64, max: u64, step: u64) -> Size {
+    Size { min, max, step }
+}
+
+const fn count(what: &'static str, min: u32, max: u32) -> Count {
+    Count { what, min, max }
+}
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
+/// A hundred years in milliseconds, which is as good as forever.
+const CENTURY_MS: u64 = 36_525 * 86_400_000;
+
+/// The purpose of each section, in the order of the reference file.
+pub const SECTIONS: &[(&str, &str)] = &[
+    ("cluster", "Who this node is and what it serves."),
+    ("cluster.raft", "How the nodes agree on who they are, on topics and on settings."),
+    ("cluster.replication", "How records get from the leader of a partition to its other replicas."),
+    ("cluster.groups", "Consumer groups."),
+    (
+        "cluster.swim",
+        "How the nodes find out who of them is alive, by gossip over UDP; times should be the same on all nodes.",
+    ),
+    ("cluster.topic_defaults", "What a topic gets when its creator says nothing else."),
+    ("cluster.placement", "Where the replicas of new partitions go."),
+    ("security", "How nodes prove to each other that they belong together, and how clients are protected."),
+    (
+        "security.tls",
+        "The certificate for clients and the admin port. All files are PEM, and are reloaded when they change.",
+    ),
+    (
+        "cores",
+        "Threads and CPU cores. `cores: auto` is short for `auto` throughout, `cores: 0-3` for control on 0, shards on 1-3.",
+    ),
+    ("storage", "Where and how records are kept."),
+    ("kafka", "The listeners for Kafka clients."),
+    ("admin", "Metrics and health over HTTP."),
+    ("log", "What the node prints about itself, on standard error."),
+];
+
+/// All keys, in the order of the reference file. The keys directly in a section are adjacent.
+pub static KEYS: LazyLock<Vec<Key>> =
+    LazyLock::new(|| [TOP, cluster::KEYS, security::KEYS, node::KEYS].concat());
+
+/// The keys outside of sections.
+const TOP: &[Key] = &[
+    key!(
+        "profile",
+        Or("none", words::<Profile>()),
+        |c| c.profile,
+        [
+            "Settings for a kind of host, in place of the defaults below:",
+            "`latency` (dedicated cores), `throughput` (large batches), `dev` (small, beside other work).",
+        ]
+    ),
+    key!(
+        "memory_bytes",
+        Or("auto", size(32 * MIB, 1024 * 1024 * GIB, 1)),
+        |c| c.memory_bytes,
+        [
+            "Memory that this node may use in all. Recent records, requests and answers share it, and clients are slowed down",
+            "at its end. `auto`: what the container or host allows; say less when others need their part of that.",
+        ]
+    ),
+];
+
+impl Words for Profile {
+    const ALL: &'static [(&'static str, Self)] =
+        &[("latency", Self::Latency), ("throughput", Self::Throughput), ("dev", Self::Dev)];
+}
+
+impl Words for Durability {
+    const ALL: &'static [(&'static str, Self)] = &[("fsync", Self::Fsync), ("replicated", Self::Replicated)];
+}
+
+impl Words for Strategy {
+    const ALL: &'static [(&'static str, Self)] = &[
+        ("round_robin", Self::RoundRobin),
+        ("least_loaded", Self::LeastLoaded),
+        ("consistent_hash", Self::ConsistentHash),
+    ];
+}
+
+impl Words for CleanupPolicy {
+    const ALL: &'static [(&'static str, Self)] =
+        &[("delete", Self::Delete), ("compact", Self::Compact), ("compact,delete", Self::CompactAndDelete)];
+}
+
+impl Words for OnDamage {
+    const ALL: &'static [(&'static str, Self)] = &[("stop", Self::Refuse), ("truncate", Self::Truncate)];
+}
+
+impl Words for Routing {
+    const ALL: &'static [(&'static str, Self)] = &[("node", Self::Node), ("core", Self::Core)];
+}
+
+impl Words for Runtime {
+    const ALL: &'static [(&'static str, Self)] = &[("uring", Self::Uring), ("glommio", Self::Glommio)];
+}
+
+impl Words for LogFormat {
+    const ALL: &'static [(&'static str, Self)] = &[("human", Self::Human), ("json", Self::Json)];
+}
+
+/// Returns the text of a profile's file. Its keys replace defaults.
+pub fn profile_text(profile: Profile) -> &'static str {
+    match profile {
+        Profile::Latency => include_str!("../../../tuning/latency.yaml"),
+        Profile::Throughput => include_str!("../../../tuning/throughput.yaml"),
+        Profile::Dev => include_str!("../../../tuning/dev.yaml"),
+    }
+}
+
+/// Maximum number of seeds. All seeds become voters, and more voters only make agreement slower.
+const SEEDS_MAX: usize = 9;
+const SEEDS_MAX_U32: u32 = SEEDS_MAX as u32;
+
+impl Words for Mode {
+    const ALL: &'static [(&'static str, Self)] =
+        &[("standalone", Self::Standalone), ("cluster", Self::Cluster)];
+}
+
+/// Parses and prints `cluster.roles`, a list that names each role at most once.
+struct RolesShape;
+
+const VOTER: &str = "voter";
+const LEADER: &str = "leader-eligible";
+const REPLICA: &str = "replica-eligible";
+
+impl Shape for RolesShape {
+    type Value = Roles;
+
+    fn expected(&self) -> String {
+        format!("a list with one or more of {VOTER}, {REPLICA}, and {LEADER} (which needs {REPLICA} too)")
+    }
+
+    fn read(&self, raw: &Raw) -> Option<Roles> {
+        let mut roles = Roles { voter: false, leader: false, replica: false };
+        for word in raw.items()? {
+            let role = match word {
+                VOTER => &mut roles.voter,
+                LEADER => &mut roles.leader,
+                REPLICA => &mut roles.replica,
+                _ => return None,
+            };
+            if std::mem::replace(role, true) {
+                return None;
+            }
+        }
+        (roles.voter || roles.replica).then_some(roles).filter(|roles| roles.replica || !roles.leader)
+    }
+
+    fn show(&self, value: &Roles) -> String {
+        let words = [(value.voter, VOTER), (value.leader, LEADER), (value.replica, REPLICA)];
+        let words: Vec<&str> = words.iter().filter(|(set, _)| *set).map(|(_, word)| *word).collect();
+        format!("[{}]", words.join(", "))
+    }
+}
+
+/// Parses the cluster's secret, and prints [`SECRET_HIDDEN`] in its place.
+struct SecretText;
+
+impl Shape for SecretText {
+    type Value = Secret;
+
+    fn expected(&self) -> String {
+        format!("a text of {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes")
+    }
+
+    fn read(&self, raw: &Raw) -> Option<Secret> {
+        // The text that `show` writes is too short to be accepted as a secret.
+        Secret::new(raw.text()?.as_bytes())
+    }
+
+    fn show(&self, _: &Secret) -> String {
+        SECRET_HIDDEN.into()
+    }
+}
+
+/// Text that is printed in place of the secret.
+const SECRET_HIDDEN: &str = "(hidden)";
+
+/// Whether the value of `path` must be redacted in messages. Misspelt keys of secrets count too.
+pub fn is_secret(path: &str) -> bool {
+    let path = path.to_ascii_lowercase();
+    let is_misspelt = path.starts_with("security") && KEYS.iter().all(|key| key.path != path);
+    (is_misspelt || path.contains("secr")) && !path.ends_with("_file")
+}
+
+/// Parses and prints `log.level`, which sets one level for everything or separate levels for named modules.
+struct LogLevel;
+
+const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+
+impl Shape for LogLevel {
+    type Value = String;
+
+    fn expected(&self) -> String {
+        "error, warn, info, debug, trace or off, or pairs such as `info,highwater::kafka=debug`".into()
+    }
+
+    fn read(&self, raw: &Raw) -> Option<String> {
+        let Raw::Text(text) = raw else { return None };
+        let level = |text: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(text));
+        let target = |text: &str| {
+            !text.is_empty()
+                && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':' | '-'))
+        };
+        let valid = |part: &str| match part.split_once('=') {
+            Some((name, value)) => target(name) && level(value),
+            None => level(part),
+        };
+        // YAML 1.1 tools read `off` as a boolean and write it back as `false`.
+        let text = if text.trim().eq_ignore_ascii_case("false") { "off" } else { text.trim() };
+        (text.len() <= 1024 && text.split(',').all(|part| valid(part.trim()))).then(|| text.replace(' ', ""))
+    }
+
+    fn show(&self, value: &String) -> String {
+        quote(value)
+    }
+}

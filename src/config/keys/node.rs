@@ -1,0 +1,201 @@
+//! The keys of a node's cores, storage, listeners and log.
+
+use super::*;
+
+pub(super) const KEYS: &[Key] = &[
+    key!(
+        "cores.control",
+        Or("auto", OneCore),
+        |c| c.cores.control,
+        ["The core of the control thread. `auto`: the first one this process may use.",]
+    ),
+    key!(
+        "cores.shards",
+        Or("auto", CoreList),
+        |c| c.cores.shards,
+        ["The cores of the shards, such as [1, 2]: one shard runs on each. `auto`: all the others.",]
+    ),
+    key!(
+        "cores.shard_count",
+        Or("auto", count("a number", 1, SHARDS_MAX)),
+        |c| c.cores.shard_count,
+        ["How many shards, when cores.shards does not name them. `auto`: one per core.",]
+    ),
+    key!(
+        "cores.pin",
+        Or("auto", Flag),
+        |c| c.cores.pin,
+        [
+            "Whether threads are pinned to their cores. `auto`: when cores are named, or when each thread has a core to",
+            "itself, no CPU quota applies and no other node is pinned there. In a container nobody can see that of others:",
+            "say `true` when the cores are for this node alone.",
+        ]
+    ),
+    key!(
+        "cores.spin_us",
+        Or("auto", us(0, 10_000)),
+        |c| c.cores.spin,
+        [
+            "Microseconds an idle shard looks for work before it sleeps. 0 never spins; `auto` spins only while that",
+            "recently found work.",
+        ]
+    ),
+    key!(
+        "cores.runtime",
+        words::<Runtime>(),
+        |c| c.cores.runtime,
+        [
+            "What runs a shard: `uring`, a plain loop, or `glommio`, an executor (in a build with that feature).",
+        ]
+    ),
+    key!(
+        "storage.data_dir",
+        FilePath,
+        |c| c.storage.data_dir,
+        ["The folder with everything this node stores. Created when missing; only one node may use it.",]
+    ),
+    key!(
+        "storage.journal_file_bytes",
+        size(MIB, 4 * GIB, 4096),
+        |c| c.storage.journal_file_bytes,
+        ["The size of one journal file. Each shard writes its own files with zeros ahead of their use.",]
+    ),
+    key!(
+        "storage.tail_bytes",
+        size(MIB, 1024 * GIB, 1),
+        |c| c.storage.tail_bytes,
+        [
+            "Memory for recent records, which consumers read without touching the disk; shared equally by the shards.",
+        ]
+    ),
+    key!(
+        "storage.flush_interval_ms",
+        ms(1, 60_000),
+        |c| c.storage.flush_interval,
+        ["The longest time until records of `durability: replicated` are flushed.",]
+    ),
+    key!(
+        "storage.recovery",
+        words::<OnDamage>(),
+        |c| c.storage.recovery,
+        [
+            "What to do when acknowledged bytes of the journal are damaged at start: `stop`, so that they can be restored,",
+            "or `truncate`, which gives up what follows the damage. A torn write at the end is cut either way.",
+        ]
+    ),
+    key!(
+        "storage.checkpoint_bytes",
+        size(MIB, 1024 * GIB, 1),
+        |c| c.storage.checkpoint_bytes,
+        [
+            "How much is written to the journal between two checkpoints, which release its files; shared by the shards.",
+            "More costs disk and a longer start after a crash; less makes more, smaller flushes of partition files.",
+        ]
+    ),
+    key!(
+        "storage.journal_bytes_max",
+        size(4 * MIB, 16 * 1024 * GIB, 1),
+        |c| c.storage.journal_bytes_max,
+        [
+            "The most disk that the journal takes, shared by the shards; each has room for 4 files at least.",
+            "From half of it on producers are slowed down, at the bound they are refused until the disk catches up.",
+        ]
+    ),
+    key!(
+        "storage.open_files_max",
+        count("a number", 64, 1_000_000),
+        |c| c.storage.open_files_max,
+        [
+            "Files of partitions that are kept open, shared by the shards. More partitions than that work: files are",
+            "closed and opened again as needed.",
+        ]
+    ),
+    key!(
+        "storage.compaction_bytes_per_second",
+        size(MIB, 1024 * GIB, 1),
+        |c| c.storage.compaction_bytes_per_second,
+        ["How fast the compaction of topics may read and write, shared by the shards.",]
+    ),
+    key!(
+        "kafka.listeners",
+        Listeners,
+        |c| c.kafka.listeners,
+        [
+            "Named listeners in place of cluster.client_addr, with the same names on all nodes, such as",
+            "{OUTSIDE: {addr: '0.0.0.0:9095', advertised: 'b1.example:9095', protocol: SASL_SSL}}. The protocols are PLAINTEXT,",
+            "SSL, SASL_PLAINTEXT and SASL_SSL. A listener may have its own cert_file, key_file, client_ca_file and client_auth.",
+        ]
+    ),
+    key!(
+        "kafka.auto_create_topics",
+        Flag,
+        |c| c.kafka.auto_create_topics,
+        ["Whether a topic is created when a client first asks for it.",]
+    ),
+    key!(
+        "kafka.routing",
+        words::<Routing>(),
+        |c| c.kafka.routing,
+        [
+            "`node`: one address for the node. `core`: every shard listens on a port of its own and clients connect",
+            "straight to the core that owns a partition.",
+        ]
+    ),
+    key!(
+        "kafka.core_port_first",
+        count("a port", 1, 65_535 - SHARDS_MAX),
+        |c| c.kafka.core_port_first,
+        [
+            "With `routing: core`, shard 0 listens on this port, shard 1 on the next, and so on.",
+            "Each further listener begins 1024 ports higher.",
+        ]
+    ),
+    key!(
+        "kafka.request_bytes_max",
+        size(64 * KIB, GIB, 1),
+        |c| c.kafka.request_bytes_max,
+        ["The largest request. A connection that announces a longer one is closed.",]
+    ),
+    key!(
+        "kafka.fetch_bytes_max",
+        size(KIB, GIB, 1),
+        |c| c.kafka.fetch_bytes_max,
+        ["The most record bytes in one answer to a fetch; a single larger batch is answered whole.",]
+    ),
+    key!(
+        "kafka.connections_max",
+        count("a number", 1, 1_000_000),
+        |c| c.kafka.connections_max,
+        ["Connections per shard. Further ones are closed at once.",]
+    ),
+    key!(
+        "kafka.connection_idle_ms",
+        ms(1_000, 7 * 86_400_000),
+        |c| c.kafka.connection_idle,
+        ["A connection on which no byte moved for so long, in either direction, is closed.",]
+    ),
+    key!(
+        "kafka.unsent_bytes_max",
+        size(64 * KIB, GIB, 1),
+        |c| c.kafka.unsent_bytes_max,
+        [
+            "Answers that may wait in one connection for a slow reader. At the bound its requests are no longer read.",
+        ]
+    ),
+    key!(
+        "admin.addr",
+        Or("none", Addr),
+        |c| c.admin.addr,
+        ["IP address and port of /metrics, /healthz and /readyz. `none` switches them off.",]
+    ),
+    key!("log.format", words::<LogFormat>(), |c| c.log.format, ["`human` or `json` (one object per line)."]),
+    key!(
+        "log.level",
+        LogLevel,
+        |c| c.log.level,
+        [
+            "error, warn, info, debug, trace or off; or per module, such as `info,highwater::kafka=debug`.",
+            "The variable RUST_LOG sets it too.",
+        ]
+    ),
+];

@@ -1,0 +1,51 @@
+//! The keys of the section `security`.
+
+use super::*;
+
+pub(super) const KEYS: &[Key] = &[
+    key!(
+        "security.cluster_secret",
+        Or("none", SecretText),
+        |c| c.security.cluster_secret,
+        [
+            "What all nodes of the cluster share and nobody else knows, 16 bytes or more. Never shown. A flag or a variable",
+            "can be seen by others on the host: cluster_secret_file is the better way.",
+        ]
+    ),
+    key!(
+        "security.cluster_secret_file",
+        Or("none", FilePath),
+        |c| c.security.cluster_secret_file,
+        ["A file that holds the secret and nothing else, such as `head -c 32 /dev/urandom | base64` prints.",]
+    ),
+    key!(
+        "security.tls.cert_file",
+        Or("none", FilePath),
+        |c| c.security.tls.files.cert_file,
+        ["This node's certificate, followed by the intermediate CAs."]
+    ),
+    key!(
+        "security.tls.key_file",
+        Or("none", FilePath),
+        |c| c.security.tls.files.key_file,
+        ["The certificate's private key, not encrypted. P-256 makes the fastest handshakes."]
+    ),
+    key!(
+        "security.tls.client_ca_file",
+        Or("none", FilePath),
+        |c| c.security.tls.files.client_ca_file,
+        ["The CAs that sign clients' certificates. Removing a CA closes its clients' connections."]
+    ),
+    key!(
+        "security.tls.client_auth",
+        words::<ClientAuth>(),
+        |c| c.security.tls.client_auth,
+        ["Whether clients of SSL listeners show a certificate: `none`, `requested` or `required`."]
+    ),
+    key!(
+        "security.tls.reload_interval_ms",
+        ms(100, 86_400_000),
+        |c| c.security.tls.reload_interval,
+        ["How often the contents of these files are compared with those in use."]
+    ),
+];

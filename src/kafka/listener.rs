@@ -1,0 +1,48 @@
+//! The listeners of this node, as far as sessions know them. Pure.
+
+use std::borrow::Cow;
+
+use highwater_metadata::listeners::DEFAULT_LISTENER;
+
+/// Kafka's `security.protocol`: how a listener protects connections and identifies clients.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum SecurityProtocol {
+    /// No encryption and no login.
+    #[default]
+    Plaintext,
+    /// TLS. A client's certificate, if any, identifies it.
+    Ssl,
+    /// A SASL login without encryption.
+    SaslPlaintext,
+    /// A SASL login inside TLS.
+    SaslSsl,
+}
+
+impl SecurityProtocol {
+    /// Whether connections are encrypted.
+    pub fn has_tls(self) -> bool {
+        matches!(self, Self::Ssl | Self::SaslSsl)
+    }
+
+    /// Whether clients must log in.
+    pub fn has_sasl(self) -> bool {
+        matches!(self, Self::SaslPlaintext | Self::SaslSsl)
+    }
+}
+
+/// One listener for Kafka clients.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Listener {
+    /// The name, which is the same on all nodes.
+    pub name: Cow<'static, str>,
+    /// How connections are protected.
+    pub protocol: SecurityProtocol,
+}
+
+/// The listener of a node that has no named ones.
+pub(super) static DEFAULT: Listener =
+    Listener { name: Cow::Borrowed(DEFAULT_LISTENER), protocol: SecurityProtocol::Plaintext };
+
+/// The listener of connections from other nodes, which the cluster port has already authenticated.
+pub(super) static NODES: Listener =
+    Listener { name: Cow::Borrowed(""), protocol: SecurityProtocol::Plaintext };

@@ -1,0 +1,28 @@
+//! The named listeners that a node advertises to Kafka clients.
+//!
+//! Control core, pure. [`Advertised`] is a file format.
+
+use serde::{Deserialize, Serialize};
+
+/// The name of the only listener of a node that has no named ones.
+pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
+
+/// The addresses at which clients reach one listener of a node.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Advertised {
+    /// The listener's name. A client is sent only to listeners with the name of the one that it asked.
+    pub name: String,
+    /// A host name or an IP address.
+    pub host: String,
+    /// The port that all shards share.
+    pub port: u16,
+    /// The port of each shard with `routing: core`; otherwise empty.
+    pub shard_ports: Vec<u16>,
+}
+
+impl Advertised {
+    /// Returns an upper bound of the encoded length, in bytes.
+    pub fn weight(&self) -> usize {
+        12 + self.name.len() + self.host.len() + 3 * self.shard_ports.len()
+    }
+}

@@ -1,0 +1,226 @@
+//! The certificates of the node's listeners, which are reloaded when the contents of their files change.
+//!
+//! The control core owns them, and a helper thread reads the files. Contents are compared because file events miss
+//! replaced links and mounts. Files that cannot be used leave the old certificate in service.
+
+#[cfg(feature = "tls")]
+mod server;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_shards::reactor::clock::wall_ms;
+use highwater_shards::reactor::tls::ListenerTls;
+use sha2::{Digest as _, Sha256};
+use tokio::sync::watch;
+use tracing::{error, info, warn};
+
+use super::listeners;
+use crate::config::{ClientAuth, Config, Tls};
+use crate::pem::Pem;
+
+/// The warning about a certificate's expiry is repeated at this interval, in seconds.
+const WARN_EVERY_S: i64 = 3600;
+
+/// The state of one listener's certificate.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CertificateStats {
+    /// The name of the listener.
+    pub listener: String,
+    /// The time until the certificate expires, in seconds; negative after that.
+    pub expiry_s: i64,
+    /// Whether the files hold something that cannot be used, so that an older certificate is in service.
+    pub is_stale: bool,
+}
+
+/// The contents of a listener's files.
+struct Files {
+    chain: Pem,
+    key: Pem,
+    client_cas: Option<Pem>,
+}
+
+impl Files {
+    fn read(Tls { files, client_auth, .. }: &Tls) -> Result<Self, String> {
+        let (Some(chain), Some(key)) = (&files.cert_file, &files.key_file) else {
+            return Err("set `security.tls.cert_file` and `security.tls.key_file`".into());
+        };
+        let client_cas = match (client_auth, &files.client_ca_file) {
+            (ClientAuth::None, _) => None,
+            (_, Some(path)) => Some(Pem::read(path)?),
+            (_, None) => return Err("set `security.tls.client_ca_file`".into()),
+        };
+        Ok(Self { chain: Pem::read(chain)?, key: Pem::read(key)?, client_cas })
+    }
+
+    fn digest(&self) -> [u8; 32] {
+        let all = [&self.chain, &self.key].into_iter().chain(&self.client_cas);
+        all.fold(Sha256::new(), |digest, file| digest.chain_update(&*file.bytes)).finalize().into()
+    }
+}
+
+/// A certificate that is ready for service.
+#[derive(Clone)]
+#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS never has one"))]
+struct Loaded {
+    tls: Arc<ListenerTls>,
+    /// The certificate's validity, in seconds since 1970.
+    valid_s: Range<i64>,
+    /// Faults that do not prevent its use.
+    warnings: Vec<String>,
+}
+
+/// A listener with TLS.
+#[derive(Clone)]
+struct Site {
+    name: String,
+    /// The advertised host, which the certificate should name.
+    host: Option<String>,
+    /// The indexes of the shards' addresses that belong to this listener.
+    indexes: Vec<u8>,
+    settings: Tls,
+    loaded: Loaded,
+    /// The digest of the files in service.
+    digest: [u8; 32],
+    /// Why the last reload failed.
+    failure: Option<String>,
+    warn_at_s: i64,
+}
+
+#[cfg(feature = "tls")]
+use server::build;
+
+#[cfg(not(feature = "tls"))]
+fn build(_: &Files, _: ClientAuth, _: Option<&str>) -> Result<Loaded, String> {
+    Err(crate::pem::NO_TLS.into())
+}
+
+impl Site {
+    fn load(name: &str, host: Option<String>, indexes: Vec<u8>, settings: Tls) -> Result<Self, String> {
+        let named = |why| format!("listener {name}: {why}");
+        let files = Files::read(&settings).map_err(named)?;
+        let loaded = build(&files, settings.client_auth, host.as_deref()).map_err(named)?;
+        let (name, digest) = (name.into(), files.digest());
+        let mut site = Self { name, host, indexes, settings, loaded, digest, failure: None, warn_at_s: 0 };
+        site.warn();
+        Ok(site)
+    }
+
+    fn reload(&mut self) {
+        let failure = self.try_reload().err();
+        if let Some(why) = failure.as_ref().filter(|_| failure != self.failure) {
+            error!("TLS listener {}: keeping the old certificate: {why}", self.name);
+        }
+        self.failure = failure;
+        self.warn();
+    }
+
+    fn try_reload(&mut self) -> Result<(), String> {
+        let files = Files::read(&self.settings)?;
+        if files.digest() == self.digest {
+            return Ok(());
+        }
+        let loaded = build(&files, self.settings.client_auth, self.host.as_deref())?;
+        // A change of the clients' CAs applies even while the certificate in service is expired.
+        if loaded.valid_s != self.loaded.valid_s && !loaded.valid_s.contains(&now_s()) {
+            return Err(files.chain.fault("holds a certificate that has expired or is not valid yet"));
+        }
+        (self.loaded, self.digest, self.warn_at_s) = (loaded, files.digest(), 0);
+        info!("TLS listener {}: reloaded its certificate files", self.name);
+        Ok(())
+    }
+
+    /// Logs the faults of a new certificate once, and an expiry within a tenth of the lifetime every hour.
+    fn warn(&mut self) {
+        let (name, now) = (&self.name, now_s());
+        for warning in self.loaded.warnings.drain(..) {
+            warn!("TLS listener {name}: {warning}");
+        }
+        let Range { start, end } = self.loaded.valid_s;
+        let what = match end - now {
+            _ if now < self.warn_at_s => return,
+            _ if now < start => "is not valid yet: check this host's clock".into(),
+            ..=0 => "has expired, so clients refuse it: renew it".into(),
+            left if left <= (end - start) / 10 => format!("expires in {} h: renew it", left / 3600),
+            _ => return,
+        };
+        self.warn_at_s = now + WARN_EVERY_S;
+        warn!("TLS listener {name}: its certificate {what}");
+    }
+}
+
+fn now_s() -> i64 {
+    wall_ms() / 1000
+}
+
+/// The certificates of all listeners.
+pub(super) struct Certificates {
+    sender: watch::Sender<Vec<Site>>,
+    sites: watch::Receiver<Vec<Site>>,
+    interval: Duration,
+    /// The digest of the files that the shards have, by the index of their address.
+    handed_out: BTreeMap<u8, [u8; 32]>,
+}
+
+impl Certificates {
+    /// Loads the certificates of all listeners. The embedding program's `protocols` get that of `security.tls`.
+    pub fn load(config: &Config, protocols: usize) -> Result<Self, String> {
+        let (shared, all) = (&config.security.tls, listeners::of_sessions(config));
+        let mut sites = Vec::new();
+        for listener in config.listeners().iter().filter(|listener| listener.protocol.has_tls()) {
+            let indexes =
+                (0..).zip(&all).filter(|(_, other)| other.name == listener.name).map(|(index, _)| index);
+            let host = Some(listener.advertised().host);
+            sites.push(Site::load(&listener.name, host, indexes.collect(), listener.tls(shared))?);
+        }
+        if protocols > 0 && shared.files.cert_file.is_some() {
+            let indexes = (0..).skip(all.len()).take(protocols).collect();
+            sites.push(Site::load("program", None, indexes, shared.clone())?);
+        }
+        let (sender, sites) = watch::channel(sites);
+        Ok(Self { sender, sites, interval: shared.reload_interval, handed_out: BTreeMap::new() })
+    }
+
+    /// Starts the task that reloads the files. It ends with the runtime.
+    pub fn start_reloading(&self) {
+        let (sender, interval) = (self.sender.clone(), self.interval);
+        tokio::spawn(async move {
+            while !sender.borrow().is_empty() {
+                tokio::time::sleep(interval).await;
+                let mut sites = sender.borrow().clone();
+                let reloaded = tokio::task::spawn_blocking(move || {
+                    sites.iter_mut().for_each(Site::reload);
+                    sites
+                });
+                let Ok(sites) = reloaded.await else { return };
+                sender.send_replace(sites);
+            }
+        });
+    }
+
+    /// Waits until there may be [`Self::news`].
+    pub async fn changed(&mut self) {
+        self.sites.changed().await.expect("this holds a sender");
+    }
+
+    /// Returns the settings that the shards do not have yet, each with the index of its address.
+    pub fn news(&mut self) -> Vec<(u8, Arc<ListenerTls>)> {
+        let sites = self.sites.borrow();
+        let all = sites.iter().flat_map(|site| site.indexes.iter().map(move |&index| (index, site)));
+        let new =
+            all.filter(|(index, site)| self.handed_out.insert(*index, site.digest) != Some(site.digest));
+        new.map(|(index, site)| (index, Arc::clone(&site.loaded.tls))).collect()
+    }
+
+    pub fn stats(&self) -> Vec<CertificateStats> {
+        let of = |site: &Site| CertificateStats {
+            listener: site.name.clone(),
+            expiry_s: site.loaded.valid_s.end - now_s(),
+            is_stale: site.failure.is_some(),
+        };
+        self.sites.borrow().iter().map(of).collect()
+    }
+}

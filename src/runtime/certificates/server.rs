@@ -1,0 +1,62 @@
+//! Builds the rustls settings of a listener from the contents of its files.
+
+use std::sync::Arc;
+
+use highwater_shards::reactor::tls::{ListenerTls, provider};
+use rustls::client::verify_server_name;
+use rustls::pki_types::ServerName;
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::SingleCertAndKey;
+use rustls::{ServerConfig, SignatureAlgorithm};
+use x509_cert::certificate::Certificate;
+use x509_cert::der::Decode as _;
+use x509_cert::time::Time;
+
+use super::{Files, Loaded};
+use crate::config::ClientAuth;
+
+pub(super) fn build(files: &Files, client_auth: ClientAuth, host: Option<&str>) -> Result<Loaded, String> {
+    let identity = files.chain.with_key(&files.key)?;
+    let leaf = &identity.cert[0];
+    let parsed = Certificate::from_der(leaf).map_err(|e| files.chain.fault(format!("is not X.509: {e}")))?;
+    let validity = parsed.tbs_certificate().validity();
+    let seconds = |time: Time| i64::try_from(time.to_unix_duration().as_secs()).unwrap_or(i64::MAX);
+
+    let mut warnings = Vec::new();
+    let names = |host: &str| {
+        verify_server_name(&ParsedCertificate::try_from(leaf).ok()?, &ServerName::try_from(host).ok()?).ok()
+    };
+    if let Some(host) = host.filter(|host| names(host).is_none()) {
+        warnings.push(format!(
+            "the advertised host {host} is not among the certificate's subject alternative names, so clients will refuse \
+             it: add the name, or advertise another"
+        ));
+    }
+    if identity.key.algorithm() == SignatureAlgorithm::RSA {
+        warnings.push(
+            "with an RSA key, each new connection holds up a shard six times as long as with P-256".into(),
+        );
+    }
+
+    let verifier = match &files.client_cas {
+        None => WebPkiClientVerifier::no_client_auth(),
+        Some(cas) => {
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(cas.roots()?.into(), provider());
+            if client_auth == ClientAuth::Requested {
+                verifier = verifier.allow_unauthenticated();
+            }
+            verifier.build().map_err(|e| cas.fault(format!("cannot be used: {e}")))?
+        }
+    };
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider has ciphers for TLS 1.2 and 1.3")
+        .with_client_cert_verifier(Arc::clone(&verifier))
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
+    config.ignore_client_order = true;
+    // A resumed handshake is barely cheaper than a full one, and would skip the check of the client's certificate.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    let tls = Arc::new(ListenerTls::new(Arc::new(config), verifier));
+    Ok(Loaded { tls, valid_s: seconds(validity.not_before)..seconds(validity.not_after), warnings })
+}

@@ -1,0 +1,67 @@
+//! The order of a shard's listen addresses, and what the node advertises for them.
+//!
+//! A shard first has the shared address of each Kafka listener. With `routing: core` its own address for each listener
+//! follows. The addresses of the embedding program's protocols come last.
+
+use std::net::SocketAddr;
+
+use highwater_shards::reactor::boot::Listen;
+
+use crate::config::{Config, Listener, Routing, SHARDS_MAX};
+use crate::kafka;
+use crate::metadata::listeners::{Advertised, DEFAULT_LISTENER};
+
+/// Returns the listener behind each of a shard's Kafka addresses.
+pub(super) fn of_sessions(config: &Config) -> Vec<kafka::Listener> {
+    let rounds = if config.kafka.routing == Routing::Core { 2 } else { 1 };
+    let listeners = std::iter::repeat_n(config.listeners(), rounds).flatten();
+    listeners.map(|Listener { name, protocol, .. }| kafka::Listener { name: name.into(), protocol }).collect()
+}
+
+/// Returns the Kafka addresses of a shard.
+pub(super) fn of_shard(config: &Config, shard: u16) -> Vec<Listen> {
+    let listeners = config.listeners();
+    let own =
+        (0..).zip(&listeners).filter(|_| config.kafka.routing == Routing::Core).map(|(index, listener)| {
+            let port = config.kafka.core_port_first + index * SHARDS_MAX + u32::from(shard);
+            let port = u16::try_from(port).expect("the keys leave room for all shards' ports");
+            Listen::Own(SocketAddr::new(listener.addr.ip(), port))
+        });
+    listeners.iter().map(|listener| Listen::Shared(listener.addr)).chain(own).collect()
+}
+
+/// A Kafka listener with the addresses that the shards have bound.
+pub(super) struct Bound {
+    pub shared: SocketAddr,
+    pub by_shard: Vec<SocketAddr>,
+    pub advertised: Advertised,
+}
+
+/// Returns the listeners of the started shards. The one that older releases know, PLAINTEXT, comes first.
+pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound> {
+    let listeners = config.listeners();
+    let one = |(index, listener): (usize, &Listener)| {
+        let shared = addresses[0][index];
+        let shards = addresses.iter().filter(|_| config.kafka.routing == Routing::Core);
+        let by_shard: Vec<_> = shards.map(|shard| shard[listeners.len() + index]).collect();
+        let told = listener.advertised();
+        let advertised = Advertised {
+            name: listener.name.clone(),
+            host: told.host,
+            port: if told.port == 0 { shared.port() } else { told.port },
+            shard_ports: by_shard.iter().map(SocketAddr::port).collect(),
+        };
+        Bound { shared, by_shard, advertised }
+    };
+    let mut all: Vec<Bound> = listeners.iter().enumerate().map(one).collect();
+    all.sort_by_key(|listener| listener.advertised.name != DEFAULT_LISTENER);
+    all
+}
+
+/// Returns the listeners to store in the metadata: none if the node's registration already says everything.
+pub(super) fn named(bound: &[Bound]) -> Vec<Advertised> {
+    match bound {
+        [only] if only.advertised.name == DEFAULT_LISTENER => Vec::new(),
+        all => all.iter().map(|listener| listener.advertised.clone()).collect(),
+    }
+}
