@@ -3,6 +3,7 @@
 
     benches/beside.py kafka                 needs Maven and Java 17
     benches/beside.py path/to/highwater
+    benches/beside.py plain                 TLS for clients (one node) and between nodes (three) beside none; needs openssl
 
 Prints one Markdown row of medians for each load. All brokers listen on loopback, and their data is deleted at the end.
 The longest run writes 20 seconds of what the disk can take.
@@ -14,6 +15,7 @@ import itertools
 import json
 import os
 import re
+import resource
 import shutil
 import socket
 import statistics
@@ -53,11 +55,23 @@ BESIDE_HIGHWATER = [
     (1, "fsync", "bulk with retention", RETAINED, "keep fill"),
     (1, "replicated", "bulk with retention", RETAINED, "keep fill"),
     (1, "fsync", "1 in flight", "", "keep"),
+    (1, "replicated", "1 in flight", "", "keep"),
     (1, "fsync", "1 in flight beside bulk", "", "keep beside"),
     (1, "fsync", "bulk over 1,000 partitions", "--batch 100 -c 64 -p 1000", ""),
     (1, "fsync", "cold reads", f"{BULK} --records 2000000 --duration 60s --warmup 0s", "keep read"),
     (3, "fsync", "1 in flight", "", "keep"),
     (3, "fsync", "bulk with retention", RETAINED, "keep fill"),
+    (3, "replicated", "bulk with retention", RETAINED, "keep fill"),
+]
+BESIDE_PLAIN = [
+    (1, "replicated", "1 in flight", "", "keep"),
+    (1, "replicated", "64 connections", "-c 64", ""),
+    (1, "replicated", "bulk with retention", RETAINED, "keep fill"),
+    (1, "fsync", "bulk with retention", RETAINED, "keep fill"),
+    (1, "fsync", "20,000/s", "--rate 20k --batch 10", "keep"),
+    (1, "fsync", "20,000/s beside 200 new connections/s", "--rate 20k --batch 10", "keep churn"),
+    (3, "replicated", "1 in flight", "", "keep"),
+    (3, "replicated", "64 connections", "-c 64", ""),
     (3, "replicated", "bulk with retention", RETAINED, "keep fill"),
 ]
 POM = """<project><modelVersion>4.0.0</modelVersion><groupId>local</groupId><artifactId>beside</artifactId>
@@ -91,6 +105,7 @@ class Brokers:
         self.home = Path(tempfile.mkdtemp(prefix="beside-", dir=OPTIONS.dir))
         clients, peers = ([f"127.0.0.1:{free_port()}" for _ in range(self.nodes)] for _ in range(2))
         self.address = clients[0]
+        self.tls = []
         for number, client in enumerate(clients, 1):
             command = (self.kafka if self.program == "kafka" else self.highwater)(number, client, peers)
             with (self.home / f"{number}.log").open("w") as log:
@@ -106,12 +121,21 @@ class Brokers:
             run(*self.command("first", "replicated", f"-c 16 --duration {10 + 10 * self.nodes}s"))
 
     def highwater(self, number, client, peers):
-        command = [self.program, "serve", "--data-dir", self.home / str(number), "--listen", client]
+        command = [OPTIONS.node if self.program == "plain" else self.program, "serve", "--data-dir", self.home / str(number), "--listen", client]
         command += ["--admin", f"127.0.0.1:{free_port()}"]
         if self.nodes > 1:
             command += ["--set=cluster.mode=cluster", f"--set=cluster.node_id={number}"]
             command += [f"--set=cluster.cluster_addr={peers[number - 1]}", f"--set=cluster.seeds=[{','.join(peers)}]"]
             command += ["--set=security.cluster_secret=a secret of the benchmarks", "--set=cores.spin_us=0"]
+        if self.program == "plain":
+            command += ["--set=security.peer_encryption=off"]
+        elif OPTIONS.other == "plain" and self.nodes == 1:
+            cert, key = self.home / "cert.pem", self.home / "key.pem"
+            request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=bench"
+            request += " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+            run(*request.split(), "-keyout", key, "-out", cert)
+            command += [f"--set=kafka.listeners={{SSL: {{addr: '{client}', cert_file: '{cert}', key_file: '{key}'}}}}"]
+            self.tls = ["--tls-ca", cert]
         # Both contenders are up all the time, and only one of them could claim the cores.
         return command + ["--set=cores.pin=false"]
 
@@ -154,16 +178,32 @@ class Brokers:
             words += ["--topic-config", "flush.messages=1"]
         for flag, value in (("--duration", OPTIONS.duration), ("--warmup", "500ms")):
             words += [] if flag in words else [flag, value]
-        return [OPTIONS.bench, "produce", *words]
+        return [OPTIONS.bench, "produce", *words, *self.tls]
 
     def delete(self, *topics):
-        run(OPTIONS.node, "topic", "delete", "--if-exists", "-b", self.address, *topics)
+        run(OPTIONS.node, "topic", "delete", "--if-exists", "-b", self.address, *self.tls, *topics)
         time.sleep(0.4)
         os.sync()
 
     def cpu_seconds(self):
         fields = (Path(f"/proc/{p.pid}/stat").read_text().rsplit(")", 1)[1].split() for p in self.processes)
         return sum(int(f[11]) + int(f[12]) for f in fields) / os.sysconf("SC_CLK_TCK")
+
+    def connect(self, arguments):
+        command = [OPTIONS.bench, "connect", "-b", self.address, *self.tls, *arguments.split()]
+        return subprocess.Popen(command, stdout=subprocess.PIPE)
+
+    def connection_costs(self):
+        """Returns the node's CPU time for a new connection with one request, and its memory for an idle one."""
+        memory = Path(f"/proc/{self.processes[0].pid}/statm")
+        before = self.cpu_seconds()
+        self.connect("-c 5000").wait()
+        cpu_us = (self.cpu_seconds() - before) * 1e6 / 5000
+        before = int(memory.read_text().split()[1])
+        with self.connect("-c 5000 --hold 1s") as client:
+            client.stdout.readline()
+            pages = int(memory.read_text().split()[1]) - before
+        return f"{cpu_us:.0f} us; {pages * resource.getpagesize() / 1024 / 5000:.1f} KiB"
 
     def measure(self, topic, durability, arguments, ways, is_first):
         """Returns records/s, p50, p99, p99.9, the brokers' CPU time for a record, and the number of errors."""
@@ -182,6 +222,8 @@ class Brokers:
             command = [OPTIONS.bench, "consume", "-b", self.address, "-t", topic, "--json", "--no-files"]
             command += ["--records", "1500000", "--warmup", "0s"]
         with contextlib.ExitStack() as stack:
+            if "churn" in ways:
+                stack.callback(stack.enter_context(self.connect("-c 1000000 --rate 200")).kill)
             if "beside" in ways:
                 bulk = self.command(f"{topic}-bulk", durability, RETAINED)
                 stack.enter_context(subprocess.Popen(bulk, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
@@ -220,7 +262,8 @@ def compare(both, load, full_load):
 
 
 def main():
-    loads = BESIDE_KAFKA if OPTIONS.other == "kafka" else BESIDE_HIGHWATER
+    resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
+    loads = {"kafka": BESIDE_KAFKA, "plain": BESIDE_PLAIN}.get(OPTIONS.other, BESIDE_HIGHWATER)
     loads = [load for load in loads if re.search(OPTIONS.only, "{} {} {}".format(*load))]
     print(f"| nodes | load | records; p50, p99, p99.9; CPU a record | {OPTIONS.other} | ratio |\n{'|---' * 5}|")
     for nodes, group in itertools.groupby(loads, lambda load: load[0]):
@@ -229,12 +272,14 @@ def main():
             for brokers in both:
                 stack.callback(brokers.stop)
                 brokers.start()
+            if both[0].tls:
+                print(f"| 1 | a connection: CPU to open; idle memory | {' | '.join(b.connection_costs() for b in both)} | |")
             for load in group:
                 rate = compare(both, load, rate)
 
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-parser.add_argument("other", help="`kafka`, or the path of another highwater binary")
+parser.add_argument("other", help="`kafka`, `plain`, or the path of another highwater binary")
 parser.add_argument("--node", default=str(TARGET / "release/highwater"))
 parser.add_argument("--bench", default=str(TARGET / "release/highwater-bench"))
 parser.add_argument("--dir", default=TARGET, help="a folder on the disk to measure")

@@ -17,6 +17,12 @@ use crate::units::{parse_count, parse_duration, parse_key_value, parse_size};
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
+    /// Connect with TLS, and trust the CAs in this PEM file (not for `groups` and `floor`)
+    #[arg(long, global = true, value_name = "FILE")]
+    pub tls_ca: Option<PathBuf>,
+    /// A name in the brokers' certificates [default: each broker's IP address]
+    #[arg(long, global = true, value_name = "NAME", requires = "tls_ca")]
+    pub tls_name: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -32,6 +38,8 @@ pub enum Command {
     Metadata(MetadataArgs),
     /// Consumer groups: commits of offsets by many members, what idle members cost, how a coordinator is replaced
     Groups(GroupsArgs),
+    /// Open connections one after the other, each with one request
+    Connect(ConnectArgs),
     /// What the machine itself can do: disk, TCP, a bare echo server
     #[command(subcommand)]
     Floor(Floor),
@@ -40,6 +48,22 @@ pub enum Command {
     /// The other process of a floor measurement
     #[command(subcommand, hide = true)]
     Peer(Peer),
+}
+
+#[derive(Debug, Args)]
+pub struct ConnectArgs {
+    /// Brokers, HOST:PORT, comma-separated; the first that answers is used
+    #[arg(long, short = 'b', default_value = "127.0.0.1:9092", value_delimiter = ',')]
+    pub brokers: Vec<String>,
+    /// How many connections to open
+    #[arg(long, short = 'c', default_value_t = 1000)]
+    pub connections: u32,
+    /// Connections per second [default: as many as possible]
+    #[arg(long)]
+    pub rate: Option<std::num::NonZeroU32>,
+    /// Keep all connections open until this long after the last one
+    #[arg(long, value_parser = parse_duration)]
+    pub hold: Option<Duration>,
 }
 
 #[derive(Clone, Debug, Args)]

@@ -65,6 +65,7 @@
 
 mod cli;
 mod collect;
+mod connect;
 mod cpu;
 mod floor;
 mod groups;
@@ -73,6 +74,7 @@ mod load;
 mod metadata;
 mod report;
 mod run;
+mod socket;
 mod units;
 
 use std::process::ExitCode;
@@ -85,7 +87,7 @@ use report::Files;
 use report::summary::{Mode, Summary};
 
 fn main() -> ExitCode {
-    match execute(Cli::parse().command) {
+    match execute(Cli::parse()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {
@@ -95,8 +97,16 @@ fn main() -> ExitCode {
     }
 }
 
-fn execute(command: Command) -> Result<bool> {
+fn execute(Cli { command, tls_ca, tls_name }: Cli) -> Result<bool> {
+    if let Some(ca_file) = tls_ca {
+        anyhow::ensure!(
+            !matches!(command, Command::Groups(_) | Command::Floor(_)),
+            "`groups` and `floor` do not use TLS: leave --tls-ca out"
+        );
+        socket::use_tls(&ca_file, tls_name)?;
+    }
     match command {
+        Command::Connect(args) => connect::run(&args).map(|()| true),
         Command::Produce(args) => conclude(&run::produce(&args, Mode::Produce)?, &args.output),
         Command::E2e(args) => conclude(&run::produce(&args, Mode::EndToEnd)?, &args.output),
         Command::Consume(args) => conclude(&run::consume(&args)?, &args.output),

@@ -2,7 +2,7 @@
 //! compares the growth of the log with the number of acknowledged records.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, SystemTime};
@@ -22,6 +22,7 @@ use crate::load::worker::{FinishLine, Plan, Worker};
 use crate::load::{RunClock, Wire};
 use crate::report::summary::{LogGrowth, Mode, RunConfig, Summary};
 use crate::report::{Files, note};
+use crate::socket::Socket;
 
 const INBOX_BYTES: usize = 64 << 10;
 const FETCH_MAX_WAIT_MS: i32 = 500;
@@ -103,9 +104,9 @@ fn prepare(target: &TargetArgs) -> Result<Prepared> {
     Ok(Prepared { directory, leaders })
 }
 
-fn connect(shares: &[Share]) -> Result<Vec<TcpStream>> {
+fn connect(shares: &[Share]) -> Result<Vec<Socket>> {
     let open = |share: &Share| {
-        TcpStream::connect_timeout(&share.leader, Duration::from_secs(3))
+        Socket::connect(share.leader, Duration::from_secs(3))
             .with_context(|| format!("the leader of partition {} at {}", share.partitions[0], share.leader))
     };
     shares.iter().map(open).collect()
@@ -136,7 +137,7 @@ struct Crew<'a> {
     plan: &'a Plan,
     notes: &'a Sender<Note>,
     roles: Vec<Role>,
-    threads: Vec<std::thread::JoinHandle<Vec<TcpStream>>>,
+    threads: Vec<std::thread::JoinHandle<Vec<Socket>>>,
 }
 
 impl Crew<'_> {
@@ -307,7 +308,7 @@ fn consumer_lanes(
     let shares: Vec<Share> =
         by_leader.into_iter().map(|(leader, partitions)| Share { leader, partitions }).collect();
     let streams = connect(&shares)?;
-    let lane = |(index, (share, stream)): (usize, (&Share, TcpStream))| {
+    let lane = |(index, (share, stream)): (usize, (&Share, Socket))| {
         let position = |partition: &i32| Position {
             partition: *partition,
             next_offset: ends[partition],

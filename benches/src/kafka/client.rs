@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
@@ -22,6 +22,7 @@ use kafka_protocol::protocol::{
 };
 
 use super::{Verdict, error_name, judge};
+use crate::socket::Socket;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,7 +41,7 @@ const LIST_OFFSETS: (i16, i16) = (1, 5);
 
 /// One connection for control calls.
 pub struct Client {
-    stream: TcpStream,
+    stream: Socket,
     pub address: SocketAddr,
     client_id: StrBytes,
     next_correlation: i32,
@@ -73,10 +74,9 @@ impl Client {
     }
 
     fn open(address: SocketAddr, client_id: &str, timeout: Duration) -> Result<Client> {
-        let stream = TcpStream::connect_timeout(&address, timeout.min(CONNECT_TIMEOUT))?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(timeout))?;
-        stream.set_write_timeout(Some(timeout))?;
+        let stream = Socket::connect(address, timeout.min(CONNECT_TIMEOUT))?;
+        stream.tcp.set_read_timeout(Some(timeout))?;
+        stream.tcp.set_write_timeout(Some(timeout))?;
         let client_id = StrBytes::from_string(client_id.to_owned());
         let mut client =
             Client { stream, address, client_id, next_correlation: 0, versions: BTreeMap::new() };

@@ -4,12 +4,12 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::TcpStream;
 use std::time::Duration;
 
 use super::io::{Inbox, Outbox, ReadState};
 use super::recorder::Recorder;
 use super::{Answer, Arrival, Ticket, Wire, WireError};
+use crate::socket::Socket;
 
 /// Pause in sending after a retriable error, so that a broker in trouble is not overloaded.
 const RETRY_PAUSE_NS: u64 = 20_000_000;
@@ -28,7 +28,7 @@ pub trait Supply {
 pub struct Lane<W> {
     index: usize,
     pub wire: W,
-    stream: Option<TcpStream>,
+    stream: Option<Socket>,
     is_blocking: bool,
     inbox: Inbox,
     outbox: Outbox,
@@ -53,14 +53,14 @@ impl<W: Wire> Lane<W> {
     pub fn new(
         index: usize,
         wire: W,
-        stream: TcpStream,
+        stream: impl Into<Socket>,
         in_flight_max: usize,
         inbox_bytes: usize,
     ) -> Lane<W> {
         Lane {
             index,
             wire,
-            stream: Some(stream),
+            stream: Some(stream.into()),
             is_blocking: true,
             inbox: Inbox::with_capacity(inbox_bytes),
             outbox: Outbox::default(),
@@ -84,11 +84,11 @@ impl<W: Wire> Lane<W> {
         }
     }
 
-    pub fn stream(&self) -> Option<&TcpStream> {
-        self.stream.as_ref()
+    pub fn stream(&self) -> Option<&std::net::TcpStream> {
+        self.stream.as_ref().map(|stream| &stream.tcp)
     }
 
-    pub fn into_stream(self) -> Option<TcpStream> {
+    pub fn into_stream(self) -> Option<Socket> {
         self.stream
     }
 
@@ -246,7 +246,7 @@ impl<W: Wire> Lane<W> {
             return Ok(false);
         }
         let opened = self.wire.locate().and_then(|address| {
-            let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+            let stream = Socket::connect(address, CONNECT_TIMEOUT)?;
             configure(&stream, self.is_blocking)?;
             Ok(stream)
         });
@@ -295,11 +295,11 @@ impl<W: Wire> Lane<W> {
     }
 }
 
-fn configure(stream: &TcpStream, is_blocking: bool) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    stream.set_nonblocking(!is_blocking)?;
+fn configure(stream: &Socket, is_blocking: bool) -> io::Result<()> {
+    stream.tcp.set_nodelay(true)?;
+    stream.tcp.set_nonblocking(!is_blocking)?;
     if is_blocking {
-        stream.set_read_timeout(Some(READ_TIMEOUT))?;
+        stream.tcp.set_read_timeout(Some(READ_TIMEOUT))?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@
 mod alter;
 mod etcd;
 
-use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
@@ -24,6 +24,7 @@ use crate::load::schedule::Pace;
 use crate::load::worker::{Plan, Worker};
 use crate::load::{RunClock, Wire};
 use crate::report::note;
+use crate::socket::Socket;
 
 const INBOX_BYTES: usize = 64 << 10;
 const CONNECTIONS_MAX: usize = 10_000;
@@ -75,8 +76,8 @@ fn run<W: Wire + Send + 'static>(args: &MetadataArgs, mut wires: Vec<W>, name: S
     let mut lanes = Vec::new();
     for (index, mut wire) in wires.drain(..).enumerate() {
         let address = wire.locate()?;
-        let stream = TcpStream::connect(address).with_context(|| format!("nobody answers at {address}"))?;
-        stream.set_nodelay(true)?;
+        let stream = Socket::connect(address, Duration::from_secs(3))
+            .with_context(|| format!("nobody answers at {address}"))?;
         lanes.push(Lane::new(index, wire, stream, args.in_flight, INBOX_BYTES));
     }
     let start_ns = args.warmup.as_nanos() as u64;

@@ -6,7 +6,6 @@
 
 mod source;
 
-use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,6 +18,7 @@ use super::lane::Lane;
 use super::recorder::{Recorder, Window};
 use super::schedule::Pace;
 use super::{RunClock, SECOND, Wire, WireError};
+use crate::socket::Socket;
 pub use source::Source;
 
 /// How often the worker looks for lost connections and overdue answers.
@@ -106,7 +106,7 @@ impl<W: Wire> Worker<W> {
     /// Serves the connections until the run is over, then reports the result to the collector. `in_flight` must be the
     /// value that each [`Lane`] was built with. Returns the open connections, which the caller must keep for a while:
     /// with acks=0 the server may not have read all requests yet.
-    pub fn run(mut self, in_flight: usize) -> Vec<TcpStream> {
+    pub fn run(mut self, in_flight: usize) -> Vec<Socket> {
         let is_blocking = self.lanes.len() == 1
             && matches!(self.plan.pace, Pace::Closed)
             && in_flight <= BLOCKING_IN_FLIGHT_MAX;

@@ -5,7 +5,7 @@ use crate::floor::echo::EchoWire;
 use crate::load::recorder::{Interval, Note, Phase, Role};
 use crate::load::schedule::Schedule;
 use std::io::{Read, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
