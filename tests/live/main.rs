@@ -36,5 +36,6 @@ mod replication;
 mod restart;
 mod rust_client;
 mod start;
+mod tls;
 mod wall_clock;
 mod wire;

@@ -231,6 +231,10 @@ impl Node {
         wait_for("the node to end", || self.child.try_wait().unwrap())
     }
 
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
     pub fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }

@@ -1,7 +1,7 @@
 //! A small blocking Kafka client for tests. The `kafka-protocol` crate encodes its requests and decodes the answers.
 //! Raw frames are for input that no real client would send.
 
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -43,8 +43,8 @@ pub fn topic_name(name: &str) -> TopicName {
 }
 
 /// A connection whose reads and writes time out after [`PATIENCE`].
-pub struct Conn {
-    stream: TcpStream,
+pub struct Conn<S = TcpStream> {
+    stream: S,
     correlation: i32,
 }
 
@@ -57,13 +57,20 @@ impl Conn {
         Ok(Self { stream, correlation: 0 })
     }
 
-    pub fn stream(&mut self) -> &mut TcpStream {
-        &mut self.stream
+    /// Puts a layer such as TLS on the connection.
+    pub fn wrap<S>(self, layer: impl FnOnce(TcpStream) -> S) -> Conn<S> {
+        Conn { stream: layer(self.stream), correlation: self.correlation }
     }
 
     /// Returns another handle to the same connection, to read on one thread and write on another.
     pub fn split(&self) -> io::Result<Self> {
         Ok(Self { stream: self.stream.try_clone()?, correlation: self.correlation })
+    }
+}
+
+impl<S: Read + Write> Conn<S> {
+    pub fn stream(&mut self) -> &mut S {
+        &mut self.stream
     }
 
     /// Encodes a request with its length prefix.
