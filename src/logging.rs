@@ -10,13 +10,13 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
 use serde_json::{Value, json};
-use tracing_subscriber::Layer as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::Writer as TextWriter;
 use tracing_subscriber::fmt::time::{FormatTime as _, SystemTime};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{Layer as _, Registry, reload};
 
 use crate::config::{Log, LogFormat};
 use crate::error::{ExitStatus, Failure};
@@ -34,6 +34,14 @@ enum Item {
 pub struct Logging {
     queue: SyncSender<Item>,
     thread: Option<JoinHandle<()>>,
+    level: reload::Handle<Targets, Registry>,
+}
+
+impl Logging {
+    /// Replaces `log.level`.
+    pub fn set_level(&self, level: &str) -> Result<(), Failure> {
+        self.level.reload(filter_of(level)?).map_err(|e| Failure::new(ExitStatus::Refused, e.to_string()))
+    }
 }
 
 impl Drop for Logging {
@@ -49,10 +57,7 @@ impl Drop for Logging {
 
 /// Installs the logger of the process. Call this once, before any core starts.
 pub fn init(log: &Log) -> Result<Logging, Failure> {
-    let filter: Targets = log.level.parse().map_err(|e| {
-        Failure::new(ExitStatus::Refused, format!("`log.level: {}` is not usable: {e}", log.level))
-    })?;
-    let filter = quiet_openraft(filter, &log.level);
+    let (filter, level) = reload::Layer::new(filter_of(&log.level)?);
     let (queue, lines) = sync_channel(LINES_MAX);
     let dropped = Arc::new(AtomicU64::new(0));
     let writer = Writer { queue: queue.clone(), dropped: Arc::clone(&dropped) };
@@ -82,7 +87,12 @@ pub fn init(log: &Log) -> Result<Logging, Failure> {
         .name("log".into())
         .spawn(move || write_out(&lines, &dropped, format, &mut io::stderr()))
         .map_err(|e| Failure::new(ExitStatus::Environment, format!("cannot start the log thread: {e}")))?;
-    Ok(Logging { queue, thread: Some(thread) })
+    Ok(Logging { queue, thread: Some(thread), level })
+}
+
+fn filter_of(level: &str) -> Result<Targets, Failure> {
+    let unusable = |e| Failure::new(ExitStatus::Refused, format!("`log.level: {level}` is not usable: {e}"));
+    Ok(quiet_openraft(level.parse().map_err(unusable)?, level))
 }
 
 /// Limits openraft to errors unless `level` names it. openraft warns about each message that a dead node does not

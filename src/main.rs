@@ -1,13 +1,13 @@
 //! The `highwater` program, which carries out a command line.
 //!
-//! The main thread starts the node and then only waits for a signal, or for the node's end.
+//! The main thread starts the node and then waits for signals and orders, or for the node's end.
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
 use highwater::Wiping;
 use highwater::api::Engine;
-use highwater::cli::{Cli, Command, DevCommand};
+use highwater::cli::{Cli, Command, DevCommand, ServeArgs, Stop, Supervisor};
 use highwater::config::{Loaded, LogFormat};
 use highwater::error::{ExitStatus, Failure};
 use highwater::logging;
@@ -31,13 +31,20 @@ fn main() -> ExitCode {
         Command::Serve(args) => {
             let loaded;
             (format, loaded) = args.load();
-            loaded.and_then(|loaded| serve(&loaded))
+            loaded.and_then(|loaded| serve(&args, &loaded))
         }
-        Command::Config(command) => command.run().and_then(|text| print(&text)),
+        Command::Config(command) => command.run_to(&mut std::io::stdout().lock()),
         Command::Topic(command) => command.run(&mut std::io::stdout().lock()),
         Command::Group(command) => command.run(&mut std::io::stdout().lock()),
         Command::Cluster(command) => command.run(&mut std::io::stdout().lock()),
         Command::Members(args) => args.run(&mut std::io::stdout().lock()),
+        Command::Partition(command) => command.run(&mut std::io::stdout().lock()),
+        Command::Top(args) => args.run(&mut std::io::stdout().lock()),
+        Command::Backup(command) => command.run(&mut std::io::stdout().lock()),
+        Command::Restore(command) => command.run(&mut std::io::stdout().lock()),
+        Command::Completion(args) => args.run(&mut std::io::stdout().lock()),
+        Command::Man(args) => args.run(&mut std::io::stdout().lock()),
+        Command::Version(args) => args.run(&mut std::io::stdout().lock()),
         Command::Dev(DevCommand::Cluster(args)) => args.run(),
         Command::Log(command) => command.run(&mut std::io::stdout().lock()),
     };
@@ -67,8 +74,8 @@ fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Runs a node until a signal stops it, or until it ends because of a failure.
-fn serve(loaded: &Loaded) -> Result<(), Failure> {
-    let _logging = logging::init(&loaded.config.log)?;
+fn serve(args: &ServeArgs, loaded: &Loaded) -> Result<(), Failure> {
+    let logging = logging::init(&loaded.config.log)?;
     // The kernel zeroes a whole huge page when its first byte is touched, and the shard has to wait for that.
     // While memory grows, as when replicas are moved to this node, such waits took most of a shard's time.
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
@@ -77,11 +84,11 @@ fn serve(loaded: &Loaded) -> Result<(), Failure> {
             "cannot disable transparent huge pages; requests may take longer while memory grows"
         );
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().map_err(|e| {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| {
         Failure::new(ExitStatus::Environment, format!("cannot start the runtime that waits for signals: {e}"))
     })?;
     let entered = runtime.enter();
-    let mut signals = StopSignals::take()
+    let mut signals = StopSignals::take_all()
         .map_err(|e| Failure::new(ExitStatus::Environment, format!("cannot install signal handlers: {e}")))?;
     drop(entered);
     let engine = Engine::launch(loaded)?;
@@ -96,19 +103,23 @@ fn serve(loaded: &Loaded) -> Result<(), Failure> {
         }
         std::future::pending::<()>().await;
     };
+    let supervisor =
+        Supervisor { args, running: loaded.config.clone(), logging: &logging, node: engine.client() };
     let asked_to_stop = runtime.block_on(async {
         tokio::select! {
-            signal = signals.recv() => Some(signal),
+            stop = supervisor.run(&mut signals) => Some(stop),
             () = ended => None,
             () = greet => None,
         }
     });
-    if let Some(signal) = asked_to_stop {
-        tracing::info!("{signal}: stopping; accepted records are flushed, then connections close");
+    if let Some(stop) = asked_to_stop {
+        let cause = if let Stop::Signal(name) = stop { name } else { "restart" };
+        tracing::info!("{cause}: stopping; accepted records are flushed, then connections close");
     }
     engine.stop()?;
     tracing::info!("stopped");
-    Ok(())
+    drop(logging);
+    if asked_to_stop == Some(Stop::Restart) { Err(Supervisor::restart()) } else { Ok(()) }
 }
 
 /// Returns the content of [`greeting`] as JSON, for `log.format: json`.

@@ -482,6 +482,8 @@ pub enum FromControl<V, R> {
         /// How long connections may stay open, counted from the arrival of this message.
         deadline: Duration,
     },
+    /// Replaces the limit on the bytes per second that the shard sends to followers outside the ISR.
+    CatchUpLimit(Option<u64>),
 }
 
 /// Messages from a shard to the control core. `Q` is a session's request.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use highwater_shards::batch::parse_header;
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex};
 use highwater_shards::mail::{
     Acks, Answer, Appended, Locate, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token,
@@ -221,12 +220,7 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
             (error == PartitionError::OffsetOutOfRange).then_some(ReadEnds { high_watermark, log_start });
         ReadError { error, ends }
     })?;
-    let (mut records, mut left) = (Vec::new(), told.records.clone().unwrap_or_default());
-    while let Ok(header) = parse_header(&left)
-        && left.len() >= header.len as usize
-    {
-        records.push(left.split_to(header.len as usize));
-    }
+    let records = super::record::whole_batches(told.records.clone().unwrap_or_default());
     Ok(ReadOut { high_watermark, log_start, records, watching: true, nearer: None })
 }
 

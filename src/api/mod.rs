@@ -56,6 +56,9 @@ pub use serving::{OnCores, Serving};
 pub use store::Store;
 pub use topic::Topic;
 
+#[cfg(feature = "cli")]
+pub(crate) use {producer::partitioner::of_key as partition_of_key, record::whole_batches};
+
 use serving::Waiting;
 use site::Site;
 
@@ -345,7 +348,7 @@ impl Drop for Engine {
 /// Sends requests to a running node.
 #[derive(Clone, Debug)]
 pub struct Client {
-    commands: mpsc::Sender<Command>,
+    pub(crate) commands: mpsc::Sender<Command>,
 }
 
 impl Client {

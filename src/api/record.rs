@@ -104,6 +104,17 @@ impl OwnedRecord {
     }
 }
 
+/// Splits the records of a Fetch response into batches. Drops a truncated last batch.
+pub(crate) fn whole_batches(mut fetched: Bytes) -> Vec<Bytes> {
+    let mut batches = Vec::new();
+    while let Ok(header) = batch::parse_header(&fetched)
+        && fetched.len() >= header.len as usize
+    {
+        batches.push(fetched.split_to(header.len as usize));
+    }
+    batches
+}
+
 /// Records from one read of one partition. They share memory with the log.
 #[derive(Clone)]
 pub struct Records {
@@ -124,7 +135,7 @@ impl fmt::Debug for Records {
 
 impl Records {
     /// Wraps the batches returned by a log read.
-    pub(super) fn new(partition: u32, from: Offset, stored: Vec<Bytes>) -> Result<Self> {
+    pub(crate) fn new(partition: u32, from: Offset, stored: Vec<Bytes>) -> Result<Self> {
         let damaged = |why: String| {
             Error::new(
                 ErrorKind::Damaged,

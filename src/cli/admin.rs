@@ -2,20 +2,19 @@
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock and waits")]
 
-use std::io::Write;
+use std::io::{self, ErrorKind, Write};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{CONTENT_TYPE, HOST};
-use hyper::{Method, Request};
-use hyper_util::rt::TokioIo;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::net::TcpStream;
-use tokio::runtime::Runtime;
+use zeroize::Zeroizing;
 
 use super::AdminArgs;
-use super::output::{print, printable};
+use super::output::{printable, refused, show};
+use crate::client::{Access, Login, Transport};
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
 
@@ -39,76 +38,162 @@ pub(super) trait Admin {
     fn pause(&mut self, time: Duration) -> bool;
 }
 
-/// Retries a change until the node applies it, rejects it permanently, or the timeout expires.
-pub(super) fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Failure> {
-    loop {
-        let answer = node.post(path, body)?;
-        if answer.status == 200 {
-            return Ok(answer.body["done"].as_str().unwrap_or("done").to_owned());
-        }
-        let try_again = answer.body["try_again"].as_bool().unwrap_or(false);
-        if !try_again || !node.pause(LOOK_AGAIN) {
-            return Err(Failure::new(ExitStatus::Refused, words(answer.status, &answer.body)));
-        }
+impl AdminArgs {
+    pub(super) fn timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout_s.into())
+    }
+
+    /// Requests `path`, with the whole timeout for this one request.
+    pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+        Client::new(self)?.get(path)?.read()
+    }
+
+    /// Posts a change like [`change`], with the whole timeout for this one change.
+    pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Failure> {
+        insist(&mut Client::new(self)?, path, body)?.read()
     }
 }
 
-pub(super) fn words(status: u16, body: &Value) -> String {
-    let said = body["error"].as_str().or(body.as_str()).map(str::trim).filter(|said| !said.is_empty());
-    match said {
-        Some(said) => printable(said),
-        None => format!("the node answered with status {status}"),
+impl Answer {
+    /// Returns the body of a success, or the node's reason for a refusal.
+    pub fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        let said =
+            self.body["error"].as_str().or(self.body.as_str()).map(str::trim).filter(|said| !said.is_empty());
+        match (self.status, said) {
+            (200, _) => T::deserialize(&self.body).map_err(|e| {
+                unreachable(format!("the response is not from a Highwater node of this version: {e}"))
+            }),
+            (404 | 405, _) => {
+                Err(refused("the node does not know this command: upgrade it, or ask another one"))
+            }
+            (_, Some(said)) => Err(refused(printable(said))),
+            (status, None) => Err(refused(format!("the node answered with status {status}"))),
+        }
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let text = String::from_utf8_lossy(bytes);
+        let (head, body) = text.strip_prefix("HTTP/1.")?.split_once("\r\n\r\n")?;
+        let status = head.split(' ').nth(1)?.parse().ok()?;
+        Some(Self { status, body: serde_json::from_str(body).unwrap_or_else(|_| body.into()) })
+    }
+}
+
+/// Retries a change until the node applies it, rejects it permanently, or the timeout expires.
+pub(super) fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Failure> {
+    Ok(insist(node, path, body)?.read::<Value>()?["done"].as_str().unwrap_or("done").to_owned())
+}
+
+fn insist(node: &mut dyn Admin, path: &str, body: &Value) -> Result<Answer, Failure> {
+    loop {
+        let answer = node.post(path, body)?;
+        if answer.body["try_again"] != true || !node.pause(LOOK_AGAIN) {
+            return Ok(answer);
+        }
     }
 }
 
 pub(super) fn report(out: &mut dyn Write, args: &AdminArgs, done: &str) -> Result<(), Failure> {
-    match args.json {
-        true => print(out, &format!("{:#}\n", json!({ "done": done }))),
-        false => print(out, &format!("{}\n", printable(done))),
-    }
+    show(out, args.json, &printable(done), &json!({ "done": done }))
+}
+
+fn unreachable(why: String) -> Failure {
+    Failure::new(ExitStatus::Unreachable, why)
 }
 
 pub(super) struct Client {
-    runtime: Runtime,
-    at: String,
+    /// The addresses to try, each with the access to it. There is at least one.
+    ports: Vec<(String, Access)>,
+    timeout: Duration,
+    /// When retries end.
     until: Instant,
 }
 
 impl Client {
-    /// Creates a client for the node at `at`. All requests of the client together must end within `timeout`.
-    pub(super) fn new(at: &str, timeout: Duration) -> Result<Self, Failure> {
-        if HostPort::parse(at).is_none() {
-            let why = format!("--admin {at}: expected HOST:PORT, such as 127.0.0.1:9094");
-            return Err(Failure::new(ExitStatus::Usage, why));
-        }
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|e| {
-            Failure::new(ExitStatus::Environment, format!("cannot start the async runtime: {e}"))
-        })?;
-        Ok(Self { runtime, at: at.into(), until: Instant::now() + timeout })
+    pub(super) fn new(args: &AdminArgs) -> Result<Self, Failure> {
+        let access = args.access.resolve()?;
+        let ports =
+            args.admin.split(',').map(|text| port(text.trim(), access.clone())).collect::<Result<_, _>>()?;
+        Ok(Self { ports, timeout: args.timeout(), until: Instant::now() + args.timeout() })
     }
 
-    fn exchange(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Answer, Failure> {
-        let until = tokio::time::Instant::from_std(self.until);
-        let exchange = exchange(&self.at, method, path, body);
-        let failure = |why: String| Failure::new(ExitStatus::Unreachable, why);
-        match self.runtime.block_on(async { tokio::time::timeout_at(until, exchange).await }) {
-            Ok(answer) => answer.map_err(failure),
-            Err(_) => Err(failure(format!(
-                "{} did not answer in time; is a node running there, and does a firewall let you through?",
-                self.at
-            ))),
+    fn exchange(&self, method: &str, path: &str, body: &str) -> Result<Answer, Failure> {
+        let mut failures = Vec::new();
+        for (at, access) in &self.ports {
+            match access.open(at, self.timeout) {
+                Ok(mut stream) => {
+                    return self.talk(&mut *stream, at, &request(method, path, at, access, body));
+                }
+                Err(failure) if failure.status == ExitStatus::Unreachable => failures.push(failure.message),
+                Err(failure) => return Err(failure),
+            }
         }
+        Err(unreachable(failures.join("; ") + "; set `--admin` to the `admin.addr` of a running node"))
     }
+
+    fn talk(&self, stream: &mut dyn Transport, at: &str, request: &str) -> Result<Answer, Failure> {
+        // A node may refuse a request before it has read all of it, so the answer is read in any case.
+        let _ = stream.write_all(request.as_bytes()).and_then(|()| stream.flush());
+        let (mut bytes, mut chunk, until) = (Vec::new(), [0; 16 << 10], Instant::now() + self.timeout);
+        loop {
+            match stream.read(&mut chunk).as_ref().map_err(io::Error::kind) {
+                Ok(0) | Err(ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) => break,
+                Ok(_) if bytes.len() > ANSWER_BYTES_MAX => {
+                    return Err(unreachable(format!("the answer of {at} is too large")));
+                }
+                Ok(len) if Instant::now() < until => bytes.extend_from_slice(&chunk[..*len]),
+                Ok(_) | Err(ErrorKind::TimedOut | ErrorKind::WouldBlock) => {
+                    return Err(unreachable(format!(
+                        "{at} did not answer in time; ask another node, or raise --timeout"
+                    )));
+                }
+                Err(ErrorKind::Interrupted) => {}
+                Err(error) => return Err(unreachable(format!("cannot read the answer of {at}: {error}"))),
+            }
+        }
+        let why = format!(
+            "{at} did not answer in HTTP; is it the admin port of a node, and does it need https://?"
+        );
+        Answer::parse(&bytes).ok_or_else(|| unreachable(why))
+    }
+}
+
+/// Reads one address of `--admin`. Without a scheme, TLS is not used on loopback, where the admin port usually has none.
+fn port(text: &str, mut access: Access) -> Result<(String, Access), Failure> {
+    let usage = || {
+        Failure::new(ExitStatus::Usage, format!("--admin {text}: expected HOST:PORT, such as 127.0.0.1:9094"))
+    };
+    let (scheme, address) = text.split_once("://").unwrap_or(("", text));
+    let at = HostPort::parse(address.trim_end_matches('/')).ok_or_else(usage)?;
+    let is_local = at.host == "localhost" || at.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    access.tls = match scheme {
+        "https" => true,
+        "http" => false,
+        "" => access.tls && !is_local,
+        _ => return Err(usage()),
+    };
+    // HTTP Basic would show the password to the network.
+    access.login.take_if(|_| !access.tls && !is_local);
+    Ok((at.to_string(), access))
+}
+
+/// Writes a request in HTTP/1.0, so that the answer is not chunked and ends with the connection.
+fn request(method: &str, path: &str, at: &str, access: &Access, body: &str) -> Zeroizing<String> {
+    let basic = |Login { user, password, .. }: &Login| {
+        format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(format!("{user}:{}", **password)))
+    };
+    let login = access.login.as_ref().map(basic).unwrap_or_default();
+    let content = format!("Content-Type: application/json\r\nContent-Length: {}\r\n", body.len());
+    format!("{method} {path} HTTP/1.0\r\nHost: {at}\r\n{login}{content}\r\n{body}").into()
 }
 
 impl Admin for Client {
     fn get(&mut self, path: &str) -> Result<Answer, Failure> {
-        self.exchange(Method::GET, path, Vec::new())
+        self.exchange("GET", path, "")
     }
 
     fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure> {
-        self.exchange(Method::POST, path, body.to_string().into_bytes())
+        self.exchange("POST", path, &body.to_string())
     }
 
     fn pause(&mut self, time: Duration) -> bool {
@@ -118,43 +203,9 @@ impl Admin for Client {
     }
 }
 
-async fn exchange(at: &str, method: Method, path: &str, body: Vec<u8>) -> Result<Answer, String> {
-    let stream = TcpStream::connect(at).await.map_err(|e| match e.kind() {
-        std::io::ErrorKind::ConnectionRefused => {
-            format!("nothing listens on {at}; set `--admin` to the `admin.addr` of a running node")
-        }
-        _ => format!("{at}: {e}"),
-    })?;
-    let broken =
-        |e: hyper::Error| format!("the HTTP request to {at} failed ({e}); is it the admin port of a node?");
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
-        .header(HOST, at)
-        .header(CONTENT_TYPE, "application/json")
-        .body(Full::new(Bytes::from(body)))
-        .map_err(|e| format!("{at}: {e}"))?;
-    let talk = async {
-        let answer = sender.send_request(request).await.map_err(broken)?;
-        let status = answer.status().as_u16();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(|e| format!("cannot read the response of {at}: {e}"))?.to_bytes();
-        let text = || Value::String(String::from_utf8_lossy(&body).into_owned());
-        Ok(Answer { status, body: serde_json::from_slice(&body).unwrap_or_else(|_| text()) })
-    };
-    tokio::pin!(talk);
-    tokio::select! {
-        answer = &mut talk => answer,
-        // The connection may end before the answer has been read to its end.
-        _ = connection => talk.await,
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::{Read as _, Write as _};
+    use std::io::Read as _;
     use std::net::TcpListener;
 
     use super::*;
@@ -175,7 +226,20 @@ mod tests {
     }
 
     fn client(at: &str) -> Client {
-        Client::new(at, Duration::from_secs(20)).unwrap()
+        Client::new(&AdminArgs { admin: at.into(), json: false, timeout_s: 20, access: Default::default() })
+            .unwrap()
+    }
+
+    #[test]
+    fn a_password_leaves_the_host_only_with_tls() {
+        let login = Login { user: "me".into(), password: "pw".to_owned().into(), mechanism: String::new() };
+        let sent = |text| {
+            let (at, access) =
+                port(text, Access { tls: true, login: Some(login.clone()), ..Access::default() }).unwrap();
+            (access.tls, request("GET", "/", &at, &access, "").contains("Authorization: Basic bWU6cHc=\r\n"))
+        };
+        assert_eq!(["n1.example:1", "https://[::1]:1/"].map(sent), [(true, true); 2]);
+        assert_eq!(["127.0.0.1:1", "http://n1.example:1"].map(sent), [(false, true), (false, false)]);
     }
 
     #[test]
@@ -184,7 +248,7 @@ mod tests {
         let answer = client(&at).post("/cluster/remove", &serde_json::json!({"node": 3})).unwrap();
         assert_eq!((answer.status, answer.body["error"].as_str()), (409, Some("why")));
         let asked = asked.join().unwrap().to_lowercase();
-        assert!(asked.starts_with("post /cluster/remove http/1.1\r\n"), "{asked}");
+        assert!(asked.starts_with("post /cluster/remove http/1.0\r\n"), "{asked}");
         assert!(
             asked.contains("content-type: application/json") && asked.ends_with("{\"node\":3}"),
             "{asked}"
@@ -205,10 +269,11 @@ mod tests {
         let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let failure = client(&unused).get("/cluster").unwrap_err();
         assert!(failure.message.contains("nothing listens on"), "{failure}");
-        assert_eq!(Client::new("nowhere", Duration::ZERO).err().unwrap().status, ExitStatus::Usage);
+        assert_eq!(port("nowhere", Access::default()).err().unwrap().status, ExitStatus::Usage);
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = silent.local_addr().unwrap().to_string();
-        let failure = Client::new(&at, Duration::from_millis(50)).unwrap().get("/cluster").unwrap_err();
+        let failure =
+            Client { timeout: Duration::from_millis(50), ..client(&at) }.get("/cluster").unwrap_err();
         assert!(failure.message.contains("did not answer in time"), "{failure}");
     }
 }

@@ -1,10 +1,18 @@
-//! `highwater config`: checks a configuration, or prints the default one.
+//! `highwater config`: checks a configuration, or compares, reloads and changes that of running nodes.
 
+use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use highwater_shards::ids::NodeId;
+use serde_json::json;
 
+use super::AdminArgs;
+use super::orders::Order;
+use super::output::{Outcome, pretty, print, printable};
 use super::serve::{Overrides, load_or_refuse, with_file};
+use super::values::key_and_value;
+use crate::config::reload::{Difference, effective};
 use crate::config::{Memory, memory_limit, render_effective, render_reference};
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::boot::plan_cores;
@@ -19,6 +27,29 @@ pub enum ConfigCommand {
     Check(CheckArgs),
     /// Print a commented configuration with every key at its default
     ShowDefault,
+    /// Show what a reload or a restart would change on each running node
+    Diff(NodesArgs),
+    /// Let running nodes read their configuration again, as SIGHUP does for one
+    Reload(NodesArgs),
+    /// Change keys of running nodes until their next reload or restart
+    Set {
+        /// log.level=debug, or cluster.replication.catch_up_bytes_per_second=50MiB
+        #[arg(required = true, value_name = "KEY=VALUE", value_parser = key_and_value)]
+        settings: Vec<(String, String)>,
+        /// The nodes to change.
+        #[command(flatten)]
+        nodes: NodesArgs,
+    },
+}
+
+/// The running nodes that a `config` command is about.
+#[derive(Debug, Args)]
+pub struct NodesArgs {
+    /// Only this node [default: all nodes of the cluster]
+    #[arg(long)]
+    node: Option<u32>,
+    #[command(flatten)]
+    admin: AdminArgs,
 }
 
 /// The arguments of `highwater config check`.
@@ -29,6 +60,9 @@ pub struct CheckArgs {
     /// Do not check whether the cores exist on this host
     #[arg(long)]
     any_host: bool,
+    /// Print JSON instead of YAML
+    #[arg(long)]
+    json: bool,
     #[command(flatten)]
     overrides: Overrides,
 }
@@ -36,24 +70,69 @@ pub struct CheckArgs {
 impl ConfigCommand {
     /// Carries out the command, and returns what is to be printed to standard output.
     pub fn run(&self) -> Result<String, Failure> {
+        let mut out = Vec::new();
+        self.run_to(&mut out)?;
+        Ok(String::from_utf8_lossy(&out).into_owned())
+    }
+
+    /// Carries out the command, and prints to `out`. If it fails on some nodes, the results of the others are printed.
+    pub fn run_to(&self, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
-            Self::ShowDefault => Ok(render_reference()),
-            Self::Check(args) => {
-                let loaded = load_or_refuse(&with_file(args.overrides.sources(), args.file.as_deref())?)?;
-                let mut out = render_effective(&loaded);
-                for warning in &loaded.warnings {
-                    out.push_str(&format!("\n# Warning: {warning}.\n"));
-                }
-                if !args.any_host {
-                    let (plan, _) = plan_cores(&loaded)?;
-                    let memory = Memory::plan(&loaded.config, memory_limit(), plan.shards.len());
-                    if let Some(why) = memory.too_little() {
-                        return Err(Failure::new(ExitStatus::Environment, why));
-                    }
-                    out.push_str(&format!("\n# On this host: {plan}.\n# Memory: {memory}.\n"));
-                }
-                Ok(out)
+            Self::ShowDefault => print(out, &render_reference()),
+            Self::Check(args) => print(out, &check(args)?),
+            Self::Diff(nodes) => nodes.run(&Order::Diff, "a reload applies it", out),
+            Self::Reload(nodes) => nodes.run(&Order::Reload, "applied", out),
+            Self::Set { settings, nodes } => {
+                nodes.run(&Order::Set(settings.clone()), "applied until the next reload or restart", out)
             }
         }
     }
+}
+
+impl NodesArgs {
+    /// Gives the order, and lists the differences. `live` describes those that need no restart.
+    fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
+        let answers = match self.node.map(NodeId) {
+            Some(node) => [(node, Ok(order.give(&self.admin, node)?))].into(),
+            None => order.give_all::<Vec<Difference>>(&self.admin)?,
+        };
+        let mut outcome = Outcome::new(self.admin.json);
+        for (node, answer) in answers {
+            let line = |it: &Difference| {
+                let effect = if it.needs_restart { "needs a restart" } else { live };
+                printable(&format!("node {node}: {}: {} -> {} ({effect})", it.key, it.old, it.new))
+            };
+            match answer {
+                Ok(changes) => {
+                    let lines = changes.iter().map(line).reduce(|all, line| all + "\n" + &line);
+                    let text = lines.unwrap_or_else(|| format!("node {node}: no changes"));
+                    outcome.done(text, json!({"node": node, "changes": changes}));
+                }
+                Err(failure) => outcome.failures.push(failure.message),
+            }
+        }
+        outcome.finish(&[], 0, out)
+    }
+}
+
+fn check(args: &CheckArgs) -> Result<String, Failure> {
+    let loaded = load_or_refuse(&with_file(args.overrides.sources(), args.file.as_deref())?)?;
+    let mut out = render_effective(&loaded);
+    for warning in &loaded.warnings {
+        out.push_str(&format!("\n# Warning: {warning}.\n"));
+    }
+    if !args.any_host {
+        let (plan, _) = plan_cores(&loaded)?;
+        let memory = Memory::plan(&loaded.config, memory_limit(), plan.shards.len());
+        if let Some(why) = memory.too_little() {
+            return Err(Failure::new(ExitStatus::Environment, why));
+        }
+        out.push_str(&format!("\n# On this host: {plan}.\n# Memory: {memory}.\n"));
+    }
+    if args.json {
+        let keys = effective(&loaded)
+            .map(|(key, value, origin)| json!({"key": key, "value": value, "origin": origin}));
+        return Ok(pretty(&json!({"keys": keys.collect::<Vec<_>>(), "warnings": loaded.warnings})));
+    }
+    Ok(out)
 }

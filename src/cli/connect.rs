@@ -1,15 +1,18 @@
 //! The flags that say which node a command talks to and as whom, and the connections that follow from them.
 
-use std::net::TcpStream;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use zeroize::Zeroizing;
 
-use crate::client::Client;
-use crate::error::Failure;
+use super::serve::read_file;
+use crate::client::{Access, Client, Login, Transport};
+use crate::config::ENV_PASSWORD;
+use crate::error::{ExitStatus, Failure};
 
 /// A connection to the Kafka port of a node.
-pub(super) type Connection = Client<TcpStream>;
+pub(super) type Connection = Client<Box<dyn Transport>>;
 
 /// The node to ask, and the format of its answer.
 #[derive(Debug, Clone, Args)]
@@ -31,7 +34,8 @@ pub struct NodeArgs {
 /// The node to ask over its admin HTTP, and the format of its answer.
 #[derive(Debug, Clone, Args)]
 pub struct AdminArgs {
-    /// Address for metrics and health, the node's `admin.addr`; it accepts changes from its own host only
+    /// The `admin.addr` of any node, with or without https://; of several, separated by commas, the first that answers is
+    /// used. Without a login, a node accepts changes from its own host only
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9094")]
     pub admin: String,
     /// Print JSON instead of text
@@ -52,6 +56,65 @@ pub struct AccessArgs {
     /// HIGHWATER_BOOTSTRAP and HIGHWATER_ADMIN override it, and flags override both [default: default]
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
+    /// Use TLS; --tls-ca and --tls-cert imply it
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Access")]
+    tls: Option<bool>,
+    /// The CAs of the nodes' certificates (PEM) [default: those that this host trusts]
+    #[arg(long, value_name = "FILE", help_heading = "Access")]
+    tls_ca: Option<PathBuf>,
+    /// A client certificate (PEM)
+    #[arg(long, value_name = "FILE", help_heading = "Access")]
+    tls_cert: Option<PathBuf>,
+    /// The key of the client certificate [default: in the file of the certificate]
+    #[arg(long, value_name = "FILE", help_heading = "Access")]
+    tls_key: Option<PathBuf>,
+    /// Log in as this user
+    #[arg(long, value_name = "NAME", help_heading = "Access")]
+    user: Option<String>,
+    /// A file with the password of --user [default: the variable HIGHWATER_PASSWORD]
+    #[arg(long, value_name = "FILE", help_heading = "Access")]
+    password_file: Option<PathBuf>,
+    /// The SASL mechanism of --user: SCRAM-SHA-256, SCRAM-SHA-512 or PLAIN [default: SCRAM-SHA-256]
+    #[arg(long, value_name = "NAME", help_heading = "Access")]
+    mechanism: Option<String>,
+    #[arg(skip)]
+    password: Password,
+}
+
+/// The password once it was read. Its file may be a pipe, which can be read only once.
+#[derive(Clone, Default)]
+struct Password(std::sync::OnceLock<Result<Zeroizing<String>, Failure>>);
+
+impl std::fmt::Debug for Password {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("hidden")
+    }
+}
+
+impl AccessArgs {
+    pub(super) fn resolve(&self) -> Result<Access, Failure> {
+        let login = |user: &String| {
+            let password = self.password.0.get_or_init(|| self.read_password()).clone()?;
+            let mechanism = self.mechanism.as_deref().unwrap_or("SCRAM-SHA-256").to_uppercase();
+            Ok::<_, Failure>(Login { user: user.clone(), password, mechanism })
+        };
+        Ok(Access {
+            tls: self.tls.unwrap_or(self.tls_ca.is_some() || self.tls_cert.is_some()),
+            ca_file: self.tls_ca.clone(),
+            cert_file: self.tls_cert.clone(),
+            key_file: self.tls_key.clone(),
+            login: self.user.as_ref().map(login).transpose()?,
+        })
+    }
+
+    fn read_password(&self) -> Result<Zeroizing<String>, Failure> {
+        let missing = format!("--user needs a password: use --password-file FILE, or set {ENV_PASSWORD}");
+        let text = Zeroizing::new(match &self.password_file {
+            Some(path) => read_file(path)?.1,
+            None => std::env::var(ENV_PASSWORD).map_err(|_| Failure::new(ExitStatus::Usage, missing))?,
+        });
+        Ok(text.trim_end_matches(['\r', '\n']).to_owned().into())
+    }
 }
 
 impl NodeArgs {
@@ -66,11 +129,11 @@ impl NodeArgs {
 
     /// Connects to the first of the bootstrap addresses that answers.
     pub(super) fn connect(&self) -> Result<Connection, Failure> {
-        Client::connect(&self.bootstrap, self.timeout())
+        Client::connect_with(&self.bootstrap, self.timeout(), &self.access.resolve()?)
     }
 
     /// Connects to an address that the cluster advertises.
     pub(super) fn connect_to(&self, address: &str) -> Result<Connection, Failure> {
-        Client::connect_one(address, self.timeout())
+        Client::connect_one_with(address, self.timeout(), &self.access.resolve()?)
     }
 }

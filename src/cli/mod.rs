@@ -5,27 +5,40 @@
 //! `context` (addresses and credentials), `admin` (HTTP), `values` and `output`.
 
 mod admin;
+mod backup;
 pub mod cluster;
 mod config;
 mod connect;
 mod context;
+mod docs;
 pub mod group;
 pub mod log_inspect;
+mod moves;
+mod orders;
 mod output;
+mod partition;
+mod progress;
 mod serve;
+mod supervisor;
 #[cfg(test)]
 mod tests;
+mod top;
 pub mod topic;
 mod values;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
+pub use self::backup::{BackupCommand, RestoreCommand};
 pub use self::cluster::args::*;
 pub use self::config::{CheckArgs, ConfigCommand};
 pub use self::connect::{AccessArgs, AdminArgs, NodeArgs};
+pub use self::docs::{CompletionArgs, ManArgs, VersionArgs};
 pub use self::group::args::{GroupArgs, GroupCommand, ResetArgs};
 pub use self::log_inspect::args::{InspectArgs, LogCommand};
+pub use self::partition::PartitionCommand;
 pub use self::serve::{Overrides, ServeArgs};
+pub use self::supervisor::{Stop, Supervisor};
+pub use self::top::TopArgs;
 pub use self::topic::args::*;
 pub use self::values::{Before, Position, Target};
 use crate::error::ExitStatus;
@@ -57,27 +70,44 @@ pub enum Command {
     /// Start a node (the default command)
     #[command(after_help = serve::SERVE_HELP)]
     Serve(ServeArgs),
-    /// Check a configuration, or print the one with all defaults
+    /// Check a configuration, or compare, reload and change that of running nodes
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Create, list, describe or delete topics of a running node, or delete records
+    /// Create, change and delete topics, and write or read their records
     #[command(subcommand, after_help = TOPIC_HELP)]
     Topic(TopicCommand),
+    /// List partitions, move them between nodes, or elect their leaders
+    #[command(subcommand, after_help = partition::HELP)]
+    Partition(PartitionCommand),
     /// See what consumer groups have read, move their offsets, or delete them
     #[command(subcommand, after_help = group::args::HELP)]
     Group(GroupCommand),
-    /// Show or change the members of the cluster
+    /// Show the nodes of the cluster; drain, rebalance, replace and upgrade them
     #[command(subcommand, after_help = CLUSTER_HELP)]
     Cluster(ClusterCommand),
     /// Show which nodes are alive as one node sees it, or change its gossip keys
     #[command(args_conflicts_with_subcommands = true, after_help = MEMBERS_HELP)]
     Members(MembersArgs),
+    /// Watch the problems, nodes, topics and groups of the cluster live
+    Top(TopArgs),
+    /// Back up a stopped node or the metadata of a running cluster
+    #[command(subcommand, after_help = backup::HELP)]
+    Backup(BackupCommand),
+    /// Restore a node or the metadata from a backup
+    #[command(subcommand, after_help = backup::HELP)]
+    Restore(RestoreCommand),
     /// Look into the files of the log
     #[command(subcommand)]
     Log(LogCommand),
     /// Tools for development on your own machine
     #[command(subcommand)]
     Dev(DevCommand),
+    /// Print a script for shell completion: source <(highwater completion bash)
+    Completion(CompletionArgs),
+    /// Write man pages into a folder
+    Man(ManArgs),
+    /// Print the version, and the feature levels that this program supports
+    Version(VersionArgs),
 }
 
 fn help_end() -> String {

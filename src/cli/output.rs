@@ -1,6 +1,7 @@
 //! What the commands print: tables, JSON and the meaning of error codes.
 
 use std::io::Write;
+use std::path::Path;
 
 use serde_json::Value;
 
@@ -25,6 +26,12 @@ impl Table {
             aligns: columns.iter().map(|(_, align)| *align).collect(),
             rows: vec![columns.iter().map(|(heading, _)| (*heading).to_owned()).collect()],
         }
+    }
+
+    /// Creates a table whose first column holds names, and whose other columns hold numbers.
+    pub fn figures(headings: &[&str]) -> Self {
+        let aligns = std::iter::once(Align::Left).chain(std::iter::repeat(Align::Right));
+        Self::new(&headings.iter().copied().zip(aligns).collect::<Vec<_>>())
     }
 
     pub fn row<const N: usize>(&mut self, cells: [String; N]) {
@@ -115,6 +122,11 @@ pub fn words_of(code: i16) -> String {
         69 => "there is no such group; `highwater group list` shows all",
         7 => "the node did not finish in time; look at it with `highwater topic list` before trying again",
         17 => "not a topic name: letters, digits, `.`, `_` and `-`, at most 249",
+        1 => "the offset is outside the log",
+        10 => "a batch of records is larger than the topic's max.message.bytes",
+        19 | 20 => "fewer replicas are in sync than the topic's min.insync.replicas",
+        56 => "the disk of the node is full or has failed",
+        87 => "the node refused a record; in a compacted topic, each needs a key",
         29 => "not allowed for this client",
         36 => "the topic exists already",
         37 => "the node does not accept this number of partitions",
@@ -133,11 +145,50 @@ pub fn pretty(value: &Value) -> String {
 
 /// Prints to standard output. A closed pipe, as after `| head`, is not a failure.
 pub fn print(out: &mut dyn Write, text: &str) -> Result<(), Failure> {
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(e) if e.kind() != std::io::ErrorKind::BrokenPipe => {
+    write(out, text.as_bytes()).map(drop)
+}
+
+/// Like [`print()`], but returns false if the pipe is closed.
+pub fn write(out: &mut dyn Write, bytes: &[u8]) -> Result<bool, Failure> {
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Ok(()) => Ok(true),
+        Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
+        Err(e) => {
             Err(Failure::new(ExitStatus::Environment, format!("standard output cannot be written: {e}")))
         }
-        _ => Ok(()),
+    }
+}
+
+/// Prints the result of a command as text or as JSON.
+pub fn show(out: &mut dyn Write, json: bool, text: &str, value: &Value) -> Result<(), Failure> {
+    print(out, &if json { pretty(value) } else { format!("{}\n", text.trim_end()) })
+}
+
+pub fn refused(why: impl Into<String>) -> Failure {
+    Failure::new(ExitStatus::Refused, why)
+}
+
+pub fn file_error(path: &Path) -> impl Fn(std::io::Error) -> Failure {
+    move |error| Failure::new(ExitStatus::Environment, format!("{}: {error}", path.display()))
+}
+
+/// Formats a number with its noun, such as `4 partitions`.
+pub fn count(number: impl ToString, noun: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+}
+
+pub fn list(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+pub fn size(bytes: u64) -> String {
+    match bytes.max(1).ilog(1024) {
+        0 => format!("{bytes} B"),
+        power => {
+            let unit = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"][power as usize - 1];
+            format!("{:.1} {unit}", bytes as f64 / 1024_u64.pow(power) as f64)
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The arguments of `highwater serve`, and the configuration that they name.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -59,10 +60,18 @@ Examples:
   HIGHWATER_CORES_SHARDS=1,2 highwater serve
 
 Later layers win: built-in defaults, the profile, the file, HIGHWATER_* variables, flags.
-`highwater config show-default` prints every key. SIGTERM, SIGINT and SIGHUP stop the node cleanly.
+`highwater config show-default` prints every key. SIGTERM and SIGINT stop the node cleanly; SIGHUP reloads.
 ";
 
 impl ServeArgs {
+    /// Returns the arguments with which any release checks this configuration.
+    pub(super) fn check_line(&self) -> Vec<OsString> {
+        let settings =
+            self.overrides.settings().into_iter().map(|it| format!("--set={}={}", it.path, it.value).into());
+        let words = ["config", "check", "--any-host"].map(OsString::from);
+        words.into_iter().chain(self.config.clone().map(OsString::from)).chain(settings).collect()
+    }
+
     /// Loads the node's configuration from all layers. The format for log
     /// lines and errors is returned even if the configuration is refused.
     pub fn load(&self) -> (LogFormat, Result<Loaded, Failure>) {

@@ -9,6 +9,13 @@ pub struct Target {
     pub partition: Option<i32>,
 }
 
+impl std::fmt::Display for Target {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.topic)?;
+        self.partition.map_or(Ok(()), |partition| write!(f, ":{partition}"))
+    }
+}
+
 /// The first offset that is kept when records are deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Before {
@@ -37,11 +44,45 @@ pub(super) fn position(text: &str) -> Result<Position, String> {
         Some(time) => number(time).map(Position::Time),
         None if text == "earliest" => Some(Position::Earliest),
         None if text == "latest" => Some(Position::Latest),
-        None => number(text).map(Position::Offset),
+        None => number(text)
+            .map(Position::Offset)
+            .or_else(|| age(text).or_else(|| date(text)).map(Position::Time)),
     };
     position.ok_or_else(|| {
-        "expected `earliest`, `latest`, an offset from 0 on, or @ and a time in ms since 1970".into()
+        "expected `earliest`, `latest`, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS"
+            .into()
     })
+}
+
+/// Returns the time that was `text` ago, in ms since 1970.
+fn age(text: &str) -> Option<i64> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+    let seconds = match unit {
+        "s" => 1,
+        "m" | "min" => 60,
+        "h" => 3600,
+        "d" => 86_400,
+        _ => return None,
+    };
+    let age_ms = i64::from(number.parse::<u32>().ok()?) * seconds * 1000;
+    Some((highwater_shards::reactor::clock::wall_ms() - age_ms).max(0))
+}
+
+/// Reads a UTC time of RFC 3339, as in the log of a node. Returns ms since 1970.
+fn date(text: &str) -> Option<i64> {
+    let (minutes, seconds) = text.strip_suffix('Z')?.rsplit_once(':')?;
+    let seconds = seconds.parse::<f64>().ok().filter(|seconds| (0.0..61.0).contains(seconds))?;
+    let fields: Vec<usize> =
+        minutes.split(['-', 'T', ':']).map(|field| field.parse().ok()).collect::<Option<_>>()?;
+    let [year @ 1970..=9999, month @ 1..=12, day @ 1..=31, hour @ 0..24, minute @ 0..60] = fields[..] else {
+        return None;
+    };
+    let leap = |year: usize| usize::from(year.is_multiple_of(if year.is_multiple_of(100) { 400 } else { 4 }));
+    let months = [31, 28 + leap(year), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+    let before: usize =
+        (1970..year).map(|year| 365 + leap(year)).chain(months.into_iter().take(month - 1)).sum();
+    let minutes = (day <= months[month - 1]).then(|| ((before + day - 1) * 24 + hour) * 60 + minute)?;
+    Some(minutes as i64 * 60_000 + (seconds * 1000.0).round() as i64)
 }
 
 pub(super) fn key_and_value(text: &str) -> Result<(String, String), String> {
@@ -77,4 +118,18 @@ pub(super) fn before(text: &str) -> Result<Before, String> {
     }
     let offset = text.parse().ok().filter(|offset: &i64| *offset >= 0);
     offset.map(Before::Offset).ok_or_else(|| "expected an offset from 0 on, or `latest`".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_read_as_utc() {
+        assert_eq!(position("2024-03-01T12:00:01.5Z"), Ok(Position::Time(1_709_294_401_500)));
+        assert_eq!(position("4000000000d"), Ok(Position::Time(0)));
+        for bad in ["2023-02-29T00:00:00Z", "2024-13-01T00:00:00Z", "2024-03-01T12:00:00", "5y", "h", "-1"] {
+            assert!(position(bad).is_err(), "{bad}");
+        }
+    }
 }

@@ -17,6 +17,8 @@ mod memory;
 mod names;
 mod others;
 mod parts;
+#[cfg(feature = "cli")]
+pub(crate) mod reload;
 mod render;
 mod secret;
 mod shape;

@@ -1,5 +1,6 @@
 //! Returns leadership to preferred replicas: finds partitions that another
-//! replica leads although the preferred one is in sync and can lead (R29).
+//! replica leads although the preferred one is in sync and can lead (R29). Also cancels reassignments whose
+//! target replicas were all removed from the cluster, because these can never complete.
 //!
 //! Control core of the node that leads the metadata log; pure. Urgent elections are held when entries are applied. This
 //! module evens out the load again after nodes were away. It decides from the image alone, so a new controller comes to
@@ -7,7 +8,7 @@
 
 use highwater_shards::ids::{PartitionIndex, TopicId};
 
-use highwater_metadata::command::{Command, ElectLeaders, ElectionKind};
+use highwater_metadata::command::{Command, ElectLeaders, ElectionKind, NewReplicas, ReassignTopic};
 use highwater_metadata::image::{Image, PartitionState};
 
 /// The controller's progress in checking the leaders of all topics.
@@ -39,8 +40,15 @@ impl Review {
         let first = self.next.take()?;
         let (mut topics, mut bytes) = (Vec::new(), 8);
         for topic in image.topics_from(first) {
-            let states = (0..).map(PartitionIndex).zip(&topic.partitions);
-            let wanted = states.filter(|(_, state)| is_wanted(state, image)).map(|(index, _)| index);
+            let states = || (0..).map(PartitionIndex).zip(&topic.partitions);
+            if let Some((index, _)) = states().find(|(_, state)| state.removing.len() == state.replicas.len())
+            {
+                self.next = Some(first);
+                let partitions = vec![NewReplicas { index, replicas: None }];
+                let cancel = Command::Reassign(vec![ReassignTopic { topic: topic.id, partitions }]);
+                return (cancel.weight() <= bytes_max).then_some(cancel);
+            }
+            let wanted = states().filter(|(_, state)| is_wanted(state, image)).map(|(index, _)| index);
             let room = bytes_max.saturating_sub(bytes + TOPIC_BYTES) / INDEX_BYTES;
             // Partitions with a new leader are skipped, so a topic that is begun again continues where it stopped.
             let mut indexes: Vec<PartitionIndex> = wanted.take(room + 1).collect();
@@ -68,6 +76,7 @@ fn is_wanted(state: &PartitionState, image: &Image) -> bool {
             && state.leader != preferred
             && state.isr.contains(&node)
             && image.can_lead(node)
+            && !image.is_drained(node)
     })
 }
 
@@ -79,6 +88,31 @@ mod tests {
 
     use super::*;
     use highwater_metadata::image::{NodeInfo, Topic};
+
+    #[test]
+    fn a_reassignment_whose_only_target_was_removed_by_force_is_cancelled() {
+        let (mut image, [old, new]) = (Image::default(), [1, 2].map(NodeId));
+        for id in [old, new] {
+            image.nodes.insert(id, Arc::new(NodeInfo { id, ..NodeInfo::default() }));
+        }
+        let state = PartitionState {
+            leader: Some(old),
+            replicas: vec![new, old],
+            isr: vec![old],
+            adding: vec![new],
+            removing: vec![old],
+            ..PartitionState::default()
+        };
+        let partitions = std::iter::once(state).collect();
+        image.put_topic(Topic { id: TopicId(1), name: "t".into(), partitions, config: Arc::default() });
+        image.try_out(&Command::RemoveNode { node: new, force: true });
+        let mut review = Review::default();
+        review.restart();
+        image.try_out(&review.next(&image, 100).unwrap());
+        let state = &image.topic("t").unwrap().partitions[0];
+        assert!(state.replicas == [old] && !state.is_reassigned(), "{state:?}");
+        assert_eq!(review.next(&image, 100), None);
+    }
 
     #[test]
     fn preferred_leaders_are_elected_where_they_are_in_sync_and_can_lead_in_entries_of_a_bounded_size() {

@@ -169,6 +169,13 @@ pub enum Command {
         /// All its listeners.
         listeners: Vec<Advertised>,
     },
+    /// Marks a node as drained and moves its leaderships away, or takes both back. This requires [`FeatureLevel::DRAINING`].
+    DrainNode {
+        /// The node to change.
+        node: NodeId,
+        /// Whether the node is drained afterwards.
+        drained: bool,
+    },
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -382,6 +389,7 @@ impl Command {
             | Self::RemoveNode { .. }
             | Self::TakeControl { .. }
             | Self::LoseDisk { .. }
+            | Self::DrainNode { .. }
             | Self::SetFeatureLevel(_) => 16,
         }
     }

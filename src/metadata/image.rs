@@ -64,6 +64,8 @@ impl FeatureLevel {
     pub const STORE: Self = Self(4);
     /// At this level and above, nodes may advertise named listeners.
     pub const LISTENERS: Self = Self(5);
+    /// At this level and above, nodes may be drained.
+    pub const DRAINING: Self = Self(5);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(5);
 }
@@ -165,6 +167,9 @@ pub struct NodeInfo {
     pub fenced: bool,
     /// Whether the node is shutting down: it hands over its leaderships, leaves the ISRs and gets no new replicas.
     pub stopping: bool,
+    /// Whether an operator has drained the node: it gets no new replicas, and leads only partitions that no other replica
+    /// can lead. Its replicas stay in sync. The mark outlasts restarts.
+    pub drained: bool,
     /// Settings of this node that were set at run time.
     pub config: Arc<BTreeMap<String, String>>,
 }
@@ -172,7 +177,7 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// Whether new replicas may be placed on the node.
     pub fn takes_replicas(&self) -> bool {
-        self.is_active() && self.capabilities.replica
+        self.is_active() && self.capabilities.replica && !self.drained
     }
 
     /// Whether the node can be elected partition leader: it has the capability and is neither fenced nor stopping.
@@ -298,6 +303,11 @@ impl Image {
     /// Whether the node is registered and can be elected partition leader.
     pub fn can_lead(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|info| info.can_lead())
+    }
+
+    /// Whether the node is registered and drained.
+    pub fn is_drained(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|info| info.drained)
     }
 
     /// Returns the topics whose ids are `first` or higher, in the order of their ids.

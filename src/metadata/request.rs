@@ -101,6 +101,10 @@ pub enum NodeChange {
     ReplaceDisk,
     /// Declares the node's disk lost. The node will not come back.
     GiveUpDisk,
+    /// Moves leaderships off the node, and keeps new replicas and leaderships away from it.
+    Drain,
+    /// Ends [`Self::Drain`].
+    Undrain,
 }
 
 /// A partition as clients identify it: by topic name and index.

@@ -59,6 +59,7 @@ struct WithStore {
 #[derive(Default, Serialize, Deserialize)]
 struct Level5 {
     listeners: BTreeMap<NodeId, Vec<Advertised>>,
+    drained: Vec<NodeId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -176,8 +177,10 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::LISTENERS {
         return envelope::seal(WITHOUT_LEVEL_5, &rest);
     }
-    let level_5 =
-        Level5 { listeners: image.nodes.values().map(|node| (node.id, node.listeners.clone())).collect() };
+    let level_5 = Level5 {
+        listeners: image.nodes.values().map(|node| (node.id, node.listeners.clone())).collect(),
+        drained: image.nodes.values().filter(|node| node.drained).map(|node| node.id).collect(),
+    };
     envelope::seal(SNAPSHOT, &(rest, level_5))
 }
 
@@ -226,6 +229,7 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
             feature_level: node.feature_level,
             fenced: node.fenced,
             stopping: node.stopping,
+            drained: level_5.drained.contains(&node.id),
             config: Arc::new(node.config),
         };
         image.nodes.insert(info.id, Arc::new(info));

@@ -248,6 +248,16 @@ impl Raft {
         }
     }
 
+    /// Like [`Self::status`], but lists a new voter only once the end of joint consensus is committed. Until then, the
+    /// group still needs a majority of the old voters.
+    pub fn settled_status(&self) -> Status {
+        let mut status = self.status();
+        for voters in self.0.shared.machine.borrow().membership.membership().get_joint_config() {
+            status.voters.retain(|node| voters.iter().any(|id| node_id(*id) == Some(*node)));
+        }
+        status
+    }
+
     /// Returns this node's current view of the group, without contacting other nodes.
     pub fn status(&self) -> Status {
         let metrics = self.0.group.metrics();

@@ -451,6 +451,28 @@ impl Loop {
                 let _ = reply.send(self.cluster.change_keys(change));
                 Ok(())
             }
+            Command::Metadata { reply } => {
+                let _ =
+                    reply.send((Arc::new(self.core.control.image().clone()), self.core.control.placement()));
+                Ok(())
+            }
+            Command::SetLimits { config, reply } => {
+                let shards = self.core.shards.links.len();
+                let limit = config.replication_of_shard(shards, 0).catch_up_bytes_per_second;
+                for shard in (0..).map(ShardId).take(shards) {
+                    self.tell(shard, ToDriver::Control(FromControl::CatchUpLimit(limit)));
+                }
+                let _ = reply.send(());
+                Ok(())
+            }
+            Command::Order { node, order } => {
+                self.cluster.order(node, order);
+                Ok(())
+            }
+            Command::SendOrdersTo(program) => {
+                self.cluster.send_orders_to(program);
+                Ok(())
+            }
             Command::Stop => {
                 self.cluster.on_stop();
                 self.handle(Input::Stop { deadline: STOP_DEADLINE })

@@ -14,7 +14,9 @@ use highwater_shards::ids::ShardId;
 use rustix::fs::{FlockOperation, flock};
 
 /// Name of the marker file that blocks any start from this directory. It contains the reason.
-const OLDER_COPY: &str = "older-copy";
+pub const OLDER_COPY: &str = "older-copy";
+/// Name of the file that the holder of the directory locks.
+pub const LOCK: &str = "LOCK";
 
 /// How long a starting node waits for another process to release the directory. Scripts and supervisors
 /// start a node right after they stopped or killed the previous process, which may take seconds to end.
@@ -63,7 +65,7 @@ impl DataDir {
     fn hold_within(path: &Path, wait_max: Duration) -> Result<Self, DataDirError> {
         let unusable = |error| DataDirError::Unusable { path: path.to_owned(), error };
         std::fs::create_dir_all(path).map_err(unusable)?;
-        let name = path.join("LOCK");
+        let name = path.join(LOCK);
         let mut lock = OpenOptions::new()
             .read(true)
             .write(true)

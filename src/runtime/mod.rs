@@ -12,11 +12,13 @@ mod cluster;
 #[cfg(feature = "node")]
 mod control_core;
 #[cfg(feature = "node")]
-mod data_dir;
+pub(crate) mod data_dir;
 #[cfg(feature = "node")]
 pub mod fronts;
 #[cfg(feature = "metrics")]
 mod http;
+#[cfg(feature = "metrics")]
+pub(crate) mod layout;
 #[cfg(feature = "node")]
 mod listeners;
 #[cfg(feature = "node")]
@@ -29,6 +31,8 @@ mod node;
 mod reserve;
 #[cfg(feature = "node")]
 mod reshard;
+#[cfg(feature = "metrics")]
+pub(crate) mod restore;
 #[cfg(feature = "node")]
 mod shards;
 #[cfg(feature = "node")]
@@ -38,7 +42,7 @@ pub mod swim;
 #[cfg(feature = "node")]
 pub use self::{
     certificates::CertificateStats,
-    cluster::{GossipView, KeyChange, KeySecret, MemberInfo},
+    cluster::{GossipView, KeyChange, KeySecret, MemberInfo, Order},
     data_dir::DataDirError,
     loop_stats::LoopStats,
     node::{COMMANDS_MAX, Command, NodeError, Snapshot, ask},

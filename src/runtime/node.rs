@@ -4,24 +4,26 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use highwater_shards::ids::ShardId;
+use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::boot::StartError;
 use highwater_shards::shard::FatalReason;
 use highwater_shards::stats::ShardStats;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::config::Config;
 use crate::control::membership::change::{Change, Changed};
 use crate::control::{ControlFatal, ControlStats};
 use crate::error::{ExitStatus, Failure};
 use crate::groups::GroupOffset;
 use crate::metadata::image::Image;
+use crate::metadata::placement::Placement;
 use crate::metadata::request::{Reply, Request};
 use crate::net::stats::NetStats;
 use crate::raft::{RaftError, RaftStats, Status};
 use crate::store::StoreError;
 
 use super::certificates::CertificateStats;
-use super::cluster::{GossipView, KeyChange};
+use super::cluster::{GossipView, KeyChange, Order};
 use super::data_dir::DataDirError;
 use super::loop_stats::LoopStats;
 
@@ -57,6 +59,27 @@ pub enum Command {
         /// Receives a confirmation, or the reason why the change failed.
         reply: oneshot::Sender<Result<String, String>>,
     },
+    /// Requests the committed metadata and the placement rules, without waiting for any shard.
+    Metadata {
+        /// Receives both.
+        reply: oneshot::Sender<(Arc<Image>, Placement)>,
+    },
+    /// Applies the limit on catching up of this configuration.
+    SetLimits {
+        /// The new configuration.
+        config: Box<Config>,
+        /// Is answered once the limit is on its way to the shards.
+        reply: oneshot::Sender<()>,
+    },
+    /// Passes an operator's order to the program that runs a node.
+    Order {
+        /// The node; `None` means this one.
+        node: Option<NodeId>,
+        /// The order, with the receiver of its answer.
+        order: Order,
+    },
+    /// Names the receiver of the orders for this node.
+    SendOrdersTo(mpsc::Sender<Order>),
     /// Stops the node cleanly: it accepts nothing new, flushes everything, and closes its connections.
     Stop,
 }

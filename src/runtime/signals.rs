@@ -19,7 +19,19 @@ impl StopSignals {
     /// When the operating system refuses a handler for one of the signals.
     pub fn take() -> io::Result<Self> {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let hangup = (!ignores_hangup(&status)).then(|| signal(SignalKind::hangup())).transpose()?;
+        Self::catch(!ignores_hangup(&status))
+    }
+
+    /// Like [`Self::take`], but catches SIGHUP under `nohup` too, for a process that reloads on it.
+    ///
+    /// # Errors
+    /// See [`Self::take`].
+    pub fn take_all() -> io::Result<Self> {
+        Self::catch(true)
+    }
+
+    fn catch(hangup: bool) -> io::Result<Self> {
+        let hangup = hangup.then(|| signal(SignalKind::hangup())).transpose()?;
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,

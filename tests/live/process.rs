@@ -27,15 +27,6 @@ fn json_lines(text: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_hangup_ends_a_node_in_order() {
-    let home = Home::new("hangup").small_journal();
-    let mut node = home.start();
-    node.signal(Signal::HUP);
-    let status = node.wait_exit();
-    assert!(status.success(), "{status}:\n{}", node.log_text());
-}
-
-#[test]
 fn a_node_starts_right_after_the_last_one_was_killed_or_told_to_stop() {
     let home = Home::new("at-once").small_journal();
     let mut node = home.start();

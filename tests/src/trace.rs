@@ -207,6 +207,7 @@ impl Trace {
                 self.partition(*partition);
                 self.text(&format!("isr refused at {partition_epoch}: {refusal:?}"));
             }
+            FromControl::CatchUpLimit(limit) => self.word("catch-up limit", limit.as_slice()),
             FromControl::Lease { until } => self.word("lease until", &[until.as_nanos()]),
             FromControl::Stats { id } => self.word("stats", &[*id]),
             FromControl::Op { number, partition, op } => {

@@ -236,6 +236,7 @@ impl<F: Front> Shard<F> {
                 self.run_now(to, partition, op);
             }
             FromControl::Lease { until } => self.replicas.on_lease(until),
+            FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
         }
     }
 

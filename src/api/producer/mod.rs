@@ -7,7 +7,7 @@
 
 mod delivery;
 mod lane;
-mod partitioner;
+pub(super) mod partitioner;
 
 use std::fmt;
 use std::future::poll_fn;

@@ -1,7 +1,7 @@
 //! Partitions records as Kafka's Java client does, so that a key maps to the same partition for every producer.
 
 /// Returns the partition for `key`, in `0..partitions`.
-pub(super) fn of_key(key: &[u8], partitions: u32) -> u32 {
+pub(crate) fn of_key(key: &[u8], partitions: u32) -> u32 {
     (murmur2(key) & i32::MAX as u32) % partitions
 }
 

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
+pub use super::balance::{DrainArgs, RebalanceArgs, UndrainArgs};
+pub use super::upgrade::UpgradeArgs;
 use crate::cli::AdminArgs;
 use crate::cli::values::{host_port, key_and_value};
 
@@ -20,13 +22,30 @@ pub enum ClusterCommand {
     Replace(ReplaceArgs),
     /// Make another node the leader of the metadata
     TransferLeader(TransferArgs),
+    /// Move all leaderships off a node, and keep new partitions away from it until `undrain`
+    Drain(DrainArgs),
+    /// Put a drained node back into service
+    Undrain(UndrainArgs),
+    /// Show a plan that evens out replicas and leaders, or carry it out
+    Rebalance(RebalanceArgs),
+    /// Show how the followers keep up, and name the slowest
+    Lag(AdminArgs),
+    /// Show the disk use of each node and each topic
+    Disk(AdminArgs),
+    /// Restart one node after the other with the program that is installed on its host; also for downgrades
+    #[command(visible_alias = "restart")]
+    Upgrade(UpgradeArgs),
 }
 
 impl ClusterCommand {
     /// Returns the options that all `cluster` subcommands share: admin address, output format and timeout.
     pub fn admin(&self) -> &AdminArgs {
         match self {
-            Self::Status(admin) => admin,
+            Self::Status(admin) | Self::Lag(admin) | Self::Disk(admin) => admin,
+            Self::Drain(args) => &args.admin,
+            Self::Undrain(args) => &args.admin,
+            Self::Rebalance(args) => &args.admin,
+            Self::Upgrade(args) => &args.admin,
             Self::Join(args) => &args.admin,
             Self::Remove(args) => &args.admin,
             Self::Replace(args) => &args.admin,
@@ -166,6 +185,9 @@ pub(in crate::cli) const CLUSTER_HELP: &str = "\
 Examples:
   highwater cluster status
   highwater cluster status --admin 10.0.0.2:9094 --json
+  highwater cluster drain 3
+  highwater cluster rebalance --execute
+  highwater cluster upgrade --node 1
   highwater cluster remove 3
   highwater cluster remove 3 --force
   highwater cluster replace 3

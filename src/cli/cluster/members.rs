@@ -4,13 +4,12 @@
 
 use std::io::Write;
 use std::path::Path;
-use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::cli::admin::{Admin, Answer, Client, change, report, words};
+use crate::cli::admin::{Admin, Client, change, report};
 use crate::cli::output::{Align, Table, print, printable};
 use crate::cli::{AdminArgs, KeysCommand, MembersArgs, MembersCommand};
 use crate::config::Secret;
@@ -20,7 +19,7 @@ impl MembersArgs {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = self.node();
-        let mut client = Client::new(&admin.admin, Duration::from_secs(admin.timeout_s.into()))?;
+        let mut client = Client::new(admin)?;
         self.run_with(&mut client, out)
     }
 
@@ -70,17 +69,8 @@ fn install(node: &mut dyn Admin, file: &Path) -> Result<String, Failure> {
 }
 
 fn look(node: &mut dyn Admin) -> Result<(serde_json::Value, Members), Failure> {
-    let Answer { status, body } = node.get("/members")?;
-    if status != 200 {
-        return Err(Failure::new(ExitStatus::Refused, words(status, &body)));
-    }
-    let members = serde_json::from_value(body.clone()).map_err(|e| {
-        Failure::new(
-            ExitStatus::Unreachable,
-            format!("the response is not from a Highwater node of this version: {e}"),
-        )
-    })?;
-    Ok((body, members))
+    let answer = node.get("/members")?;
+    Ok((answer.read()?, answer.read()?))
 }
 
 /// The response fields to display. Other fields are ignored, for compatibility with other node versions.
@@ -165,6 +155,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::cli::admin::Answer;
     use crate::cli::{InstallArgs, KeyArgs};
 
     /// A node that answers every request with `answer`, and records the requests.
@@ -184,7 +175,7 @@ mod tests {
             Ok(Answer { status: 200, body: json!({ "done": "so be it" }) })
         }
 
-        fn pause(&mut self, _: Duration) -> bool {
+        fn pause(&mut self, _: std::time::Duration) -> bool {
             false
         }
     }

@@ -1,21 +1,23 @@
-//! `highwater cluster status|join|remove|replace|transfer-leader` and `highwater members`,
+//! `highwater cluster` and `highwater members`,
 //! which use the admin HTTP port of a running node, and `highwater dev cluster`.
 //!
 //! The commands run on the main thread of a process without shards.
 
 pub(super) mod args;
+mod balance;
 mod dev;
+mod lag;
 mod members;
 mod status;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use std::io::Write;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::cli::admin::{Admin, Answer, Client, LOOK_AGAIN, change, report, words};
+use crate::cli::admin::{Admin, Client, LOOK_AGAIN, change, report};
 use crate::cli::output::print;
 use crate::cli::{AdminArgs, ClusterCommand, RemoveArgs};
 use crate::error::{ExitStatus, Failure};
@@ -25,13 +27,19 @@ impl ClusterCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = self.admin();
-        let mut client = Client::new(&admin.admin, Duration::from_secs(admin.timeout_s.into()))?;
+        let mut client = Client::new(admin)?;
         self.run_with(&mut client, out)
     }
 
     fn run_with(&self, node: &mut dyn Admin, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
             Self::Status(args) => status(node, args, out),
+            Self::Drain(args) => args.run(out),
+            Self::Undrain(args) => args.run(out),
+            Self::Rebalance(args) => args.run(out),
+            Self::Upgrade(args) => args.run(out),
+            Self::Lag(admin) => lag::run(admin, out),
+            Self::Disk(admin) => crate::cli::top::disk(admin, out),
             Self::Join(args) => {
                 let done = change(node, "/cluster/join", &json!({ "through": args.through }))?;
                 report(out, &args.admin, &done)
@@ -59,17 +67,8 @@ fn status(node: &mut dyn Admin, args: &AdminArgs, out: &mut dyn Write) -> Result
 }
 
 fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
-    let Answer { status, body } = node.get("/cluster")?;
-    if status != 200 {
-        return Err(Failure::new(ExitStatus::Refused, words(status, &body)));
-    }
-    let status = serde_json::from_value(body.clone()).map_err(|e| {
-        Failure::new(
-            ExitStatus::Unreachable,
-            format!("the response is not from a Highwater node of this version: {e}"),
-        )
-    })?;
-    Ok((body, status))
+    let answer = node.get("/cluster")?;
+    Ok((answer.read()?, answer.read()?))
 }
 
 /// Repeats the removal request until the node is gone. A removal takes several steps, and a new leader

@@ -15,26 +15,30 @@ const SILENT_MS: u64 = 3_000;
 pub(super) struct Status {
     cluster_id: String,
     revision: u64,
-    leader: Option<u32>,
+    pub feature_level: u16,
+    pub leader: Option<u32>,
     term: Option<u64>,
     topics: u64,
     partitions: u64,
-    ready: bool,
+    pub ready: bool,
     /// The reason why the node has not formed or joined a cluster yet.
     forming: Option<String>,
-    nodes: Vec<Node>,
+    pub nodes: Vec<Node>,
     members: Vec<Member>,
 }
 
 /// A node that is registered as a broker.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Node {
-    id: u32,
-    host: String,
-    port: u16,
+pub(super) struct Node {
+    pub id: u32,
+    pub host: String,
+    pub port: u16,
     rack: Option<String>,
-    fenced: bool,
+    pub fenced: bool,
+    drained: bool,
+    pub incarnation: u64,
+    pub feature_level: u16,
 }
 
 /// A node that has a copy of the metadata log, as a voter or a learner.
@@ -97,7 +101,8 @@ impl Status {
                 node.and_then(|node| node.rack.as_deref()).map_or_else(dash, printable),
                 member.map_or_else(dash, |member| if member.votes { "yes" } else { "no" }.to_owned()),
                 member.and_then(|member| member.behind).map_or_else(dash, |behind| behind.to_string()),
-                self.state(id, node, member),
+                self.state(id, node, member)
+                    + if node.is_some_and(|node| node.drained) { ", drained" } else { "" },
             ]);
         }
         out.push_str(&table.render(""));

@@ -1,8 +1,10 @@
 //! Tests of the commands against a scripted node.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use super::*;
+use crate::cli::admin::Answer;
 use crate::cli::{JoinArgs, RemoveArgs, TransferArgs};
 
 struct Script {

@@ -51,8 +51,8 @@ pub struct ResetArgs {
     /// Topics, or single partitions of them [default: all that the group has offsets of]
     #[arg(long = "topic", value_name = "TOPIC[:PARTITION]", value_parser = target)]
     pub targets: Vec<Target>,
-    /// Where to go on: at the first record, at the end, at an offset, or at a time in ms since 1970
-    #[arg(long, value_name = "earliest|latest|OFFSET|@TIME", value_parser = position)]
+    /// Where to go on: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS since 1970
+    #[arg(long, value_name = "POSITION", value_parser = position)]
     pub to: Position,
     /// Do it; without this flag the new offsets are only shown
     #[arg(long)]

@@ -2,6 +2,9 @@
 
 use clap::{Args, Subcommand};
 
+pub use super::alter::{AddPartitionsArgs, AlterArgs};
+pub use super::consume::ConsumeArgs;
+pub use super::produce::ProduceArgs;
 use crate::cli::NodeArgs;
 use crate::cli::values::{Before, Target, before, key_and_value, target};
 
@@ -18,6 +21,14 @@ pub enum TopicCommand {
     Delete(DeleteArgs),
     /// Delete the records before an offset
     DeleteRecords(DeleteRecordsArgs),
+    /// Change settings of topics
+    Alter(AlterArgs),
+    /// Raise the number of partitions of topics
+    AddPartitions(AddPartitionsArgs),
+    /// Write each line of standard input as a record
+    Produce(ProduceArgs),
+    /// Print records, without joining a group
+    Consume(ConsumeArgs),
 }
 
 impl TopicCommand {
@@ -25,6 +36,10 @@ impl TopicCommand {
     pub fn node(&self) -> &NodeArgs {
         match self {
             Self::Create(args) => &args.node,
+            Self::Alter(args) => &args.node,
+            Self::AddPartitions(args) => &args.node,
+            Self::Produce(args) => &args.node,
+            Self::Consume(args) => &args.node,
             Self::List(node) => node,
             Self::Describe(args) => &args.node,
             Self::Delete(args) => &args.node,
@@ -101,6 +116,10 @@ Examples:
   highwater topic create audit --config max.message.bytes=1048576 --if-not-exists
   highwater topic list --bootstrap broker1.example:9092 --json
   highwater topic describe orders
+  highwater topic alter orders --set retention.ms=86400000
+  highwater topic add-partitions orders --total 16
+  echo o-17:filled | highwater topic produce orders --key-separator : --header source=shop
+  highwater topic consume orders --from 15min --follow --format '%o %k %v\\n'
   highwater topic delete orders audit
   highwater topic delete-records orders:3 --before 250000
   highwater topic delete-records orders --before latest

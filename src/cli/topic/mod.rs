@@ -1,10 +1,15 @@
-//! `highwater topic create|list|describe|delete|delete-records`: the topics of a running node, over the Kafka protocol.
+//! `highwater topic`: the topics of a running node, over the Kafka protocol.
 //!
 //! The commands run on the main thread of a process without shards, and work with any node that speaks the protocol.
 //! Every topic of a command is tried. The topics that succeeded are printed before the command fails for the others.
 
+mod alter;
 pub(super) mod args;
+mod consume;
 mod delete_records;
+mod format;
+mod produce;
+mod router;
 #[cfg(test)]
 mod tests;
 
@@ -51,6 +56,10 @@ impl TopicCommand {
         };
         match self {
             Self::Create(args) => create(&mut client, args, out),
+            Self::Alter(args) => args.run(&mut client, out),
+            Self::AddPartitions(args) => args.run(&mut client, out),
+            Self::Produce(args) => args.run(&mut client, out),
+            Self::Consume(args) => args.run(&mut client, out),
             Self::List(args) => list(&mut client, args, out),
             Self::Describe(args) => describe(&mut client, args, &mut offsets_of, out),
             Self::Delete(args) => delete(&mut client, args, out),

@@ -540,6 +540,11 @@ impl Control {
         }
     }
 
+    /// Returns the rules by which this node places replicas.
+    pub fn placement(&self) -> Placement {
+        self.config.placement
+    }
+
     fn on_balance(&mut self) {
         self.review.restart();
         self.refill.restart();

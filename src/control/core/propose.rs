@@ -404,7 +404,7 @@ impl Control {
             | (Own::Defaults, Outcome::ClusterConfigSet(_))
             | (Own::Listeners, Outcome::NodeConfigSet(_))
             // A later pass looks again at partitions that could not be changed.
-            | (Own::Review, Outcome::Elected(_))
+            | (Own::Review, Outcome::Elected(_) | Outcome::Reassigned(_))
             | (Own::Refill, Outcome::Reassigned(_) | Outcome::NodeRemoved(_)) => {}
             (Own::AlterIsr, Outcome::IsrAltered(results)) => self.on_isr_altered(results),
             (Own::Groups, Outcome::GroupsChanged(results)) => self.on_groups_changed(results),

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::Endpoint;
+use highwater_metadata::request::{Refusal, Why};
 
 /// The call that sends a [`Change`] to the leader, which answers with a [`Changed`].
 pub const CALL_CHANGE: u16 = 0x0302;
@@ -52,6 +53,12 @@ impl Unchanged {
     /// Returns a temporary refusal: the change may succeed later.
     pub fn not_now(why: impl Into<String>) -> Self {
         Self { why: why.into(), try_again: true }
+    }
+}
+
+impl From<Refusal> for Unchanged {
+    fn from(refusal: Refusal) -> Self {
+        Self { try_again: matches!(refusal.why, Why::NoController | Why::TimedOut), why: refusal.message }
     }
 }
 

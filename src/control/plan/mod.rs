@@ -543,6 +543,14 @@ fn change_node(plan: &mut Plan, node: NodeId, change: NodeChange, basis: &Basis<
             let force = change == NodeChange::RemoveByForce;
             plan.push(Command::RemoveNode { node, force }, vec![0], 0);
         }
+        (Some(_), NodeChange::Undrain) => plan.push(Command::DrainNode { node, drained: false }, vec![0], 0),
+        (Some(_), NodeChange::Drain) => match check_level(FeatureLevel::DRAINING, "draining", basis.image) {
+            Ok(()) => {
+                plan.push(Command::DrainNode { node, drained: true }, vec![0], 0);
+                plan.raise_level(std::iter::once(FeatureLevel::DRAINING), basis.image);
+            }
+            Err(refusal) => plan.refuse(0, refusal),
+        },
         (Some(_), NodeChange::ReplaceDisk | NodeChange::GiveUpDisk) => {
             match check_level(FeatureLevel::LOST_DISKS, "declaring a disk lost", basis.image) {
                 Ok(()) => {

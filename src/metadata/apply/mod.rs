@@ -62,7 +62,7 @@ pub enum Outcome {
     ControlTaken(Result<(), Refusal>),
     /// Result of [`Command::SetFeatureLevel`].
     FeatureLevelSet(Result<(), Refusal>),
-    /// Result of [`Command::SetNodeConfig`] and [`Command::SetListeners`].
+    /// Result of [`Command::SetNodeConfig`], [`Command::DrainNode`] and [`Command::SetListeners`].
     NodeConfigSet(Result<(), Refusal>),
     /// One result per partition of [`Command::AlterIsr`].
     IsrAltered(Vec<Result<(), Refusal>>),
@@ -107,6 +107,9 @@ impl Image {
             Command::UnfenceNode { node, epoch } => Outcome::Fenced(self.unfence_node(*node, *epoch, delta)),
             Command::StopNode { node, epoch } => Outcome::Fenced(self.stop_node(*node, *epoch, delta)),
             Command::LoseDisk { node, returns } => Outcome::Fenced(self.lose_disk(*node, *returns, delta)),
+            Command::DrainNode { node, drained } => {
+                Outcome::NodeConfigSet(self.drain_node(*node, *drained, delta))
+            }
             Command::RemoveNode { node, force } => {
                 Outcome::NodeRemoved(self.remove_node(*node, *force, delta))
             }
@@ -265,6 +268,7 @@ impl Image {
         }
         for replicas in &stage.replicas {
             self.check_replicas(replicas)?;
+            self.check_undrained(replicas.iter())?;
         }
         staged.replicas.extend(stage.replicas.iter().cloned());
         self.put_staged(stage.by, staged);
@@ -337,6 +341,7 @@ impl Image {
         }
         for replicas in new {
             self.check_replicas(replicas)?;
+            self.check_undrained(replicas.iter())?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use highwater_shards::mail::Durability;
 use super::invalid;
 use crate::command::{ConfigChange, RegisterNode};
 use crate::delta::Delta;
-use crate::election::Target;
+use crate::election::{Elect, Target};
 use crate::image::{DiskId, FeatureLevel, Image, Incarnation, NodeInfo, PartitionState, RegistrationEpoch};
 use crate::listeners::Advertised;
 use crate::node_config;
@@ -61,6 +61,7 @@ impl Image {
             feature_level: new.feature_level,
             fenced: true,
             stopping: false,
+            drained: self.is_drained(id),
             config,
         };
         self.nodes.insert(id, Arc::new(info));
@@ -154,6 +155,42 @@ impl Image {
             moves.then(|| Target::of(state).without(node))
         });
         Ok(())
+    }
+
+    pub(super) fn drain_node(
+        &mut self,
+        node: NodeId,
+        drained: bool,
+        delta: &mut Delta,
+    ) -> Result<(), Refusal> {
+        let known = self.known_node(node)?;
+        if known.drained == drained {
+            return Ok(());
+        }
+        if self.feature_level < FeatureLevel::DRAINING {
+            return Err(Refusal::new(
+                Why::InvalidRequest,
+                "the cluster's feature level is too low for draining",
+            ));
+        }
+        self.put_node(NodeInfo { drained, ..NodeInfo::clone(known) }, delta);
+        self.change_partitions(delta, |state, _| {
+            let elect =
+                if state.replicas.first() == Some(&node) { Elect::Preferred } else { Elect::IfNeeded };
+            state.isr.contains(&node).then(|| Target { elect, ..Target::of(state) })
+        });
+        Ok(())
+    }
+
+    /// Refuses new replicas on drained nodes.
+    pub(super) fn check_undrained<'a>(
+        &self,
+        mut nodes: impl Iterator<Item = &'a NodeId>,
+    ) -> Result<(), Refusal> {
+        let Some(node) = nodes.find(|node| self.is_drained(**node)) else { return Ok(()) };
+        let words =
+            format!("node {node} is drained and takes no replicas: `highwater cluster undrain {node}`");
+        Err(Refusal::new(Why::InvalidAssignment, words))
     }
 
     pub(super) fn lose_disk(

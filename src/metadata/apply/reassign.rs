@@ -59,6 +59,7 @@ impl Image {
     fn check_reassigned(&self, old: &PartitionState, target: &[NodeId]) -> Result<(), Refusal> {
         self.check_replicas(target)?;
         let new = |node: &&NodeId| !old.replicas.contains(node);
+        self.check_undrained(target.iter().filter(new))?;
         for node in target.iter().filter(new) {
             if !self.nodes[node].capabilities.replica {
                 let words = format!(

@@ -196,15 +196,14 @@ fn choose(old: &PartitionState, new: &PartitionState, elect: Elect, rules: &Rule
     let in_sync = |node: &NodeId| new.isr.contains(node) && can(node);
     let preferred = new.replicas.first().filter(|first| elect == Elect::Preferred && in_sync(first));
     let stays = old.leader.as_ref().filter(|leader| in_sync(leader));
-    if let Some(leader) = preferred.or(stays) {
-        return Some(Choice::Clean(*leader));
-    }
-    let mut replicas = new.replicas.iter();
     let eligible = |node: &&NodeId| match new.isr.is_empty() {
         true => new.elr.contains(node) && can(node),
         false => in_sync(node),
     };
-    if let Some(leader) = replicas.find(eligible) {
+    let mut candidates = stays.into_iter().chain(new.replicas.iter().filter(eligible));
+    let undrained = preferred.into_iter().chain(candidates.clone()).find(|node| !rules.nodes[*node].drained);
+    // A drained node leads only if the partition would be offline otherwise.
+    if let Some(leader) = undrained.or_else(|| candidates.next()) {
         return Some(Choice::Clean(*leader));
     }
     let goes_on = |leader: &NodeId| new.isr.contains(leader) && rules.fitness(*leader) != Fitness::Unfit;

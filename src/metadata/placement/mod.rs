@@ -219,8 +219,8 @@ pub enum PlacementError {
     NoReplicas,
     /// The replication factor exceeds the number of available nodes.
     #[error(
-        "{factor} replicas need {factor} nodes, but only {nodes} can take replicas: start more nodes, or ask for fewer \
-         replicas"
+        "{factor} replicas need {factor} nodes, but only {nodes} can take replicas: start or undrain nodes, or ask for \
+         fewer replicas"
     )]
     TooFewNodes {
         /// The requested replication factor.
@@ -329,6 +329,12 @@ impl Placement {
         change: &Change,
     ) -> Result<MovePlan, PlacementError> {
         planner::plan(self, nodes, partitions, change)
+    }
+
+    /// Plans moves from the fullest nodes to the others until their replica counts differ by at most one, as far as racks
+    /// allow. Then evens out the preferred leaders. The plan's `change` names the nodes that gain replicas as joining.
+    pub fn rebalance(&self, nodes: &[NodeView], partitions: &[Placed]) -> Result<MovePlan, PlacementError> {
+        planner::rebalance(self, nodes, partitions)
     }
 
     /// Replaces the nodes in `gone`, which do not come back, by other

@@ -28,7 +28,7 @@ pub(super) fn plan(
             let known = |id: &NodeId| work.board.index(*id).ok_or(PlacementError::UnknownNode(*id));
             let newcomers: Vec<usize> = ids.iter().map(known).collect::<Result<_, _>>()?;
             for newcomer in &newcomers {
-                work.fill(*newcomer, &newcomers);
+                work.fill(*newcomer, &newcomers, work.board.total() / nodes.len() as u64);
             }
         }
         Change::Leave(ids) => shortfall = work.clear(ids, None)?,
@@ -39,6 +39,29 @@ pub(super) fn plan(
     }
     work.even_out_leaders();
     Ok(work.into_plan(change, shortfall))
+}
+
+/// See [`Placement::rebalance`].
+pub(super) fn rebalance(
+    placement: &Placement,
+    nodes: &[NodeView],
+    partitions: &[Placed],
+) -> Result<MovePlan, PlacementError> {
+    let load: Load = partitions.iter().map(|p| &p.replicas[..]).collect();
+    let mut work = Work::new(placement, (nodes, &load), partitions)?;
+    let mean = work.board.total() / nodes.len().max(1) as u64;
+    // The second round spreads the remainder of the division.
+    for share in [mean, mean + 1] {
+        for node in 0..nodes.len() {
+            if u64::from(work.board.load(node)) < share {
+                work.fill(node, &[node], share);
+            }
+        }
+    }
+    work.even_out_leaders();
+    let gainers = (0..nodes.len()).filter(|node| work.board.load(*node) > load.of(work.id(*node)).replicas);
+    let change = Change::Join(gainers.map(|node| work.id(node)).collect());
+    Ok(work.into_plan(&change, 0))
 }
 
 /// See [`Placement::refill`].
@@ -182,8 +205,7 @@ impl<'a> Work<'a> {
     }
 
     /// Gives a new node its share of replicas, one at a time, each from the fullest node that can spare one.
-    fn fill(&mut self, newcomer: usize, newcomers: &[usize]) {
-        let share = self.board.total() / self.board.len() as u64;
+    fn fill(&mut self, newcomer: usize, newcomers: &[usize], share: u64) {
         let mut offers = self.offers(newcomer, newcomers);
         let mut fullest: BinaryHeap<(u32, std::cmp::Reverse<usize>)> = (0..self.board.len())
             .filter(|node| !newcomers.contains(node))

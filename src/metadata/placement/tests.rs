@@ -500,3 +500,20 @@ fn without_any_node_that_takes_replicas_they_stay_where_they_are() {
         );
     }
 }
+
+#[test]
+fn a_rebalance_evens_out_replicas_and_a_second_one_moves_nothing() {
+    let nodes: Vec<NodeView> = (1..=5).map(|id| NodeView::new(NodeId(id))).collect();
+    for (count, factor) in (0..30).flat_map(|count| (1..=3).map(move |factor| (count, factor))) {
+        let id = |index| PartitionId { topic: TopicId(7), index: PartitionIndex(index) };
+        let mut all: Vec<Placed> =
+            (0..count).map(|index| (id(index), (1..=factor).map(NodeId).collect()).into()).collect();
+        let plan = Placement::default().rebalance(&nodes, &all).unwrap();
+        let loads = plan.nodes.iter().map(|node| node.replicas_after);
+        assert!(loads.clone().max().unwrap() - loads.min().unwrap() <= 1, "{plan}");
+        for change in plan.partitions {
+            all[change.partition.index.0 as usize].replicas = change.after;
+        }
+        assert!(Placement::default().rebalance(&nodes, &all).unwrap().is_empty());
+    }
+}

@@ -10,6 +10,7 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
 use super::lease::on_asking;
+use super::orders::CALL_ORDER;
 use super::{Cluster, Effect, OnChanged, Running, State};
 use crate::config::HostPort;
 use crate::control::forming::wire::{
@@ -57,6 +58,8 @@ impl Cluster {
                     call.refuse("the caller is not in this node's cluster");
                 } else if call.kind == CALL_CHANGE {
                     return Ok(on_change(running, call, image));
+                } else if call.kind == CALL_ORDER {
+                    self.on_order(call);
                 } else if call.kind == CALL_LEASE {
                     return Ok(on_asking(running, call).map(Effect::Input).into_iter().collect());
                 } else {

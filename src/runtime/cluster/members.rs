@@ -494,11 +494,7 @@ fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> D
 /// Waits for the result of a metadata change.
 async fn change_of(answered: oneshot::Receiver<Reply>) -> Result<(), Unchanged> {
     match answered.await {
-        Ok(Reply::ChangeNode(Ok(()))) => Ok(()),
-        Ok(Reply::ChangeNode(Err(refusal))) => {
-            let try_again = matches!(refusal.why, Why::NoController | Why::TimedOut);
-            Err(Unchanged { why: refusal.message, try_again })
-        }
+        Ok(Reply::ChangeNode(result)) => Ok(result?),
         Ok(_) | Err(_) => Err(Unchanged::not_now("the node is stopping")),
     }
 }

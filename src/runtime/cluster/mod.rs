@@ -9,6 +9,7 @@ mod calls;
 mod gossip;
 mod lease;
 mod members;
+mod orders;
 mod streams;
 
 use std::cell::Cell;
@@ -27,6 +28,7 @@ pub(in crate::runtime) use self::gossip::GossipSetup;
 pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
 use self::lease::Leases;
 use self::members::Members;
+pub use self::orders::Order;
 use super::NodeError;
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
@@ -96,6 +98,8 @@ pub(in crate::runtime) struct Cluster {
     waits_for: String,
     tell: mpsc::Sender<TaskResult>,
     told: mpsc::Receiver<TaskResult>,
+    /// Takes the orders of operators. `None` if the program that runs this node takes none.
+    program: Option<mpsc::Sender<Order>>,
     pin: Pin,
 }
 
@@ -310,6 +314,7 @@ impl Cluster {
             waits_for: "it has just started".into(),
             tell,
             told,
+            program: None,
             pin,
         })
     }
@@ -639,7 +644,7 @@ impl Cluster {
         match &self.state {
             State::Running(running) => ClusterView {
                 forming: None,
-                raft: Some((running.raft.status(), running.raft.stats())),
+                raft: Some((running.raft.settled_status(), running.raft.stats())),
                 net,
                 gossip: running.gossip.as_ref().map(Gossip::view),
             },

@@ -32,7 +32,7 @@ use crate::config::HostPort;
 use crate::control::membership::change::{Change, Changed, Unchanged};
 use crate::metadata::image::Endpoint;
 
-const BODY_BYTES_MAX: usize = 4096;
+pub(super) const BODY_BYTES_MAX: usize = 4096;
 /// Time limit for the body of a request to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -102,6 +102,19 @@ where
     B: Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
+    body_within(request, client, BODY_BYTES_MAX).await
+}
+
+/// Like [`body_of_change`], for a body of up to `bytes_max` bytes.
+pub(super) async fn body_within<B>(
+    request: Request<B>,
+    client: SocketAddr,
+    bytes_max: usize,
+) -> Result<Zeroizing<Vec<u8>>, Answer>
+where
+    B: Body<Data = Bytes>,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
     if !is_local(client.ip()) {
         return Err(refused(StatusCode::FORBIDDEN, "changes are accepted only from the node's own host"));
     }
@@ -113,11 +126,12 @@ where
             "expected a body of `Content-Type: application/json` from a program that is no browser",
         ));
     }
-    let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect();
+    let body = Limited::new(request.into_body(), bytes_max).collect();
     let body = match tokio::time::timeout(BODY_TIMEOUT, body).await {
         Ok(Ok(body)) => body.to_bytes(),
         Ok(Err(_)) => {
-            return Err(refused(StatusCode::BAD_REQUEST, "the body is cut off, or longer than 4 KiB"));
+            let why = format!("the body is cut off, or longer than {} KiB", bytes_max >> 10);
+            return Err(refused(StatusCode::BAD_REQUEST, &why));
         }
         Err(_) => return Err(refused(StatusCode::BAD_REQUEST, "the body did not arrive in time")),
     };
@@ -154,7 +168,7 @@ fn is_local(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-fn answer(changed: &Changed) -> Answer {
+pub(super) fn answer(changed: &Changed) -> Answer {
     match changed {
         Ok(done) => json(StatusCode::OK, &serde_json::json!({ "done": done })),
         Err(Unchanged { why, try_again }) => {

@@ -1,11 +1,12 @@
 //! The admin HTTP server: metrics, health, readiness and a summary of the
-//! cluster. Only the routes in `cluster` and `members` can change anything.
+//! cluster. Only the routes in `cluster`, `members` and `operations` can change anything.
 //!
 //! The server runs on the control core's thread, so an answer also proves that the control core is alive.
-//! Connections, headers and times are bounded. Only `cluster` and `members` read the bodies of requests.
+//! Connections, headers and times are bounded. Only those routes read the bodies of requests.
 
 mod cluster;
 pub(super) mod members;
+mod operations;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -92,6 +93,15 @@ async fn answer(request: Request<Incoming>, client: SocketAddr, commands: &mpsc:
         }
         return not_allowed("POST", "only POST is answered here\n");
     }
+    if let Some(operation) = operations::Operation::of(request.uri().path()) {
+        if request.method() != Method::POST {
+            return not_allowed("POST", "only POST is answered here\n");
+        }
+        return match cluster::body_within(request, client, operation.body_bytes_max()).await {
+            Ok(body) => operation.answer(&body, commands).await,
+            Err(refused) => refused,
+        };
+    }
     if members::is_change(request.uri().path()) {
         if request.method() == Method::POST {
             return members::change(request, client, commands).await;
@@ -102,6 +112,9 @@ async fn answer(request: Request<Incoming>, client: SocketAddr, commands: &mpsc:
         return not_allowed("GET, HEAD", "only GET is answered here\n");
     }
     let path = request.uri().path();
+    if matches!(path, "/cluster/layout" | "/cluster/moving") {
+        return operations::layout(path == "/cluster/moving", commands).await;
+    }
     if path == "/" {
         return text(StatusCode::OK, INDEX);
     }
@@ -169,6 +182,7 @@ fn cluster(snapshot: &Snapshot) -> String {
             "may_lead": node.capabilities.leader,
             "takes_replicas": node.capabilities.replica,
             "fenced": node.fenced,
+            "drained": node.drained,
         })
     };
     let member = |status: &Status, id: &NodeId| {

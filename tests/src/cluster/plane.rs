@@ -51,6 +51,7 @@ pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> T
         FromControl::IsrRefused { partition, partition_epoch, refusal } => {
             FromControl::IsrRefused { partition, partition_epoch, refusal }
         }
+        FromControl::CatchUpLimit(limit) => FromControl::CatchUpLimit(limit),
         FromControl::Lease { until } => FromControl::Lease { until },
         FromControl::Stats { id } => FromControl::Stats { id },
         FromControl::Op { number, partition, op } => FromControl::Op { number, partition, op },

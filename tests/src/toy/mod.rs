@@ -451,6 +451,7 @@ impl Toy {
             | FromControl::Op { .. }
             | FromControl::Nodes(_)
             | FromControl::IsrRefused { .. }
+            | FromControl::CatchUpLimit(_)
             | FromControl::Lease { .. } => {}
             FromControl::Stop { .. } => {
                 self.stopping = true;

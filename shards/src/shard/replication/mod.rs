@@ -126,6 +126,15 @@ impl Replication {
         }
     }
 
+    pub fn set_catch_up_limit(&mut self, bytes_per_second: Option<u64>) {
+        if std::mem::replace(&mut self.config.catch_up_bytes_per_second, bytes_per_second) != bytes_per_second
+        {
+            // The pause that the old limit caused may be long.
+            self.catch_up_from = self.now;
+            self.go_on_catching_up();
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.streams.is_empty()
     }

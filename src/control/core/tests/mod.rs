@@ -205,6 +205,7 @@ impl World {
                 state.nodes = nodes.to_vec();
             }
             FromControl::IsrRefused { partition, refusal, .. } => state.refused.push((partition, refusal)),
+            FromControl::CatchUpLimit(_) => {}
             FromControl::Lease { until } => state.lease = Some(until),
             FromControl::Stats { .. } | FromControl::Op { .. } => {}
         }

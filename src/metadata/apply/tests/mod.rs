@@ -1,4 +1,5 @@
 mod bytes;
+mod draining;
 mod elections;
 mod isr;
 mod nodes;

@@ -205,6 +205,7 @@ impl Machine for Echo {
                 FromControl::Nodes(_)
                 | FromControl::IsrRefused { .. }
                 | FromControl::Op { .. }
+                | FromControl::CatchUpLimit(_)
                 | FromControl::Lease { .. },
             ) => unreachable!("no test tells it so"),
             // Tests use this message to start a round of mail, or a timer.

@@ -1,0 +1,115 @@
+//! `highwater backup` and `highwater restore`: of a stopped node's data directory, and of a running cluster's metadata.
+
+mod folder;
+mod metadata;
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+use super::{AdminArgs, ServeArgs};
+use crate::error::Failure;
+
+pub(super) const HELP: &str = "\
+Examples:
+  highwater backup node /backups/node-1 --config /etc/highwater/node.yaml
+  highwater backup verify /backups/node-1
+  highwater restore node /backups/node-1 --data-dir /var/lib/highwater
+  highwater backup metadata cluster.backup
+  highwater restore metadata cluster.backup
+
+The nodes of a cluster are backed up while all are stopped, and restored together. A single node that lost its disk needs no
+backup: see `highwater cluster replace`.
+";
+
+/// The subcommands of `highwater backup`.
+#[derive(Debug, Subcommand)]
+pub enum BackupCommand {
+    /// Copy the data directory of a stopped node into a new folder, with checksums
+    Node(FolderArgs),
+    /// Save the topics, settings, users and ACLs of a running cluster in a new file, without records
+    Metadata(FileArgs),
+    /// Read a whole backup of either kind and check it
+    Verify {
+        /// The folder or the file
+        backup: PathBuf,
+        /// Print JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// The subcommands of `highwater restore`.
+#[derive(Debug, Subcommand)]
+pub enum RestoreCommand {
+    /// Check the backup of a node, and copy it into an empty data directory
+    Node(FolderArgs),
+    /// Create in a running cluster what a backup of the metadata has and the cluster lacks
+    Metadata(FileArgs),
+}
+
+/// The arguments of `highwater backup node` and `highwater restore node`.
+#[derive(Debug, Args)]
+pub struct FolderArgs {
+    /// The folder of the backup
+    backup: PathBuf,
+    /// The node's data directory [default: that of its configuration]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The node's configuration file; the variable HIGHWATER_CONFIG names it too
+    #[arg(long, short, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Print JSON instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+/// The arguments of `highwater backup metadata` and `highwater restore metadata`.
+#[derive(Debug, Args)]
+pub struct FileArgs {
+    /// The file of the backup
+    file: PathBuf,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+impl FolderArgs {
+    fn data_dir(&self) -> Result<PathBuf, Failure> {
+        let serve = ServeArgs { config: self.config.clone(), ..ServeArgs::default() };
+        self.data_dir.clone().map_or_else(|| Ok(serve.load().1?.config.storage.data_dir), Ok)
+    }
+}
+
+impl BackupCommand {
+    /// Carries out the command, and prints to `out` (standard output).
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        match self {
+            Self::Node(args) => {
+                let done = format!("backed up to {}", args.backup.display());
+                folder::back_up(&args.data_dir()?, &args.backup)?.report(&done, args.json, out)
+            }
+            Self::Metadata(args) => metadata::back_up(args, out),
+            Self::Verify { backup, json } if backup.is_dir() => {
+                folder::verify(backup)?.report("the backup is intact", *json, out)
+            }
+            Self::Verify { backup, json } => metadata::verify(backup, "the backup is intact", *json, out),
+        }
+    }
+}
+
+impl RestoreCommand {
+    /// Carries out the command, and prints to `out` (standard output).
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        match self {
+            Self::Node(args) => {
+                let data_dir = args.data_dir()?;
+                let done = format!("restored to {}", data_dir.display());
+                folder::restore(&args.backup, &data_dir)?.report(&done, args.json, out)?;
+                super::progress::step("in a cluster, restore every node before you start any of them");
+                Ok(())
+            }
+            Self::Metadata(args) => metadata::restore(args, out),
+        }
+    }
+}

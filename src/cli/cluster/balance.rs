@@ -1,0 +1,220 @@
+//! `highwater cluster drain|undrain|rebalance`: shifts leaderships and replicas between nodes.
+
+use std::io::Write;
+
+use clap::Args;
+use highwater_shards::ids::NodeId;
+use serde_json::{Value, json};
+
+use crate::cli::AdminArgs;
+use crate::cli::moves::{self, Move, Pace, layout, summary};
+use crate::cli::output::{Align, Table, count, list, print, printable, refused, show};
+use crate::cli::progress::{Progress, step};
+use crate::error::Failure;
+use crate::metadata::placement::{Change, MovePlan};
+use crate::runtime::layout::{Layout, Node};
+
+/// Maximum number of partitions in the text of a plan. Its JSON has all of them.
+const SHOWN_MAX: usize = 20;
+
+/// The arguments of `highwater cluster drain`.
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// The id of the node
+    node: u32,
+    /// Also move its replicas to other nodes, so that it can be removed
+    #[arg(long)]
+    replicas: bool,
+    #[command(flatten)]
+    pace: Pace,
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// The arguments of `highwater cluster undrain`.
+#[derive(Debug, Args)]
+pub struct UndrainArgs {
+    /// The id of the node
+    node: u32,
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// The arguments of `highwater cluster rebalance`.
+#[derive(Debug, Args)]
+pub struct RebalanceArgs {
+    /// Do it; without this flag the plan is only shown
+    #[arg(long)]
+    execute: bool,
+    #[command(flatten)]
+    pace: Pace,
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+impl DrainArgs {
+    pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        let (admin, id) = (&self.admin, NodeId(self.node));
+        let leaders = node(admin, id)?.leaders;
+        if self.replicas {
+            // A plan that is impossible is refused before anything changes.
+            evacuation(&layout(admin)?, id)?;
+        }
+        admin.post::<Value>("/cluster/drain", &json!({ "node": id }))?;
+        step(&format!("draining node {id}: handing over the lead of {}", count(leaders, "partition")));
+        if self.replicas {
+            let layout = layout(admin)?;
+            let moves = evacuation(&layout, id)?;
+            step(&format!("moving {} to other nodes", count(moves.len(), "replica")));
+            self.pace.carry_out(admin, &moves)?;
+        }
+        self.wait_for_handover(id)?;
+        let others = summary(admin)?.nodes;
+        if let Some((down, _)) = others.iter().find(|(other, node)| **other != id && !node.is_up) {
+            step(&format!("warning: node {down} is down, so stopping node {id} too may stop the cluster"));
+        }
+        report(admin, id, true, out)
+    }
+
+    /// Waits until the node leads nothing. It keeps a partition for as long as no other replica is in sync.
+    fn wait_for_handover(&self, id: NodeId) -> Result<(), Failure> {
+        let mut progress = Progress::new();
+        loop {
+            let mut led = layout(&self.admin)?.partitions;
+            led.retain(|partition| partition.leader == Some(id));
+            let alone = led.iter().find(|partition| partition.replicas.len() == 1);
+            let Some(example) = alone.or(led.first()) else { return Ok(()) };
+            let still = format!(
+                "node {id} still leads {}, such as {}",
+                count(led.len(), "partition"),
+                example.name()
+            );
+            if alone.is_some() {
+                return Err(refused(format!(
+                    "{still}, which has no other replica and is offline if the node stops. The node is marked as \
+                     drained: move such partitions with `highwater partition move`, or all with `--replicas`"
+                )));
+            }
+            if progress.elapsed() >= self.admin.timeout() {
+                return Err(refused(format!(
+                    "{still}, because no other replica that may lead is in sync. The node is marked as drained, and \
+                     hands them over as soon as one is; see `highwater cluster lag`"
+                )));
+            }
+            progress.wait(&format!("{still}: waiting for another replica to catch up"));
+        }
+    }
+}
+
+/// Plans the moves that take all replicas off a node.
+fn evacuation(layout: &Layout, id: NodeId) -> Result<Vec<Move<'_>>, Failure> {
+    let (mut nodes, partitions) = moves::site(layout);
+    nodes.retain(|node| node.id != id);
+    let plan = layout.placement.plan(&nodes, &partitions, &Change::Leave(vec![id]));
+    let plan = plan.map_err(|error| refused(error.to_string()))?;
+    if plan.shortfall > 0 {
+        return Err(refused(format!(
+            "no other node can take {} of node {id}: add a node first, or drain without `--replicas`",
+            count(plan.shortfall, "replica")
+        )));
+    }
+    let mut moves = moves::of_plan(layout, &plan);
+    moves.retain(|(partition, _)| partition.replicas.contains(&id));
+    Ok(moves)
+}
+
+impl UndrainArgs {
+    pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        let (admin, id) = (&self.admin, NodeId(self.node));
+        admin.post::<Value>("/cluster/undrain", &json!({ "node": id }))?;
+        let mut progress = Progress::new();
+        while node(admin, id)?.is_up && progress.elapsed() < admin.timeout() {
+            let partitions = layout(admin)?.partitions;
+            let held = partitions.iter().filter(|partition| partition.replicas.contains(&id));
+            let behind = held.clone().filter(|partition| !partition.in_sync.contains(&id)).count();
+            if behind == 0 {
+                moves::prefer(admin, held);
+                break;
+            }
+            progress.wait(&format!("node {id} is catching up on {}", count(behind, "partition")));
+        }
+        drop(progress);
+        report(admin, id, false, out)
+    }
+}
+
+fn node(admin: &AdminArgs, id: NodeId) -> Result<Node, Failure> {
+    let unknown =
+        || refused(format!("node {id} is not in the cluster; `highwater cluster status` shows all"));
+    summary(admin)?.nodes.remove(&id).ok_or_else(unknown)
+}
+
+fn report(admin: &AdminArgs, id: NodeId, drained: bool, out: &mut dyn Write) -> Result<(), Failure> {
+    let Node { leaders, replicas, is_up, .. } = node(admin, id)?;
+    let has = format!("it leads {} and holds {}", count(leaders, "partition"), count(replicas, "replica"));
+    let text = match (drained, replicas) {
+        (true, _) => format!("node {id} is drained: {has}. `highwater cluster undrain {id}` ends this"),
+        _ if !is_up => format!("node {id} is no longer drained, but it is down"),
+        (false, 0) => format!("node {id} is in service, and empty. `highwater cluster rebalance` fills it"),
+        (false, _) => format!("node {id} is in service: {has}"),
+    };
+    show(
+        out,
+        admin.json,
+        &text,
+        &json!({"node": id, "drained": drained, "leaders": leaders, "replicas": replicas}),
+    )
+}
+
+impl RebalanceArgs {
+    pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        let admin = &self.admin;
+        let layout = layout(admin)?;
+        let (nodes, partitions) = moves::site(&layout);
+        let plan =
+            layout.placement.rebalance(&nodes, &partitions).map_err(|error| refused(error.to_string()))?;
+        let moves = moves::of_plan(&layout, &plan);
+        if !admin.json {
+            print(out, &render(&layout, &plan, &moves))?;
+        }
+        if self.execute {
+            self.pace.carry_out(admin, &moves)?;
+            moves::prefer(admin, moves::layout(admin)?.partitions.iter());
+        }
+        let (changed, copied) = (count(moves.len(), "partition"), count(plan.moves(), "replica"));
+        let text = match self.execute {
+            _ if moves.is_empty() => "the cluster is balanced: nothing has to move".into(),
+            true => format!("changed {changed} and copied {copied}"),
+            false => format!("this plan changes {changed} and copies {copied}; `--execute` carries it out"),
+        };
+        show(
+            out,
+            admin.json,
+            &text,
+            &json!({"executed": self.execute, "nodes": plan.nodes, "moves": moves::to_json(&moves)}),
+        )
+    }
+}
+
+fn render(layout: &Layout, plan: &MovePlan, moves: &[Move<'_>]) -> String {
+    let mut table =
+        Table::new(&["NODE", "REPLICAS", "PREFERRED LEADERS", ""].map(|name| (name, Align::Left)));
+    for node in &plan.nodes {
+        let takes_part = layout.nodes.get(&node.node).is_some_and(|node| node.takes_replicas);
+        table.row([
+            node.node.to_string(),
+            format!("{} -> {}", node.replicas_before, node.replicas_after),
+            format!("{} -> {}", node.leaders_before, node.leaders_after),
+            if takes_part { "" } else { "down or drained: left as it is" }.into(),
+        ]);
+    }
+    let mut text = table.render("");
+    for (partition, to) in moves.iter().take(SHOWN_MAX) {
+        text +=
+            &format!("  {}  {} -> {}\n", printable(&partition.name()), list(&partition.replicas), list(to));
+    }
+    if moves.len() > SHOWN_MAX {
+        text += &format!("  and {} more; `--json` lists all\n", moves.len() - SHOWN_MAX);
+    }
+    text
+}

@@ -1,0 +1,122 @@
+//! `highwater cluster lag`: asks every leader how its followers keep up, and names the slowest.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::time::Duration;
+
+use highwater_shards::ids::NodeId;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::cli::AdminArgs;
+use crate::cli::orders::{Follower, Order};
+use crate::cli::output::{Table, count, show};
+use crate::cli::progress::Progress;
+use crate::error::Failure;
+
+/// How long acknowledgements are timed.
+const WINDOW: Duration = Duration::from_secs(1);
+/// A follower that has not been caught up for this long is behind. Less is normal while records are in flight.
+const BEHIND_MS: u64 = 500;
+/// A follower is slow if it takes this many times as long as another one, and at least [`SLOW_US`].
+const SLOW_FACTOR: u64 = 3;
+const SLOW_US: u64 = 2000;
+
+#[derive(Debug, Default, Serialize)]
+struct Link {
+    follower: NodeId,
+    leader: NodeId,
+    out_of_sync: u64,
+    lag_records: u64,
+    lag_ms: u64,
+    /// The mean time to acknowledge records; `None` if none were acknowledged.
+    ack_us: Option<u64>,
+}
+
+pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    let sample = || Order::Followers.give_all::<BTreeMap<NodeId, Follower>>(admin);
+    let (before, mut progress) = (sample()?, Progress::new());
+    while progress.elapsed() < WINDOW {
+        progress.wait("timing acknowledgements");
+    }
+    drop(progress);
+    let (mut links, mut findings) = (Vec::new(), Vec::new());
+    for (leader, followers) in sample()? {
+        let followers = followers.map_err(|failure| findings.push(failure.message));
+        for (follower, now) in followers.unwrap_or_default() {
+            let then = before.get(&leader).and_then(|all| all.as_ref().ok()?.get(&follower));
+            let ack_us = then.and_then(|then| {
+                now.acks_us.checked_sub(then.acks_us)?.checked_div(now.acks.checked_sub(then.acks)?)
+            });
+            let Follower { out_of_sync, lag_records, lag_ms, .. } = now;
+            links.push(Link { follower, leader, out_of_sync, lag_records, lag_ms, ack_us });
+        }
+    }
+    let (slowest, verdict) = judge(&mut links).unzip();
+    findings.push(verdict.unwrap_or_else(|| "no follower is behind".into()));
+    let mut table =
+        Table::figures(&["FOLLOWER", "LEADER", "OUT OF SYNC", "RECORDS BEHIND", "MS BEHIND", "ACK MS"]);
+    for link in &links {
+        table.row([
+            link.follower.to_string(),
+            link.leader.to_string(),
+            link.out_of_sync.to_string(),
+            link.lag_records.to_string(),
+            link.lag_ms.to_string(),
+            link.ack_us.map_or_else(|| "-".into(), millis),
+        ]);
+    }
+    let text = table.render("") + &findings.join("\n");
+    show(out, admin.json, &text, &json!({"slowest": slowest, "findings": findings, "links": links}))
+}
+
+/// Sorts the links from the worst down. Returns the follower that stands out, if any, with the reason.
+fn judge(links: &mut [Link]) -> Option<(NodeId, String)> {
+    links.sort_by_key(|link| Reverse((link.out_of_sync, link.lag_ms / BEHIND_MS, link.ack_us)));
+    let worst = links.first()?;
+    let node = worst.follower;
+    let why = if worst.out_of_sync > 0 {
+        let all: u64 = links.iter().filter(|link| link.follower == node).map(|link| link.out_of_sync).sum();
+        format!(
+            "it is out of sync in {}; `highwater partition list --unhealthy` lists them",
+            count(all, "partition")
+        )
+    } else if worst.lag_ms >= BEHIND_MS {
+        format!(
+            "it is {} ms behind, and producers wait for it; check its disk, CPU and network",
+            worst.lag_ms
+        )
+    } else {
+        let best = links.iter().filter(|link| link.follower != node).filter_map(|link| link.ack_us).min()?;
+        let own = worst.ack_us.filter(|own| *own >= SLOW_US && own / SLOW_FACTOR >= best)?;
+        format!(
+            "it acknowledges in {} ms, the fastest in {} ms; check its disk, CPU and network",
+            millis(own),
+            millis(best)
+        )
+    };
+    Some((node, format!("node {node} is the slowest follower: {why}")))
+}
+
+fn millis(micros: u64) -> String {
+    format!("{:.1}", micros as f64 / 1000.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_follower_that_stands_out_is_named() {
+        let slowest = |second: Link| {
+            let first = Link { follower: NodeId(1), lag_ms: 3, ack_us: Some(1000), ..Link::default() };
+            judge(&mut [first, Link { follower: NodeId(2), ..second }]).map(|(node, _)| node.0)
+        };
+        assert_eq!(slowest(Link { ack_us: Some(2500), ..Link::default() }), None);
+        assert_eq!(slowest(Link { ack_us: Some(100), ..Link::default() }), None);
+        assert_eq!(slowest(Link { ack_us: Some(9000), ..Link::default() }), Some(2));
+        assert_eq!(slowest(Link { lag_ms: 900, ..Link::default() }), Some(2));
+        assert_eq!(slowest(Link { out_of_sync: 1, ..Link::default() }), Some(2));
+    }
+}

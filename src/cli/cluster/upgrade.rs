@@ -1,0 +1,150 @@
+//! `highwater cluster upgrade`: restarts one node after the other, each only while all replicas are in sync.
+
+use std::io::Write;
+use std::process::Command;
+
+use clap::Args;
+use highwater_shards::ids::NodeId;
+use serde_json::json;
+
+use super::status::{Node, Status};
+use crate::cli::orders::Order;
+use crate::cli::output::{count, refused, show};
+use crate::cli::progress::{Progress, step};
+use crate::cli::{AdminArgs, moves, topic};
+use crate::client::Client;
+use crate::config::HostPort;
+use crate::error::{ExitStatus, Failure};
+
+/// Releases that support this feature level take orders, and serve `/cluster/moving`.
+const SELF_RESTART_LEVEL: u16 = 5;
+
+/// The arguments of `highwater cluster upgrade`.
+#[derive(Debug, Args)]
+pub struct UpgradeArgs {
+    /// Restart only these nodes [default: all]
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
+    node: Vec<u32>,
+    /// A shell command that restarts the node $NODE on $HOST, such as 'ssh $HOST systemctl restart highwater'
+    /// [default: each node executes its installed program again]
+    #[arg(long, value_name = "COMMAND")]
+    with: Option<String>,
+    /// Seconds that each node may take to come back and catch up
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    wait: u64,
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+impl UpgradeArgs {
+    pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        let admin = &self.admin;
+        let ids =
+            self.prepare().map_err(|f| Failure::new(f.status, format!("{f}. No node was restarted")))?;
+        for (number, id) in (1..).zip(&ids) {
+            step(&format!("restarting node {id} ({number} of {})", ids.len()));
+            self.restart(*id).map_err(|f| {
+                Failure::new(f.status, format!("{f}. The upgrade stopped at node {id}: look at its log"))
+            })?;
+            step(&format!("node {id} is back, and all replicas are in sync"));
+        }
+        if let Ok(layout) = moves::layout(admin) {
+            moves::prefer(admin, layout.partitions.iter());
+        }
+        let level = admin.get::<Status>("/cluster")?.feature_level;
+        let text = format!("restarted {}; the cluster uses feature level {level}", count(ids.len(), "node"));
+        show(out, admin.json, &text, &json!({"restarted": ids, "feature_level": level}))
+    }
+
+    /// Checks the cluster and the installed programs. Returns the nodes to restart, with the metadata leader last.
+    fn prepare(&self) -> Result<Vec<u32>, Failure> {
+        let status: Status = self.admin.get("/cluster")?;
+        let mut ids: Vec<u32> = status.nodes.iter().map(|node| node.id).collect();
+        if let Some(unknown) = self.node.iter().find(|id| !ids.contains(id)) {
+            return Err(refused(format!("node {unknown} is not in the cluster")));
+        }
+        ids.retain(|id| self.node.is_empty() || self.node.contains(id));
+        ids.sort_by_key(|id| status.leader == Some(*id));
+        self.wait_until_whole(None, self.admin.timeout_s.into())?;
+        for node in status.nodes.iter().filter(|node| self.with.is_none() && ids.contains(&node.id)) {
+            if node.feature_level < SELF_RESTART_LEVEL {
+                let why =
+                    format!("the release of node {} cannot restart itself: use `--with COMMAND`", node.id);
+                return Err(refused(why));
+            }
+            let program: String = Order::CheckProgram.give(&self.admin, NodeId(node.id))?;
+            step(&format!("node {} will run {program}", node.id));
+        }
+        Ok(ids)
+    }
+
+    fn restart(&self, id: u32) -> Result<(), Failure> {
+        let status = self.wait_until_whole(None, self.wait)?;
+        let Some(node) = status.nodes.iter().find(|node| node.id == id) else { return Ok(()) };
+        if let Some(line) = &self.with {
+            let mut shell = Command::new("sh");
+            shell
+                .args(["-c", line])
+                .env("NODE", id.to_string())
+                .env("HOST", &node.host)
+                .stdout(std::io::stderr());
+            let ended = shell.status().map_err(|error| refused(format!("cannot run sh: {error}")))?;
+            if !ended.success() {
+                return Err(refused(format!("`{line}` failed ({ended})")));
+            }
+        } else if let Err(failure) = Order::Restart.give::<String>(&self.admin, NodeId(id))
+            // The node may have stopped before its answer was sent.
+            && failure.status != ExitStatus::Unreachable
+        {
+            return Err(failure);
+        }
+        self.wait_until_whole(Some(node), self.wait).map(drop)
+    }
+
+    fn wait_until_whole(&self, restarted: Option<&Node>, seconds: u64) -> Result<Status, Failure> {
+        let mut progress = Progress::new();
+        loop {
+            match self.check_whole(restarted) {
+                Err(why) if progress.elapsed().as_secs() < seconds => {
+                    progress.wait(&format!("waiting: {why}"))
+                }
+                ended => return ended,
+            }
+        }
+    }
+
+    /// Fails unless all nodes are up, all replicas are in sync, and `restarted` has a new incarnation.
+    fn check_whole(&self, restarted: Option<&Node>) -> Result<Status, Failure> {
+        let status: Status = self.admin.get("/cluster")?;
+        if !status.ready || status.leader.is_none() {
+            return Err(refused("the node that was asked is not ready, or knows no metadata leader"));
+        }
+        for node in &status.nodes {
+            if node.fenced {
+                return Err(refused(format!("node {} is down", node.id)));
+            }
+            if restarted.is_some_and(|old| old.id == node.id && old.incarnation >= node.incarnation) {
+                return Err(refused(format!("node {} has not restarted yet", node.id)));
+            }
+        }
+        match self.under_replicated(&status)? {
+            0 => Ok(status),
+            behind => Err(refused(format!("a replica is out of sync in {}", count(behind, "partition")))),
+        }
+    }
+
+    fn under_replicated(&self, status: &Status) -> Result<usize, Failure> {
+        let Some(old) = status.nodes.iter().find(|node| node.feature_level < SELF_RESTART_LEVEL) else {
+            return Ok(moves::summary(&self.admin)?.under_replicated);
+        };
+        // Such a release reports ISRs only on its Kafka port, which has neither TLS nor logins.
+        let address = HostPort { host: old.host.clone(), port: old.port }.to_string();
+        let mut client = Client::connect_one_with(&address, self.admin.timeout(), &Default::default())?;
+        let topics = topic::metadata(&mut client, None)?.topics;
+        Ok(topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .filter(|p| p.isr_nodes.len() < p.replica_nodes.len())
+            .count())
+    }
+}

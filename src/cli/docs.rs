@@ -1,0 +1,72 @@
+//! `highwater completion`, `highwater man` and `highwater version`: what the program says about itself.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use clap::{Args, CommandFactory as _};
+use clap_complete::Shell;
+use serde::{Deserialize, Serialize};
+
+use super::Cli;
+use super::output::{file_error, print, show, write};
+use crate::error::Failure;
+use crate::metadata::image::FeatureLevel;
+
+/// The arguments of `highwater completion`.
+#[derive(Debug, Args)]
+pub struct CompletionArgs {
+    /// The shell
+    shell: Shell,
+}
+
+impl CompletionArgs {
+    /// Prints the completion script to `out`.
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        // The generator panics if a write fails, so it writes to memory.
+        let mut script = Vec::new();
+        clap_complete::generate(self.shell, &mut Cli::command(), "highwater", &mut script);
+        write(out, &script).map(drop)
+    }
+}
+
+/// The arguments of `highwater man`.
+#[derive(Debug, Args)]
+pub struct ManArgs {
+    /// The folder for the pages, such as /usr/local/share/man/man1
+    dir: PathBuf,
+}
+
+impl ManArgs {
+    /// Writes a man page for each command.
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        std::fs::create_dir_all(&self.dir)
+            .and_then(|()| clap_mangen::generate_to(Cli::command(), &self.dir))
+            .map_err(file_error(&self.dir))?;
+        print(out, &format!("wrote highwater.1 and a page for each command to {}\n", self.dir.display()))
+    }
+}
+
+/// The arguments of `highwater version`.
+#[derive(Debug, Args)]
+pub struct VersionArgs {
+    /// Print JSON instead of text
+    #[arg(long)]
+    json: bool,
+}
+
+/// The output of `highwater version --json`. Nodes of other releases read it before they restart into this one.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Release {
+    pub version: String,
+    pub feature_level: u16,
+}
+
+impl VersionArgs {
+    /// Prints the version and the highest feature level of this program.
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        let own =
+            Release { version: env!("CARGO_PKG_VERSION").into(), feature_level: FeatureLevel::HIGHEST.0 };
+        let text = format!("highwater {}, feature levels up to {}", own.version, own.feature_level);
+        show(out, self.json, &text, &serde_json::json!(own))
+    }
+}

@@ -1,0 +1,67 @@
+//! The orders that commands give to the process of each node, and their answers. `supervisor` carries them out.
+//!
+//! An order goes to any admin port, and from there over the cluster port. It is JSON, so that releases can add to it.
+
+use std::collections::BTreeMap;
+
+use highwater_shards::ids::NodeId;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::AdminArgs;
+use super::moves::summary;
+use super::output::{printable, refused};
+use crate::error::Failure;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Order {
+    /// Answers with the differences between the running configuration and its sources.
+    Diff,
+    /// Applies those differences that need no restart, and answers with all of them.
+    Reload,
+    /// Sets keys until the next reload or restart, and answers with the differences.
+    Set(Vec<(String, String)>),
+    /// Checks that the installed program could take over, and answers with a description of it.
+    CheckProgram,
+    /// Makes the same check, then stops the node cleanly and executes the installed program.
+    Restart,
+    /// Answers with a [`Follower`] for each node that follows this one.
+    Followers,
+}
+
+/// How one node keeps up with the partitions that another one leads.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Follower {
+    pub out_of_sync: u64,
+    pub lag_records: u64,
+    pub lag_ms: u64,
+    /// Number of timed acknowledgements since the leader started.
+    pub acks: u64,
+    /// Their total duration.
+    pub acks_us: u64,
+}
+
+impl Order {
+    pub fn give<T: DeserializeOwned>(&self, admin: &AdminArgs, node: NodeId) -> Result<T, Failure> {
+        let answer = admin.post::<Result<T, String>>("/nodes/order", &json!({ "node": node, "order": self }));
+        answer
+            .and_then(|answer| answer.map_err(|why| refused(printable(&why.replace('\n', "; ")))))
+            .map_err(|failure| Failure::new(failure.status, format!("node {node}: {failure}")))
+    }
+
+    /// Gives the order to one node after the other. It fails for a node that is down.
+    pub fn give_all<T: DeserializeOwned>(
+        &self,
+        admin: &AdminArgs,
+    ) -> Result<BTreeMap<NodeId, Result<T, Failure>>, Failure> {
+        let nodes = summary(admin)?.nodes;
+        if nodes.is_empty() {
+            return Err(refused("the node is in no cluster yet; see `highwater cluster status`"));
+        }
+        let give =
+            |id, is_up| if is_up { self.give(admin, id) } else { Err(refused(format!("node {id} is down"))) };
+        Ok(nodes.into_iter().map(|(id, node)| (id, give(id, node.is_up))).collect())
+    }
+}

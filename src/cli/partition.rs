@@ -1,0 +1,183 @@
+//! `highwater partition list|move|cancel|elect`, over the admin port.
+
+use std::io::Write;
+
+use clap::{Args, Subcommand};
+use highwater_shards::ids::NodeId;
+use serde_json::json;
+
+use super::AdminArgs;
+use super::moves::{self, Pace, layout};
+use super::output::{Align, Table, count, list, printable, refused, show};
+use super::progress::step;
+use super::values::{Target, target};
+use crate::error::Failure;
+use crate::runtime::layout::Partition;
+
+pub(super) const HELP: &str = "\
+Examples:
+  highwater partition list --unhealthy
+  highwater partition move orders:3 --to 4,1,2
+  highwater partition cancel orders:3
+  highwater partition elect orders
+
+A partition stays available while it moves: the old replicas leave once the new ones are in sync.
+";
+
+/// The subcommands of `highwater partition`.
+#[derive(Debug, Subcommand)]
+pub enum PartitionCommand {
+    /// Show where partitions are, and which are offline, under-replicated or moving
+    List(ListArgs),
+    /// Move partitions to other nodes or change their number of replicas, and wait until that is done
+    Move(MoveArgs),
+    /// Cancel moves in progress; the partitions keep their old replicas
+    Cancel(Chosen),
+    /// Let the first replica of each partition lead it
+    Elect(ElectArgs),
+}
+
+/// The partitions that a command changes.
+#[derive(Debug, Args)]
+pub struct Chosen {
+    /// Topics, or single partitions of them
+    #[arg(required = true, value_name = "TOPIC[:PARTITION]", value_parser = target)]
+    targets: Vec<Target>,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+/// The arguments of `highwater partition list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Topics, or single partitions of them [default: all]
+    #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
+    targets: Vec<Target>,
+    /// Only partitions with a replica on this node
+    #[arg(long)]
+    node: Option<u32>,
+    /// Only partitions that are offline, under-replicated or moving
+    #[arg(long)]
+    unhealthy: bool,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+/// The arguments of `highwater partition move`.
+#[derive(Debug, Args)]
+pub struct MoveArgs {
+    /// All nodes that hold a replica afterwards, the leader first
+    #[arg(long, required = true, value_name = "NODE,...", value_delimiter = ',')]
+    to: Vec<u32>,
+    /// Start all moves and return at once
+    #[arg(long, conflicts_with = "parallel")]
+    no_wait: bool,
+    #[command(flatten)]
+    pace: Pace,
+    #[command(flatten)]
+    chosen: Chosen,
+}
+
+/// The arguments of `highwater partition elect`.
+#[derive(Debug, Args)]
+pub struct ElectArgs {
+    /// Let any running replica lead a partition that is offline. Records that this replica lacks are lost
+    #[arg(long)]
+    unclean: bool,
+    #[command(flatten)]
+    chosen: Chosen,
+}
+
+impl PartitionCommand {
+    /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        let (Self::List(ListArgs { targets, admin, .. })
+        | Self::Move(MoveArgs { chosen: Chosen { targets, admin }, .. })
+        | Self::Elect(ElectArgs { chosen: Chosen { targets, admin }, .. })
+        | Self::Cancel(Chosen { targets, admin })) = self;
+        let mut partitions = find(admin, targets)?;
+        match self {
+            Self::List(args) => {
+                partitions.retain(|p| args.node.is_none_or(|node| p.replicas.contains(&NodeId(node))));
+                partitions.retain(|p| !args.unhealthy || trouble(p).is_some());
+                return render(&partitions, admin, out);
+            }
+            Self::Move(args) => args.run(&partitions)?,
+            Self::Cancel(_) => {
+                partitions.retain(Partition::is_moving);
+                step(&format!("cancelling {}", count(partitions.len(), "move")));
+                moves::post(admin, "reassign", partitions.iter().map(|p| (p, None)))?;
+            }
+            Self::Elect(args) => {
+                let route = if args.unclean { "elect-unclean" } else { "elect" };
+                moves::post(admin, route, partitions.iter().map(|p| (p, None)))?;
+            }
+        }
+        render(&find(admin, targets)?, admin, out)
+    }
+}
+
+impl MoveArgs {
+    fn run(&self, partitions: &[Partition]) -> Result<(), Failure> {
+        let admin = &self.chosen.admin;
+        let to: Vec<NodeId> = self.to.iter().copied().map(NodeId).collect();
+        let is_new = |id| to.contains(id) && partitions.iter().any(|p| !p.replicas.contains(id));
+        let nodes = moves::summary(admin)?.nodes;
+        if let Some((id, _)) = nodes.iter().find(|(id, node)| !node.is_up && is_new(id)) {
+            return Err(refused(format!("node {id} is down: start it, or choose another node")));
+        }
+        step(&format!("moving {} to nodes {}", count(partitions.len(), "partition"), list(&to)));
+        if let Some(p) = partitions.iter().find(|p| p.target().len() != to.len()) {
+            step(&format!("this changes the number of replicas from {} to {}", p.target().len(), to.len()));
+        }
+        if self.no_wait {
+            return moves::post(admin, "reassign", partitions.iter().map(|p| (p, Some(&to))));
+        }
+        self.pace.carry_out(admin, &partitions.iter().map(|p| (p, to.clone())).collect::<Vec<_>>())
+    }
+}
+
+/// Returns the partitions of the targets, or all partitions if there are no targets.
+fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<Partition>, Failure> {
+    let names = |target: &Target, p: &Partition| {
+        target.topic == p.topic && target.partition.is_none_or(|index| index.cast_unsigned() == p.partition)
+    };
+    let mut partitions = layout(admin)?.partitions;
+    partitions.retain(|p| targets.is_empty() || targets.iter().any(|target| names(target, p)));
+    match targets.iter().find(|target| !partitions.iter().any(|p| names(target, p))) {
+        Some(missing) => {
+            Err(refused(format!("{missing} does not exist; `highwater partition list` shows all")))
+        }
+        None => Ok(partitions),
+    }
+}
+
+fn trouble(partition: &Partition) -> Option<String> {
+    match partition {
+        p if p.leader.is_none() => Some("offline".into()),
+        p if p.is_moving() => Some(format!("moving to {}", list(&p.target()))),
+        p => (p.in_sync.len() < p.replicas.len()).then(|| "under-replicated".into()),
+    }
+}
+
+fn render(partitions: &[Partition], admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut table =
+        Table::new(&["PARTITION", "LEADER", "REPLICAS", "IN SYNC", "STATE"].map(|name| (name, Align::Left)));
+    let mut values = Vec::new();
+    for p in partitions {
+        let leader = p.leader.map_or_else(|| "none".into(), |leader| leader.to_string());
+        table.row([
+            printable(&p.name()),
+            leader,
+            list(&p.replicas),
+            list(&p.in_sync),
+            trouble(p).unwrap_or_else(|| "ok".into()),
+        ]);
+        values.push(json!({
+            "topic": p.topic, "partition": p.partition, "leader": p.leader, "replicas": p.replicas,
+            "in_sync": p.in_sync, "adding": p.adding, "removing": p.removing,
+        }));
+    }
+    let text = if partitions.is_empty() { "no such partitions".into() } else { table.render("") };
+    show(out, admin.json, &text, &values.into())
+}

@@ -1,0 +1,64 @@
+//! Shows the progress of long work on standard error, so that standard output has only the result.
+
+#![expect(clippy::disallowed_methods, reason = "driver: reads the clock and waits")]
+
+use std::io::{IsTerminal as _, Write as _, stderr};
+use std::time::{Duration, Instant};
+
+use super::output::printable;
+
+/// Interval between updates on a terminal, and between polls of a node.
+const REFRESH: Duration = Duration::from_millis(250);
+/// Interval between lines when standard error is a file or a pipe.
+const LINE_EVERY: Duration = Duration::from_secs(3);
+
+/// One line that is rewritten on a terminal, and repeated now and then elsewhere. Work that ends at once shows nothing.
+pub(super) struct Progress {
+    began: Instant,
+    shown: Instant,
+    is_terminal: bool,
+}
+
+impl Progress {
+    pub fn new() -> Self {
+        let now = Instant::now();
+        Self { began: now, shown: now, is_terminal: stderr().is_terminal() }
+    }
+
+    pub fn elapsed(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    pub fn show(&mut self, text: &str) {
+        if self.shown.elapsed() < if self.is_terminal { REFRESH } else { LINE_EVERY } {
+            return;
+        }
+        self.shown = Instant::now();
+        let line = format!("[{} s] {}", self.elapsed().as_secs(), printable(text));
+        // The work goes on even if standard error is closed.
+        let _ = match self.is_terminal {
+            // Wrapping is switched off, because only the last line of a wrapped text would be rewritten.
+            true => write!(stderr(), "\r\x1b[K\x1b[?7l{line}\x1b[?7h"),
+            false => writeln!(stderr(), "{line}"),
+        };
+    }
+
+    /// Shows `text`, and sleeps until it is time to poll again.
+    pub fn wait(&mut self, text: &str) {
+        self.show(text);
+        std::thread::sleep(REFRESH);
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if self.is_terminal && self.shown != self.began {
+            let _ = write!(stderr(), "\r\x1b[K");
+        }
+    }
+}
+
+/// Announces a step of the work on standard error.
+pub(super) fn step(text: &str) {
+    let _ = writeln!(stderr(), "{}", printable(text));
+}

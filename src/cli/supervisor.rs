@@ -1,0 +1,186 @@
+//! The main thread of a running node: it waits for signals and orders, reloads the configuration, and restarts the program.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{IsTerminal as _, stderr};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use highwater_shards::ids::NodeId;
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, oneshot};
+
+use super::ServeArgs;
+use super::docs::Release;
+use super::orders::{Follower, Order};
+use crate::api::Client;
+use crate::config::Config;
+use crate::config::reload::{self, Difference};
+use crate::error::{ExitStatus, Failure};
+use crate::logging::Logging;
+use crate::metadata::image::FeatureLevel;
+use crate::runtime::signals::StopSignals;
+use crate::runtime::{Command, ask};
+
+/// Maximum number of orders that wait. Further ones are refused.
+const ORDERS_MAX: usize = 16;
+/// Time limit for each run of the installed program before a restart.
+const CHECK_TIME_MAX: Duration = Duration::from_secs(8);
+/// Delay between the answer to a restart and the stop, in which the answer is sent.
+const ANSWER_TIME: Duration = Duration::from_millis(100);
+/// The highest feature level of the releases that have no `highwater version`.
+const UNREPORTED_LEVEL_MAX: FeatureLevel = FeatureLevel::STORE;
+
+/// Why a node is to stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stop {
+    /// The process got the signal with this name.
+    Signal(&'static str),
+    /// An operator ordered a restart: stop the node, then call [`Supervisor::restart`].
+    Restart,
+}
+
+/// Carries out what operators ask of the process of a node.
+pub struct Supervisor<'a> {
+    /// Where the configuration comes from.
+    pub args: &'a ServeArgs,
+    /// The configuration that is in effect.
+    pub running: Config,
+    /// The log of the process.
+    pub logging: &'a Logging,
+    /// The node.
+    pub node: Client,
+}
+
+impl Supervisor<'_> {
+    /// Handles signals and orders until the node is to stop.
+    pub async fn run(mut self, signals: &mut StopSignals) -> Stop {
+        let had_terminal = stderr().is_terminal();
+        let (program, mut orders) = mpsc::channel(ORDERS_MAX);
+        // The caller notices if the node has ended.
+        let _ = self.node.commands.send(Command::SendOrdersTo(program)).await;
+        loop {
+            tokio::select! {
+                signal = signals.recv() => {
+                    // A terminal that closes also sends SIGHUP, and its node must not stay behind.
+                    if signal != "SIGHUP" || had_terminal != stderr().is_terminal() {
+                        return Stop::Signal(signal);
+                    }
+                    if let Err(why) = self.reload().await {
+                        tracing::error!("SIGHUP: keeping the running configuration: {why}");
+                    }
+                }
+                Some(given) = orders.recv() => {
+                    let order = serde_json::from_slice(&given.body);
+                    let answer = match &order {
+                        Ok(order) => self.carry_out(order).await,
+                        Err(error) => Err(format!("its release does not know this order: {error}")),
+                    };
+                    let _ = given.reply.send(Ok(json!(answer).to_string().into()));
+                    if matches!((order, answer), (Ok(Order::Restart), Ok(_))) {
+                        tokio::time::sleep(ANSWER_TIME).await;
+                        return Stop::Restart;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Replaces the process by the installed program, with the same arguments and process id. Returns only if that fails.
+    pub fn restart() -> Failure {
+        let error = std::process::Command::new(program()).args(std::env::args_os().skip(1)).exec();
+        Failure::new(ExitStatus::Environment, format!("cannot restart {}: {error}", program().display()))
+    }
+
+    async fn carry_out(&mut self, order: &Order) -> Result<Value, String> {
+        Ok(match order {
+            Order::Diff => json!(reload::differences(&self.running, &self.load()?)),
+            Order::Reload => json!(self.reload().await?),
+            Order::Set(settings) => {
+                let mut new = self.running.clone();
+                settings.iter().try_for_each(|(key, value)| reload::set(&mut new, key, value))?;
+                json!(self.apply(&new).await?)
+            }
+            Order::CheckProgram | Order::Restart => json!(self.check_program().await?),
+            Order::Followers => json!(self.followers().await?),
+        })
+    }
+
+    async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, String> {
+        ask(&self.node.commands, command).await.ok_or_else(|| "it is stopping".into())
+    }
+
+    fn load(&self) -> Result<Config, String> {
+        self.args.load().1.map(|loaded| loaded.config).map_err(|failure| failure.message)
+    }
+
+    async fn reload(&mut self) -> Result<Vec<Difference>, String> {
+        let new = self.load()?;
+        let differences = self.apply(&new).await?;
+        tracing::info!(changes = differences.len(), "reloaded the configuration");
+        Ok(differences)
+    }
+
+    async fn apply(&mut self, new: &Config) -> Result<Vec<Difference>, String> {
+        let differences = reload::differences(&self.running, new);
+        let config = reload::adopt(&self.running, new);
+        self.logging.set_level(&config.log.level).map_err(|failure| failure.message)?;
+        self.ask(|reply| Command::SetLimits { config: Box::new(config.clone()), reply }).await?;
+        self.running = config;
+        for Difference { key, old, new, needs_restart } in &differences {
+            match needs_restart {
+                true => tracing::warn!("`{key}` stays {old}: the change to {new} needs a restart"),
+                false => tracing::info!("`{key}` changed from {old} to {new}"),
+            }
+        }
+        Ok(differences)
+    }
+
+    async fn check_program(&self) -> Result<String, String> {
+        let name = program().display().to_string();
+        let (image, _) = self.ask(|reply| Command::Metadata { reply }).await?;
+        let level = image.feature_level.0;
+        let checked = run_program(self.args.check_line()).await?;
+        if !checked.status.success() {
+            let why = String::from_utf8_lossy(&checked.stderr);
+            return Err(format!("{name} refuses the configuration ({}): {}", checked.status, why.trim()));
+        }
+        let version = run_program(vec!["version".into(), "--json".into()]).await?;
+        match serde_json::from_slice::<Release>(&version.stdout) {
+            Ok(release) if release.feature_level >= level => {
+                Ok(format!("{name}, version {}", release.version))
+            }
+            Err(_) if image.feature_level <= UNREPORTED_LEVEL_MAX => Ok(format!("{name}, an older release")),
+            _ => Err(format!(
+                "{name} is too old for this cluster, which uses feature level {level}: install a newer release"
+            )),
+        }
+    }
+
+    async fn followers(&self) -> Result<BTreeMap<NodeId, Follower>, String> {
+        let snapshot = self.ask(|reply| Command::Snapshot { reply }).await?;
+        let mut all = BTreeMap::<NodeId, Follower>::new();
+        for seen in snapshot.shards.iter().flat_map(|(_, stats)| stats).flat_map(|stats| &stats.followers) {
+            let follower = all.entry(seen.node).or_default();
+            follower.out_of_sync += seen.out_of_sync;
+            follower.lag_records = follower.lag_records.max(seen.lag_records_max);
+            follower.lag_ms = follower.lag_ms.max(seen.lag_max.as_millis() as u64);
+            follower.acks += seen.acks.count;
+            follower.acks_us += seen.acks.sum.as_micros() as u64;
+        }
+        Ok(all)
+    }
+}
+
+/// Returns the name by which the program was started. Unlike /proc/self/exe, it leads to a file or link that was replaced.
+fn program() -> OsString {
+    std::env::args_os().next().unwrap_or_default()
+}
+
+async fn run_program(args: Vec<OsString>) -> Result<Output, String> {
+    let output =
+        tokio::process::Command::new(program()).args(args).stdin(Stdio::null()).kill_on_drop(true).output();
+    let output = tokio::time::timeout(CHECK_TIME_MAX, output).await.unwrap_or_else(|late| Err(late.into()));
+    output.map_err(|error| format!("cannot run {}: {error}", program().display()))
+}

@@ -1,0 +1,153 @@
+//! `highwater top` and `highwater cluster disk`: the figures of the admin page, in a terminal.
+
+#![expect(clippy::disallowed_methods, reason = "driver: waits between refreshes")]
+
+use std::io::{IsTerminal as _, Write};
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::AdminArgs;
+use super::output::{Table, printable, show, size, write};
+use crate::error::Failure;
+
+/// The arguments of `highwater top`.
+#[derive(Debug, Args)]
+pub struct TopArgs {
+    /// Seconds between refreshes
+    #[arg(long, value_name = "SECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    interval: u64,
+    /// Stop after this many refreshes [default: until Ctrl-C on a terminal, otherwise 1]
+    #[arg(long, short = 'n', value_name = "N")]
+    count: Option<u64>,
+    /// Number of topics and of groups to show
+    #[arg(long, value_name = "N", default_value_t = 8)]
+    rows: usize,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+impl TopArgs {
+    /// Shows the cluster again and again. With `--json`, each refresh is one line.
+    pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        let is_live = std::io::stdout().is_terminal() && !self.admin.json;
+        // Nodes compute rates between two requests, so the first one only starts the measurement.
+        self.sample()?;
+        for round in 0..self.count.unwrap_or(if is_live { u64::MAX } else { 1 }) {
+            std::thread::sleep(Duration::from_secs(if round == 0 { 1 } else { self.interval }));
+            let text = match self.sample() {
+                Ok(sample) if self.admin.json => format!("{sample}\n"),
+                Ok(sample) => render(&sample, self.rows),
+                Err(failure) if is_live => format!("{failure}\nretrying; Ctrl-C ends this\n"),
+                Err(failure) => return Err(failure),
+            };
+            if !write(out, if is_live { screen(&text) } else { text }.as_bytes())? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn sample(&self) -> Result<Value, Failure> {
+        let get = |path| self.admin.get::<Value>(path);
+        let (overview, topics, groups) = (get("/api/overview")?, get("/api/topics")?, get("/api/groups")?);
+        Ok(json!({ "overview": overview, "topics": topics["topics"], "groups": groups["groups"] }))
+    }
+}
+
+/// Draws `text` over the last screen. It never scrolls or wraps, and leaves no mode set that Ctrl-C would have to undo.
+fn screen(text: &str) -> String {
+    let lines: String = text.lines().map(|line| format!("\x1b[K{line}\r\x1b[B")).collect();
+    format!("\x1b[H\x1b[?7l{lines}\x1b[J\x1b[?7h")
+}
+
+fn render(sample: &Value, rows: usize) -> String {
+    let overview = &sample["overview"];
+    let [cluster, topics, partitions] =
+        ["cluster_id", "topics", "partitions"].map(|key| cell(&overview[key]));
+    let [offline, under, moving] =
+        ["offline", "under_replicated", "moving"].map(|key| cell(&overview["health"][key]));
+    let mut text = format!("cluster {cluster}: {topics} topics, {partitions} partitions\n");
+    text += &format!("{offline} offline, {under} under-replicated, {moving} moving\n");
+    for problem in items(&overview["problems"]).iter().take(rows) {
+        text += &format!("{}: {}\n", cell(&problem["severity"]), cell(&problem["title"]));
+    }
+    let mut nodes =
+        Table::figures(&["NODE", "STATE", "LEADS", "CLIENTS", "RECORDS/S", "IN/S", "OUT/S", "BUSIEST CORE"]);
+    for node in items(&overview["nodes"]) {
+        let busiest = of_cores(node, "busy").reduce(f64::max);
+        nodes.row([
+            cell(&node["id"]),
+            cell(&node["state"]),
+            cell(&node["leaders"]),
+            cell(&total(node, "connections")),
+            cell(&total(node, "records_in")),
+            bytes(&total(node, "bytes_in")),
+            bytes(&total(node, "bytes_out")),
+            busiest.map_or_else(|| "-".into(), |share| format!("{:.0}%", share * 100.0)),
+        ]);
+    }
+    let mut topics = Table::figures(&["TOPIC", "PARTITIONS", "RECORDS/S", "IN/S", "SIZE"]);
+    for topic in largest(&sample["topics"], "bytes_in").take(rows) {
+        topics.row([
+            cell(&topic["name"]),
+            cell(&topic["partitions"]),
+            cell(&topic["records_in"]),
+            bytes(&topic["bytes_in"]),
+            bytes(&topic["size_bytes"]),
+        ]);
+    }
+    let mut groups = Table::figures(&["GROUP", "STATE", "MEMBERS", "LAG"]);
+    for group in largest(&sample["groups"], "lag").take(rows) {
+        groups.row(["name", "state", "members", "lag"].map(|key| cell(&group[key])));
+    }
+    [text, nodes.render(""), topics.render(""), groups.render("")].join("\n")
+}
+
+/// Prints the disk use of each node, and of each topic from the largest down.
+pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    let (overview, all): (Value, Value) = (admin.get("/api/overview")?, admin.get("/api/topics")?);
+    let (mut nodes, mut node_values) = (Table::figures(&["NODE", "LOGS", "FREE", "DISK"]), Vec::new());
+    for node in items(&overview["nodes"]) {
+        let (id, logs, figures) = (&node["id"], total(node, "size_bytes"), &node["figures"]);
+        let (free, disk) = (&figures["disk_free_bytes"], &figures["disk_bytes"]);
+        nodes.row([cell(id), bytes(&logs), bytes(free), bytes(disk)]);
+        node_values.push(json!({"node": id, "log_bytes": logs, "free_bytes": free, "disk_bytes": disk}));
+    }
+    let (mut topics, mut topic_values) = (Table::figures(&["TOPIC", "ONE COPY", "ALL REPLICAS"]), Vec::new());
+    for topic in largest(&all["topics"], "disk_bytes") {
+        let [name, one, all] = ["name", "size_bytes", "disk_bytes"].map(|key| &topic[key]);
+        topics.row([cell(name), bytes(one), bytes(all)]);
+        topic_values.push(json!({"name": name, "size_bytes": one, "disk_bytes": all}));
+    }
+    let text = [nodes.render(""), topics.render("")].join("\n");
+    show(out, admin.json, &text, &json!({"nodes": node_values, "topics": topic_values}))
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn largest<'a>(list: &'a Value, key: &str) -> std::vec::IntoIter<&'a Value> {
+    let mut all: Vec<&Value> = items(list).iter().collect();
+    all.sort_by_key(|item| std::cmp::Reverse(item[key].as_f64().map(|number| number as u64)));
+    all.into_iter()
+}
+
+fn of_cores<'a>(node: &'a Value, key: &'a str) -> impl Iterator<Item = f64> + 'a {
+    items(&node["figures"]["cores"]).iter().filter_map(move |core| core[key].as_f64())
+}
+
+/// Sums a figure over the cores of a node. The result is null for a node that did not report.
+fn total(node: &Value, key: &str) -> Value {
+    of_cores(node, key).reduce(|a, b| a + b).map(|sum| sum.round() as u64).into()
+}
+
+fn cell(value: &Value) -> String {
+    value.as_f64().map_or_else(|| printable(value.as_str().unwrap_or("-")), |number| format!("{number:.0}"))
+}
+
+fn bytes(value: &Value) -> String {
+    value.as_f64().map_or_else(|| "-".into(), |number| size(number as u64))
+}

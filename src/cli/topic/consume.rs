@@ -1,0 +1,184 @@
+//! `highwater topic consume`: prints records. It joins no group and commits nothing.
+
+use std::collections::BTreeMap;
+use std::io::{IsTerminal as _, Write};
+use std::ops::Range;
+
+use clap::Args;
+use highwater_shards::ids::Offset;
+
+use super::format::{Line, Template};
+use super::router::{BY_NAME, Router};
+use super::{EARLIEST, LATEST};
+use crate::api::{Records, whole_batches};
+use crate::cli::NodeArgs;
+use crate::cli::connect::Connection;
+use crate::cli::output::{refused, write};
+use crate::cli::progress::step;
+use crate::cli::values::{Position, Target, position, target};
+use crate::error::Failure;
+use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
+use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+
+/// How long one round over all leaders waits when there are no new records.
+const ROUND_WAIT_MS: usize = 200;
+const PARTITION_BYTES_MAX: i32 = 1 << 20;
+const FETCH_BYTES_MAX: i32 = 16 << 20;
+
+/// The arguments of `highwater topic consume`.
+#[derive(Debug, Args)]
+pub struct ConsumeArgs {
+    /// The topic, or one partition of it
+    #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
+    target: Target,
+    /// Where to start: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS since 1970
+    #[arg(long, value_name = "POSITION", default_value = "earliest", value_parser = position)]
+    from: Position,
+    /// Start this many offsets before the end of each partition
+    #[arg(long, value_name = "N", conflicts_with = "from")]
+    last: Option<u32>,
+    /// Wait for new records instead of stopping at the end
+    #[arg(long, short)]
+    follow: bool,
+    /// Stop after this many records
+    #[arg(long, short = 'n', value_name = "N")]
+    count: Option<u64>,
+    /// How to print a record: %k key, %v value, %h headers, %p partition, %o offset, %T time in ms
+    #[arg(long, value_name = "TEMPLATE", default_value = r"%v\n", conflicts_with = "json", value_parser = Template::parse)]
+    format: Template,
+    #[command(flatten)]
+    pub(super) node: NodeArgs,
+}
+
+/// The offsets that are still to be read, by partition.
+type Unread = BTreeMap<i32, Range<i64>>;
+
+impl ConsumeArgs {
+    pub(super) fn run(&self, client: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
+        let mut router = Router::new(client, &self.node, &self.target)?;
+        let mut unread = router.retry(|router| self.ranges(router))?;
+        let (mut left, mut is_idle) = (self.count.unwrap_or(u64::MAX), false);
+        loop {
+            unread.retain(|_, range| !range.is_empty());
+            if unread.is_empty() || left == 0 {
+                return Ok(());
+            }
+            let before = unread.clone();
+            router.retry(|router| {
+                let groups = router.by_leader(unread.keys().copied());
+                let wait_ms = if is_idle { ROUND_WAIT_MS.div_ceil(groups.len()) as i32 } else { 0 };
+                for group in groups {
+                    let request = self.request(&group, &unread, wait_ms);
+                    let answer = router.leader(group[0])?.call_up_to(5, BY_NAME, &request)?;
+                    router.check(group[0], answer.error_code, None)?;
+                    for data in answer.responses.iter().flat_map(|topic| &topic.partitions) {
+                        let index = data.partition_index;
+                        let Some(range) = unread.get_mut(&index) else { continue };
+                        if data.error_code == ErrorCode::OffsetOutOfRange.wire()
+                            && data.log_start_offset > range.start
+                        {
+                            range.start = data.log_start_offset;
+                            step(&format!(
+                                "partition {index}: the records before {} were deleted",
+                                range.start
+                            ));
+                            continue;
+                        }
+                        router.check(index, data.error_code, None)?;
+                        if !write(out, &self.render(data, range, &mut left)?)? {
+                            left = 0;
+                        }
+                    }
+                }
+                Ok(())
+            })?;
+            is_idle = unread == before;
+        }
+    }
+
+    fn ranges(&self, router: &mut Router<'_>) -> Result<Unread, Failure> {
+        let time = if let Position::Time(time) = self.from { time } else { EARLIEST };
+        let (firsts, ends) = (self.offsets(router, time)?, self.offsets(router, LATEST)?);
+        let range = |(index, end): (i32, i64)| {
+            // A partition without a record as late as `time` answers -1.
+            let first = firsts.get(&index).copied().filter(|first| *first >= 0).unwrap_or(end);
+            let start = match (self.last, self.from) {
+                (Some(last), _) => end.saturating_sub(last.into()),
+                (None, Position::Offset(offset)) => offset.min(end),
+                (None, Position::Latest) => end,
+                (None, Position::Earliest | Position::Time(_)) => first,
+            };
+            (index, start.max(first)..if self.follow { i64::MAX } else { end })
+        };
+        Ok(ends.into_iter().map(range).collect())
+    }
+
+    fn offsets(&self, router: &mut Router<'_>, timestamp: i64) -> Result<BTreeMap<i32, i64>, Failure> {
+        let mut found = BTreeMap::new();
+        for group in router.by_leader(router.partitions.keys().copied()) {
+            let asked =
+                |&partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
+            let topic = ListOffsetsTopic {
+                name: self.target.topic.clone(),
+                partitions: group.iter().map(asked).collect(),
+            };
+            let request = ListOffsetsRequest { replica_id: -1, topics: vec![topic], ..Default::default() };
+            let answer = router.leader(group[0])?.call(1, &request)?;
+            for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
+                router.check(partition.partition_index, partition.error_code, None)?;
+                found.insert(partition.partition_index, partition.offset);
+            }
+        }
+        Ok(found)
+    }
+
+    fn request(&self, partitions: &[i32], unread: &Unread, max_wait_ms: i32) -> FetchRequest {
+        let asked = |&partition| FetchPartition {
+            partition,
+            fetch_offset: unread[&partition].start,
+            partition_max_bytes: PARTITION_BYTES_MAX,
+            ..FetchPartition::default()
+        };
+        let topic = FetchTopic {
+            topic: self.target.topic.as_str().into(),
+            partitions: partitions.iter().map(asked).collect(),
+            ..FetchTopic::default()
+        };
+        FetchRequest {
+            max_wait_ms,
+            min_bytes: 1,
+            max_bytes: FETCH_BYTES_MAX,
+            topics: vec![topic],
+            ..FetchRequest::default()
+        }
+    }
+
+    /// Formats up to `left` of the fetched records that are in `range`, and advances both.
+    fn render(
+        &self,
+        data: &PartitionData,
+        range: &mut Range<i64>,
+        left: &mut u64,
+    ) -> Result<Vec<u8>, Failure> {
+        let batches = whole_batches(data.records.clone().unwrap_or_default());
+        let records =
+            Records::new(data.partition_index.cast_unsigned(), Offset(range.start.cast_unsigned()), batches);
+        let records = records.map_err(|error| refused(error.to_string()))?;
+        let (mut text, for_terminal) = (Vec::new(), std::io::stdout().is_terminal());
+        for record in records.iter() {
+            if *left == 0 || record.offset().cast_signed() >= range.end {
+                break;
+            }
+            *left -= 1;
+            if self.node.json {
+                serde_json::to_writer(&mut text, &Line::from(&record)).expect("a vector takes any line");
+                text.push(b'\n');
+            } else {
+                self.format.write(&record, for_terminal, &mut text);
+            }
+        }
+        range.start = records.next_offset().cast_signed();
+        Ok(text)
+    }
+}

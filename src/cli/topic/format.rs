@@ -1,0 +1,134 @@
+//! Records as lines: the templates of `topic consume --format`, and the JSON that `consume` writes and `produce` reads.
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde::{Deserialize, Serialize};
+
+use crate::api::Read;
+use crate::cli::output::printable;
+
+/// A record as one line of JSON. `produce` ignores the partition and the offset.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Line {
+    pub partition: u32,
+    pub offset: u64,
+    pub timestamp_ms: Option<i64>,
+    pub key: Option<Blob>,
+    pub value: Option<Blob>,
+    pub headers: Vec<(Blob, Option<Blob>)>,
+}
+
+impl From<&Read<'_>> for Line {
+    fn from(record: &Read<'_>) -> Self {
+        let blob = |bytes: &[u8]| Blob(bytes.into());
+        Self {
+            partition: record.partition(),
+            offset: record.offset(),
+            timestamp_ms: Some(record.timestamp_ms()),
+            key: record.key().map(blob),
+            value: record.value().map(blob),
+            headers: record.headers().map(|(name, value)| (blob(name), value.map(blob))).collect(),
+        }
+    }
+}
+
+/// Bytes in JSON: a string if they are UTF-8, and otherwise `{"base64": "..."}`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(into = "Encoded", try_from = "Encoded")]
+pub(super) struct Blob(pub Vec<u8>);
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected a string, or an object with the key `base64`")]
+enum Encoded {
+    Text(String),
+    Binary { base64: String },
+}
+
+impl From<Blob> for Encoded {
+    fn from(blob: Blob) -> Self {
+        match String::from_utf8(blob.0) {
+            Ok(text) => Self::Text(text),
+            Err(error) => Self::Binary { base64: BASE64_STANDARD.encode(error.as_bytes()) },
+        }
+    }
+}
+
+impl TryFrom<Encoded> for Blob {
+    type Error = base64::DecodeError;
+
+    fn try_from(encoded: Encoded) -> Result<Self, Self::Error> {
+        match encoded {
+            Encoded::Text(text) => Ok(Self(text.into())),
+            Encoded::Binary { base64 } => BASE64_STANDARD.decode(base64).map(Self),
+        }
+    }
+}
+
+/// A parsed `--format`.
+#[derive(Debug, Clone)]
+pub(super) struct Template(Vec<Piece>);
+
+#[derive(Debug, Clone, Copy)]
+enum Piece {
+    Literal(char),
+    Key,
+    Value,
+    Headers,
+    Partition,
+    Offset,
+    Timestamp,
+}
+
+impl Template {
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let (mut pieces, mut chars) = (Vec::new(), text.chars());
+        while let Some(first) = chars.next() {
+            let second = if matches!(first, '%' | '\\') { chars.next() } else { None };
+            pieces.push(match (first, second) {
+                ('%', Some('k')) => Piece::Key,
+                ('%', Some('v' | 's')) => Piece::Value,
+                ('%', Some('h')) => Piece::Headers,
+                ('%', Some('p')) => Piece::Partition,
+                ('%', Some('o')) => Piece::Offset,
+                ('%', Some('T')) => Piece::Timestamp,
+                ('\\', Some('n')) => Piece::Literal('\n'),
+                ('\\', Some('t')) => Piece::Literal('\t'),
+                ('%' | '\\', _) if second != Some(first) => {
+                    return Err(r"expected text with %k %v %h %p %o %T %% \n \t \\".into());
+                }
+                _ => Piece::Literal(first),
+            });
+        }
+        if pieces.iter().all(|piece| matches!(piece, Piece::Literal(_))) {
+            return Err(r"expected a template with a field, such as '%k=%v\n'; for JSON, use --json".into());
+        }
+        Ok(Self(pieces))
+    }
+
+    /// Appends the record to `out`. For a terminal, control characters in the record are replaced.
+    pub fn write(&self, record: &Read<'_>, for_terminal: bool, out: &mut Vec<u8>) {
+        let put = |out: &mut Vec<u8>, bytes: Option<&[u8]>| match bytes.unwrap_or_default() {
+            bytes if for_terminal => out.extend(printable(&String::from_utf8_lossy(bytes)).bytes()),
+            bytes => out.extend_from_slice(bytes),
+        };
+        for piece in &self.0 {
+            match piece {
+                Piece::Literal(c) => out.extend(c.encode_utf8(&mut [0; 4]).bytes()),
+                Piece::Key => put(out, record.key()),
+                Piece::Value => put(out, record.value()),
+                Piece::Partition => out.extend(record.partition().to_string().bytes()),
+                Piece::Offset => out.extend(record.offset().to_string().bytes()),
+                Piece::Timestamp => out.extend(record.timestamp_ms().to_string().bytes()),
+                Piece::Headers => {
+                    for (at, (name, value)) in record.headers().enumerate() {
+                        out.extend((at > 0).then_some(b','));
+                        put(out, Some(name));
+                        out.push(b'=');
+                        put(out, value);
+                    }
+                }
+            }
+        }
+    }
+}

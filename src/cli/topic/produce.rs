@@ -1,0 +1,202 @@
+//! `highwater topic produce`: writes the lines of standard input as records.
+//!
+//! The producer is idempotent and waits for all in-sync replicas, so a change of the leader neither loses nor repeats a line.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader, IsTerminal as _, Read as _, Write, stdin};
+
+use bytes::Bytes;
+use clap::{Args, ValueEnum};
+use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter};
+use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence};
+use highwater_shards::reactor::clock::wall_ms;
+use serde_json::json;
+
+use super::format::{Blob, Line};
+use super::router::{BY_NAME, Router};
+use crate::api::partition_of_key;
+use crate::cli::NodeArgs;
+use crate::cli::connect::Connection;
+use crate::cli::output::{count, refused, show, words_of};
+use crate::cli::progress::{Progress, step};
+use crate::cli::values::{Target, key_and_value, target};
+use crate::error::Failure;
+use crate::kafka::messages::offsets::InitProducerIdRequest;
+use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+
+/// Records are sent when this many bytes have gathered, or when no further line is waiting.
+const SEND_BYTES: usize = 256 << 10;
+const LINE_BYTES_MAX: u64 = 64 << 20;
+
+/// The arguments of `highwater topic produce`.
+#[derive(Debug, Args)]
+pub struct ProduceArgs {
+    /// The topic, or one partition of it. In a topic, a key goes to the same partition as with Kafka's Java client
+    #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
+    target: Target,
+    /// The key of every record that has none of its own
+    #[arg(long, short)]
+    key: Option<String>,
+    /// Each line is a key, this text, and a value
+    #[arg(long, short = 'K', value_name = "TEXT", conflicts_with = "format", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    key_separator: Option<String>,
+    /// A header of every record; may be repeated
+    #[arg(long, short = 'H', value_name = "NAME=VALUE", value_parser = key_and_value)]
+    header: Vec<(String, String)>,
+    /// What a line of the input is
+    #[arg(long, value_enum, default_value = "text")]
+    format: Input,
+    #[command(flatten)]
+    pub(super) node: NodeArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Input {
+    /// The value of a record
+    Text,
+    /// A record as `topic consume --json` prints it
+    Json,
+}
+
+impl ProduceArgs {
+    pub(super) fn run(&self, client: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
+        let router = Router::new(client, &self.node, &self.target)?;
+        let granted = client.call(0, &InitProducerIdRequest::default())?;
+        if granted.error_code != 0 {
+            return Err(refused(format!("cannot get a producer id: {}", words_of(granted.error_code))));
+        }
+        let first = BatchProducer {
+            id: ProducerId(granted.producer_id.cast_unsigned()),
+            epoch: ProducerEpoch(granted.producer_epoch.cast_unsigned()),
+            base_sequence: Sequence(0),
+        };
+        let lanes = router.partitions.keys().map(|index| (*index, first, BatchWriter::default())).collect();
+        let mut producer =
+            Producer { args: self, router, lanes, turn: first.id.0 as usize, bytes: 0, written: 0 };
+        let copied = producer.copy_input();
+        let said = format!("wrote {} to {}", count(producer.written, "record"), self.target);
+        show(out, self.node.json, &said, &json!({"topic": self.target.topic, "records": producer.written}))?;
+        copied
+    }
+
+    fn parse(&self, text: &[u8]) -> Result<Line, String> {
+        let blob = |bytes: &[u8]| Some(Blob(bytes.into()));
+        match (self.format, &self.key_separator) {
+            _ if text.len() as u64 >= LINE_BYTES_MAX => {
+                Err(format!("it exceeds {} MiB", LINE_BYTES_MAX >> 20))
+            }
+            (Input::Json, _) => serde_json::from_slice(text).map_err(|error| error.to_string()),
+            (Input::Text, None) => Ok(Line { value: blob(text), ..Line::default() }),
+            (Input::Text, Some(separator)) => {
+                let at = text.windows(separator.len()).position(|window| window == separator.as_bytes());
+                let at = at.ok_or_else(|| format!("it has no key separator `{separator}`"))?;
+                Ok(Line {
+                    key: blob(&text[..at]),
+                    value: blob(&text[at + separator.len()..]),
+                    ..Line::default()
+                })
+            }
+        }
+    }
+}
+
+struct Producer<'a> {
+    args: &'a ProduceArgs,
+    router: Router<'a>,
+    /// Each partition with its next sequence number and its unsent records.
+    lanes: Vec<(i32, BatchProducer, BatchWriter)>,
+    /// Chooses the partition of records without a key. It advances with every send.
+    turn: usize,
+    /// Size of the unsent records.
+    bytes: usize,
+    /// Number of acknowledged records.
+    written: u64,
+}
+
+impl Producer<'_> {
+    fn copy_input(&mut self) -> Result<(), Failure> {
+        let mut progress = (!stdin().is_terminal()).then(Progress::new);
+        if progress.is_none() {
+            step("each line becomes a record; Ctrl-D ends the input");
+        }
+        let (mut input, mut text) = (BufReader::with_capacity(SEND_BYTES, stdin().lock()), Vec::new());
+        for number in 1_u64.. {
+            text.clear();
+            let line = match (&mut input).take(LINE_BYTES_MAX).read_until(b'\n', &mut text) {
+                Ok(0) => break,
+                Ok(_) => self.args.parse(text.strip_suffix(b"\n").unwrap_or(&text)),
+                Err(error) => Err(error.to_string()),
+            };
+            match line {
+                Ok(line) => self.push(&line),
+                Err(why) => return self.send().and(Err(refused(format!("stopped at line {number}: {why}")))),
+            }
+            if self.bytes >= SEND_BYTES || !input.buffer().contains(&b'\n') {
+                self.send()?;
+                if let Some(progress) = &mut progress {
+                    progress.show(&format!("wrote {}", count(self.written, "record")));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, line: &Line) {
+        fn bytes(blob: &Option<Blob>) -> Option<&[u8]> {
+            blob.as_ref().map(|blob| &blob.0[..])
+        }
+        let key = bytes(&line.key).or(self.args.key.as_deref().map(str::as_bytes));
+        let lanes = self.lanes.len();
+        let lane = key.map_or(self.turn % lanes, |key| partition_of_key(key, lanes as u32) as usize);
+        let own = line.headers.iter().map(|(name, value)| (&name.0[..], bytes(value)));
+        let common = self.args.header.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())));
+        let (.., batch) = &mut self.lanes[lane];
+        let before = batch.bytes();
+        batch.push(
+            line.timestamp_ms.unwrap_or_else(wall_ms),
+            key,
+            bytes(&line.value),
+            &own.chain(common).collect::<Vec<_>>(),
+        );
+        self.bytes += batch.bytes() - before;
+    }
+
+    fn send(&mut self) -> Result<(), Failure> {
+        (self.turn, self.bytes) = (self.turn.wrapping_add(1), 0);
+        let mut unsent: BTreeMap<i32, (Bytes, u32)> = BTreeMap::new();
+        for (index, next, batch) in self.lanes.iter_mut().filter(|(.., batch)| batch.records() > 0) {
+            let records = batch.records();
+            unsent.insert(*index, (std::mem::take(batch).finish(Attributes(0), Some(*next)), records));
+            next.base_sequence.0 = (next.base_sequence.0 + records) & i32::MAX.cast_unsigned();
+        }
+        self.router.retry(|router| {
+            for group in router.by_leader(unsent.keys().copied()) {
+                let data = |index: &i32| {
+                    Some(PartitionProduceData { index: *index, records: Some(unsent.get(index)?.0.clone()) })
+                };
+                let topic = TopicProduceData {
+                    name: self.args.target.topic.as_str().into(),
+                    partition_data: group.iter().filter_map(data).collect(),
+                    ..TopicProduceData::default()
+                };
+                let request = ProduceRequest {
+                    acks: -1,
+                    timeout_ms: self.args.node.timeout_ms(),
+                    topic_data: vec![topic],
+                    transactional_id: None,
+                };
+                let answer = router.leader(group[0])?.call_up_to(3, BY_NAME, &request)?;
+                let mut results = answer.responses.iter().flat_map(|topic| &topic.partition_responses);
+                for result in results.clone().filter(|result| result.error_code == 0) {
+                    self.written += unsent.remove(&result.index).map_or(0, |(_, records)| u64::from(records));
+                }
+                results.try_for_each(|p| router.check(p.index, p.error_code, p.error_message.as_deref()))?;
+            }
+            if unsent.is_empty() {
+                Ok(())
+            } else {
+                Err(refused("the node did not answer for every partition"))
+            }
+        })
+    }
+}

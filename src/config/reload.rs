@@ -1,0 +1,87 @@
+//! Compares the configuration of a running node with a new one, and knows which keys can change without a restart.
+
+use serde::{Deserialize, Serialize};
+
+use super::keys::KEYS;
+use super::shape::Raw;
+use super::{Config, Loaded};
+
+/// Copies the value of one key from the second configuration into the first.
+type Adopt = fn(&mut Config, &Config);
+
+/// The keys that a running node can change.
+const LIVE: &[(&str, Adopt)] = &[
+    ("log.level", |to, new| to.log.level.clone_from(&new.log.level)),
+    ("cluster.replication.catch_up_bytes_per_second", |to, new| {
+        to.cluster.replication.catch_up_bytes_per_second = new.cluster.replication.catch_up_bytes_per_second;
+    }),
+];
+
+/// A key whose value differs between two configurations. Secrets are hidden.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Difference {
+    pub key: String,
+    pub old: String,
+    pub new: String,
+    pub needs_restart: bool,
+}
+
+pub fn differences(old: &Config, new: &Config) -> Vec<Difference> {
+    let all = KEYS.iter().map(|key| Difference {
+        key: key.path.into(),
+        old: (key.show)(old),
+        new: (key.show)(new),
+        needs_restart: !is_live(key.path),
+    });
+    let has_other_secret = old.security.cluster_secret != new.security.cluster_secret;
+    all.filter(|it| it.old != it.new || (has_other_secret && it.key == "security.cluster_secret")).collect()
+}
+
+/// Returns each key with its value and the origin of that.
+pub fn effective(loaded: &Loaded) -> impl Iterator<Item = (&str, String, String)> {
+    KEYS.iter()
+        .zip(&loaded.origins)
+        .map(|(key, origin)| (key.path, (key.show)(&loaded.config), origin.to_string()))
+}
+
+fn is_live(path: &str) -> bool {
+    LIVE.iter().any(|(live, _)| *live == path)
+}
+
+/// Returns `running` with those values of `new` that need no restart.
+pub fn adopt(running: &Config, new: &Config) -> Config {
+    let mut config = running.clone();
+    LIVE.iter().for_each(|(_, adopt)| adopt(&mut config, new));
+    config
+}
+
+/// Sets one key that needs no restart. Secrets come only from the node's own files, so that they outlast a restart.
+pub fn set(config: &mut Config, path: &str, value: &str) -> Result<(), String> {
+    let settable = || KEYS.iter().filter(|key| is_live(key.path) && !key.path.starts_with("security."));
+    let Some(key) = settable().find(|key| key.path == path) else {
+        let all = settable().map(|key| key.path).collect::<Vec<_>>().join(", ");
+        return Err(format!("`{path}` cannot be set while a node runs; these keys can: {all}"));
+    };
+    match (key.set)(config, &Raw::Text(value.into())) {
+        true => Ok(()),
+        false => Err(format!("`{path}` must be {}", (key.expected)())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Secret;
+
+    #[test]
+    fn a_changed_secret_is_a_difference_and_is_not_shown() {
+        assert!(LIVE.iter().all(|(path, _)| KEYS.iter().any(|key| key.path == *path)));
+        let [old, new] = ["the old swordfish", "the new swordfish"].map(|secret| {
+            let mut config = Config::default();
+            config.security.cluster_secret = Secret::new(secret.as_bytes());
+            config
+        });
+        let found = differences(&old, &new);
+        assert!(found.len() == 1 && !format!("{found:?}").contains("swordfish"), "{found:?}");
+    }
+}

@@ -1,0 +1,68 @@
+//! Carries an operator's orders, such as a reload or a restart, to the process of any node in the cluster.
+//!
+//! This code runs on the control core, which does not look into an order. The program's main thread carries it out,
+//! because that reads files and starts processes.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::ids::NodeId;
+use tokio::sync::{mpsc, oneshot};
+
+use super::Cluster;
+use crate::net::{Class, Incoming, Network as _};
+
+pub(super) const CALL_ORDER: u16 = 0x0320;
+const ORDER_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// An operator's order for the program that runs a node.
+#[derive(Debug)]
+pub struct Order {
+    /// The order, in the program's own format.
+    pub body: Bytes,
+    /// Receives the program's answer, or the reason why the order did not reach it.
+    pub reply: oneshot::Sender<Result<Bytes, String>>,
+}
+
+impl Cluster {
+    pub fn send_orders_to(&mut self, program: mpsc::Sender<Order>) {
+        self.program = Some(program);
+    }
+
+    /// Passes an order to the program of `node`, or of this node.
+    pub fn order(&self, node: Option<NodeId>, order: Order) {
+        let (why, order) = match (node.filter(|node| *node != self.member.node), &self.peers, &self.program) {
+            (Some(node), Some(peers), _) => {
+                let peers = peers.clone();
+                tokio::task::spawn_local(async move {
+                    let answer =
+                        peers.call(node, Class::Urgent, CALL_ORDER, order.body, ORDER_TIME_MAX).await;
+                    let why =
+                        |error| format!("it is unreachable, or its release is too old for this ({error})");
+                    let _ = order.reply.send(answer.map_err(why));
+                });
+                return;
+            }
+            (Some(_), None, _) => ("it is not in the cluster", order),
+            (None, _, None) => ("it is starting, or runs inside another program", order),
+            (None, _, Some(program)) => match program.try_send(order) {
+                Ok(()) => return,
+                Err(error) => ("it is stopping, or busy with other commands", error.into_inner()),
+            },
+        };
+        // The requester may be gone.
+        let _ = order.reply.send(Err(why.into()));
+    }
+
+    pub(super) fn on_order(&self, call: Incoming) {
+        let (reply, answer) = oneshot::channel();
+        self.order(None, Order { body: call.body.clone(), reply });
+        tokio::task::spawn_local(async move {
+            match answer.await {
+                Ok(Ok(body)) => call.answer(body),
+                Ok(Err(why)) => call.refuse(&why),
+                Err(_) => call.refuse("it is stopping"),
+            }
+        });
+    }
+}

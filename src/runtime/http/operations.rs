@@ -1,0 +1,189 @@
+//! The routes behind the operator's commands. Who may post to them, and the form of errors, is the same as in `cluster`.
+//!
+//! | route | body | effect |
+//! |---|---|---|
+//! | `GET /cluster/layout`, `/cluster/moving` | | the nodes with all partitions, or with those that are moving |
+//! | `/cluster/drain`, `/cluster/undrain` | `{"node": 3}` | marks the node as drained, or ends that |
+//! | `/partitions/reassign` | `[{"topic": "t", "partition": 0, "replicas": [1]}]` | starts moves; `null` cancels |
+//! | `/partitions/elect`, `/partitions/elect-unclean` | `[{"topic": "t", "partition": 0}]` | elects leaders |
+//! | `/nodes/order` | `{"node": 3, "order": "reload"}` | passes the order to that node's program |
+//! | `/metadata/backup` | `{}` | answers `{"base64": ...}` with a snapshot of the metadata |
+//! | `/metadata/restore` | `{"base64": ...}` | creates what the snapshot has and the cluster lacks |
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use highwater_shards::ids::{NodeId, PartitionIndex};
+use hyper::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use super::{Answer, cluster, typed};
+use crate::control::membership::change::Unchanged;
+use crate::metadata::request::{
+    ElectionKind, NodeChange, PartitionRef, Reassignment, Refusal, Reply, Request, Why,
+};
+use crate::metadata::snapshot;
+use crate::runtime::layout::Layout;
+use crate::runtime::restore::restore;
+use crate::runtime::{Command, Order, ask};
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy)]
+pub(super) enum Operation {
+    Node(NodeChange),
+    Reassign,
+    Elect(ElectionKind),
+    Order,
+    Backup,
+    Restore,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NodeBody {
+    node: NodeId,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PartitionBody {
+    topic: String,
+    partition: PartitionIndex,
+    replicas: Option<Vec<NodeId>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct OrderBody {
+    node: Option<NodeId>,
+    order: Value,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct BackupBody {
+    base64: String,
+}
+
+impl Operation {
+    pub fn of(path: &str) -> Option<Self> {
+        Some(match path {
+            "/cluster/drain" => Self::Node(NodeChange::Drain),
+            "/cluster/undrain" => Self::Node(NodeChange::Undrain),
+            "/partitions/reassign" => Self::Reassign,
+            "/partitions/elect" => Self::Elect(ElectionKind::Preferred),
+            "/partitions/elect-unclean" => Self::Elect(ElectionKind::Unclean),
+            "/nodes/order" => Self::Order,
+            "/metadata/backup" => Self::Backup,
+            "/metadata/restore" => Self::Restore,
+            _ => return None,
+        })
+    }
+
+    pub fn body_bytes_max(self) -> usize {
+        match self {
+            Self::Restore => 64 << 20,
+            Self::Reassign | Self::Elect(_) => 512 << 10,
+            Self::Node(_) | Self::Order | Self::Backup => cluster::BODY_BYTES_MAX,
+        }
+    }
+
+    pub async fn answer(self, body: &[u8], commands: &mpsc::Sender<Command>) -> Answer {
+        respond(self.carry_out(body, commands).await)
+    }
+
+    async fn carry_out(self, body: &[u8], commands: &mpsc::Sender<Command>) -> Result<String, Unchanged> {
+        let request = match self {
+            Self::Node(change) => {
+                Request::ChangeNode { node: read::<NodeBody>(body)?.node, change, timeout: TIMEOUT }
+            }
+            Self::Reassign => Request::Reassign { partitions: partitions(body)?, timeout: TIMEOUT },
+            Self::Elect(kind) => {
+                let partitions = Some(partitions(body)?.into_iter().map(|it| it.partition).collect());
+                Request::ElectLeaders { kind, partitions, timeout: TIMEOUT }
+            }
+            Self::Order => {
+                let OrderBody { node, order } = read(body)?;
+                let body = order.to_string().into();
+                let answer =
+                    ask(commands, |reply| Command::Order { node, order: Order { body, reply } }).await;
+                let answer = answer.ok_or_else(stopping)?.map_err(Unchanged::refused)?;
+                return Ok(String::from_utf8_lossy(&answer).into_owned());
+            }
+            Self::Backup => {
+                let (image, _) =
+                    ask(commands, |reply| Command::Metadata { reply }).await.ok_or_else(stopping)?;
+                return aside(move || {
+                    json!({"base64": BASE64_STANDARD.encode(snapshot::encode(&image))}).to_string()
+                })
+                .await;
+            }
+            Self::Restore => {
+                let body = body.to_vec();
+                let backup = aside(move || {
+                    let bytes = BASE64_STANDARD.decode(read::<BackupBody>(&body)?.base64).map_err(invalid)?;
+                    snapshot::decode(&bytes).map_err(invalid)
+                });
+                return Ok(json!(restore(&backup.await??, commands).await.ok_or_else(stopping)?).to_string());
+            }
+        };
+        let results = match ask(commands, |reply| Command::Request { request, reply }).await {
+            Some(Reply::ChangeNode(result)) => vec![result],
+            Some(Reply::Reassign(results)) => results,
+            Some(Reply::ElectLeaders(all)) => all?.into_iter().map(|(_, result)| result).collect(),
+            _ => return Err(stopping()),
+        };
+        let matters =
+            |refusal: &Refusal| !matches!(refusal.why, Why::ElectionNotNeeded | Why::NoReassignment);
+        match results.into_iter().filter_map(Result::err).find(matters) {
+            Some(refusal) => Err(refusal.into()),
+            None => Ok(json!({ "done": "done" }).to_string()),
+        }
+    }
+}
+
+pub(super) async fn layout(only_moving: bool, commands: &mpsc::Sender<Command>) -> Answer {
+    let Some((image, placement)) = ask(commands, |reply| Command::Metadata { reply }).await else {
+        return respond(Err(stopping()));
+    };
+    let render = move || {
+        serde_json::to_string(&Layout::of(&image, placement, only_moving)).expect("its keys are numbers")
+    };
+    respond(aside(render).await)
+}
+
+/// Runs work that grows with the metadata on another thread, so that the control core stays responsive.
+async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Unchanged> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| stopping())
+}
+
+fn respond(result: Result<String, Unchanged>) -> Answer {
+    match result {
+        Ok(body) => typed(StatusCode::OK, "application/json", body),
+        Err(unchanged) => cluster::answer(&Err(unchanged)),
+    }
+}
+
+fn partitions(body: &[u8]) -> Result<Vec<Reassignment>, Unchanged> {
+    let one = |it: PartitionBody| Reassignment {
+        partition: PartitionRef { topic: it.topic, index: it.partition },
+        replicas: it.replicas,
+    };
+    Ok(read::<Vec<_>>(body)?.into_iter().map(one).collect())
+}
+
+fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Unchanged> {
+    serde_json::from_slice(body).map_err(invalid)
+}
+
+fn invalid(error: impl std::fmt::Display) -> Unchanged {
+    Unchanged::refused(format!("invalid request body: {error}"))
+}
+
+fn stopping() -> Unchanged {
+    Unchanged::not_now("the node is stopping")
+}

@@ -1,0 +1,97 @@
+//! Where the replicas of the cluster are: the answer to `GET /cluster/layout`, from which commands plan moves.
+
+use std::collections::BTreeMap;
+
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
+use serde::{Deserialize, Serialize};
+
+use crate::metadata::image::Image;
+use crate::metadata::placement::Placement;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Layout {
+    pub placement: Placement,
+    pub nodes: BTreeMap<NodeId, Node>,
+    pub partitions: Vec<Partition>,
+    /// Number of partitions with a replica outside the ISR.
+    pub under_replicated: usize,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Node {
+    pub rack: Option<String>,
+    pub is_up: bool,
+    pub takes_replicas: bool,
+    pub replicas: u64,
+    pub leaders: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Partition {
+    pub topic: String,
+    /// The high and the low half of the topic's id, because JSON numbers do not have 128 bits.
+    topic_id: [u64; 2],
+    pub partition: u32,
+    pub leader: Option<NodeId>,
+    pub replicas: Vec<NodeId>,
+    pub in_sync: Vec<NodeId>,
+    pub adding: Vec<NodeId>,
+    pub removing: Vec<NodeId>,
+}
+
+impl Layout {
+    /// Lists all partitions, or only those that are being reassigned. The counts always cover all of them.
+    pub fn of(image: &Image, placement: Placement, only_moving: bool) -> Self {
+        let nodes = image.nodes.iter().map(|(id, info)| {
+            let (is_up, takes_replicas) = (info.is_active(), info.takes_replicas());
+            (*id, Node { rack: info.rack.clone(), is_up, takes_replicas, replicas: 0, leaders: 0 })
+        });
+        let mut layout =
+            Self { placement, nodes: nodes.collect(), partitions: Vec::new(), under_replicated: 0 };
+        for topic in image.topics() {
+            for (partition, state) in (0..).zip(&topic.partitions) {
+                layout.under_replicated += usize::from(state.isr.len() < state.replicas.len());
+                for id in &state.replicas {
+                    if let Some(node) = layout.nodes.get_mut(id) {
+                        node.replicas += 1;
+                        node.leaders += u64::from(state.leader == Some(*id));
+                    }
+                }
+                if !only_moving || state.is_reassigned() {
+                    layout.partitions.push(Partition {
+                        topic: topic.name.to_string(),
+                        topic_id: [(topic.id.0 >> 64) as u64, topic.id.0 as u64],
+                        partition,
+                        leader: state.leader,
+                        replicas: state.replicas.clone(),
+                        in_sync: state.isr.clone(),
+                        adding: state.adding.clone(),
+                        removing: state.removing.clone(),
+                    });
+                }
+            }
+        }
+        layout
+    }
+}
+
+#[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only commands read a layout"))]
+impl Partition {
+    pub fn id(&self) -> PartitionId {
+        let [high, low] = self.topic_id.map(u128::from);
+        PartitionId { topic: TopicId(high << 64 | low), index: PartitionIndex(self.partition) }
+    }
+
+    pub fn name(&self) -> String {
+        format!("{}:{}", self.topic, self.partition)
+    }
+
+    pub fn is_moving(&self) -> bool {
+        !(self.adding.is_empty() && self.removing.is_empty())
+    }
+
+    /// Returns the replicas that the partition has once its reassignment, if any, is complete.
+    pub fn target(&self) -> Vec<NodeId> {
+        self.replicas.iter().copied().filter(|node| !self.removing.contains(node)).collect()
+    }
+}

@@ -1,0 +1,116 @@
+//! Restores a backup of the metadata into a running cluster.
+//!
+//! This code runs on the control core. It makes ordinary requests, so the cluster may have other nodes than the backup,
+//! and every check applies. It deletes nothing, and a restore that was interrupted can be repeated.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::{Command, ask};
+use crate::control::PARTITIONS_PER_REQUEST_MAX;
+use crate::metadata::groups::slots::OFFSETS_TOPIC;
+use crate::metadata::image::{Image, Topic};
+use crate::metadata::key_values::StoreOp;
+use crate::metadata::request::{
+    AlterConfig, ConfigChange, ConfigOp, ConfigResource, MorePartitions, NewTopic, Refusal, Reply, Request,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of requests in flight. They share entries of the metadata log.
+const IN_FLIGHT_MAX: usize = 32;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Restored {
+    /// How many items of each kind were restored.
+    pub restored: BTreeMap<String, u64>,
+    pub failures: Vec<String>,
+}
+
+/// Something that the cluster lacks, and the requests that create it, in order.
+struct Item {
+    kind: &'static str,
+    name: String,
+    requests: Vec<Request>,
+}
+
+/// Returns `None` if the node stops.
+pub async fn restore(backup: &Image, commands: &mpsc::Sender<Command>) -> Option<Restored> {
+    let (now, _) = ask(commands, |reply| Command::Metadata { reply }).await?;
+    let mut report = Restored::default();
+    for items in missing(backup, &now).chunks(IN_FLIGHT_MAX) {
+        let mut running = Vec::new();
+        for item in items {
+            running.push(create(item, commands));
+        }
+        for (item, result) in items.iter().zip(join_all(running).await) {
+            match result? {
+                Ok(()) => *report.restored.entry(item.kind.into()).or_default() += 1,
+                Err(refusal) => report.failures.push(format!("{} {}: {refusal}", item.kind, item.name)),
+            }
+        }
+    }
+    Some(report)
+}
+
+async fn create(item: &Item, commands: &mpsc::Sender<Command>) -> Option<Result<(), Refusal>> {
+    for request in item.requests.clone() {
+        let result = match ask(commands, |reply| Command::Request { request, reply }).await? {
+            Reply::CreateTopics(mut results) => results.pop()?.map(drop),
+            Reply::CreatePartitions(mut results) | Reply::AlterConfigs(mut results) => results.pop()?,
+            Reply::Store(result) => result,
+            other => unreachable!("a restore makes no request with the reply {other:?}"),
+        };
+        if result.is_err() {
+            return Some(result);
+        }
+    }
+    Some(Ok(()))
+}
+
+fn missing(backup: &Image, now: &Image) -> Vec<Item> {
+    let mut items = Vec::new();
+    let mut add = |kind, name: &str, requests| items.push(Item { kind, name: name.into(), requests });
+    for (key, value) in
+        backup.cluster_config.iter().filter(|(key, value)| now.cluster_config.get(*key) != Some(value))
+    {
+        let changes = vec![ConfigChange { key: key.clone(), op: ConfigOp::Set(value.clone()) }];
+        let resources = vec![AlterConfig { resource: ConfigResource::Cluster, changes }];
+        add("cluster setting", key, vec![Request::AlterConfigs { resources, validate_only: false }]);
+    }
+    for topic in backup.topics().filter(|topic| &*topic.name != OFFSETS_TOPIC) {
+        let has = now.topic(&topic.name).map_or(0, |topic| topic.partitions.len());
+        if has < topic.partitions.len() {
+            let steps = (has..topic.partitions.len()).step_by(PARTITIONS_PER_REQUEST_MAX);
+            add("topic", &topic.name, steps.map(|has| grow(topic, has)).collect());
+        }
+    }
+    for (key, value) in backup.store.list(&[]).into_iter().filter(|(key, _)| now.store.get(key).is_none()) {
+        let write = StoreOp::Write { key: key.clone(), value: Some(value), expected: Some(None) };
+        add("stored key", &String::from_utf8_lossy(&key), vec![Request::Store(write)]);
+    }
+    items
+}
+
+/// Returns the request for the next partitions of a topic of which the cluster has `has` partitions.
+fn grow(topic: &Topic, has: usize) -> Request {
+    let (name, total) =
+        (topic.name.to_string(), topic.partitions.len().min(has + PARTITIONS_PER_REQUEST_MAX) as u32);
+    if has > 0 {
+        let topics = vec![MorePartitions { topic: name, total, assignment: Vec::new() }];
+        return Request::CreatePartitions { topics, validate_only: false, timeout: TIMEOUT };
+    }
+    let factors = topic.partitions.iter().map(|p| p.replicas.len().saturating_sub(p.removing.len()) as u16);
+    let config = topic.config.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+    let new = NewTopic {
+        name,
+        partitions: Some(total),
+        replication_factor: factors.max(),
+        config,
+        ..NewTopic::default()
+    };
+    Request::CreateTopics { topics: vec![new], validate_only: false, timeout: TIMEOUT }
+}
