@@ -36,6 +36,8 @@ fn main() -> ExitCode {
         Command::Config(command) => command.run_to(&mut std::io::stdout().lock()),
         Command::Topic(command) => command.run(&mut std::io::stdout().lock()),
         Command::Group(command) => command.run(&mut std::io::stdout().lock()),
+        Command::User(command) => command.run(&mut std::io::stdout().lock()),
+        Command::Acl(command) => command.run(&mut std::io::stdout().lock()),
         Command::Cluster(command) => command.run(&mut std::io::stdout().lock()),
         Command::Members(args) => args.run(&mut std::io::stdout().lock()),
         Command::Partition(command) => command.run(&mut std::io::stdout().lock()),

@@ -160,6 +160,11 @@ impl FrameAssembler {
         Self { frame_bytes_max, state: BETWEEN }
     }
 
+    /// Changes the limit for the frames whose length fields arrive from now on.
+    pub fn set_limit(&mut self, frame_bytes_max: u32) {
+        self.frame_bytes_max = frame_bytes_max;
+    }
+
     /// Returns an assembler that passes bytes through as they arrive, for protocols with different framing or none.
     pub fn raw() -> Self {
         Self { frame_bytes_max: u32::MAX, state: State::Raw }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use crate::ids::{ConnId, PartitionId, ShardId, TopicId};
 use crate::mail::{Answer, Op, Token};
-use crate::stats::FrontStats;
+use crate::stats::{FrontStats, LoginStats};
 use crate::time::Instant;
 
 /// A protocol that clients speak with a shard.
@@ -124,6 +124,11 @@ pub trait Front: Sized + 'static {
     fn stats(&self) -> FrontStats {
         FrontStats::default()
     }
+
+    /// Returns the logins on this shard since the start.
+    fn logins(&self) -> Vec<LoginStats> {
+        Vec::new()
+    }
 }
 
 /// The verified certificate of a TLS client. The driver closes the connection when the certificate stops being valid.
@@ -191,6 +196,11 @@ pub enum Act<F: Front> {
         /// The reason recorded in the metrics of closed connections.
         reason: CloseReason,
     },
+    /// Lowers the limit on the length of this client's frames, for example until it has logged in.
+    LimitFrames {
+        /// The limit in bytes; `None` restores that of the node.
+        bytes_max: Option<u32>,
+    },
 }
 
 impl<F: Front> Act<F> {
@@ -203,6 +213,7 @@ impl<F: Front> Act<F> {
             Self::SetTimer { token, at } => Act::SetTimer { token, at },
             Self::CancelTimer { token } => Act::CancelTimer { token },
             Self::Close { reason } => Act::Close { reason },
+            Self::LimitFrames { bytes_max } => Act::LimitFrames { bytes_max },
         }
     }
 }
@@ -233,6 +244,11 @@ impl<F: Front> Cx<'_, F> {
         self.acts.push(Act::CancelTimer { token });
     }
 
+    /// Lowers the limit on the length of this client's frames. `None` restores that of the node.
+    pub fn limit_frames(&mut self, bytes_max: Option<u32>) {
+        self.acts.push(Act::LimitFrames { bytes_max });
+    }
+
     /// Closes the connection once the queued bytes are written, or once the idle timeout has passed.
     pub fn close(&mut self, reason: CloseReason) {
         self.acts.push(Act::Close { reason });
@@ -260,4 +276,6 @@ pub enum CloseReason {
     Superseded,
     /// The connection belongs to an earlier incarnation of the peer's node.
     StalePeer,
+    /// The client did not log in, its login failed, or its login expired.
+    Unauthenticated,
 }

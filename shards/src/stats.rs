@@ -55,6 +55,8 @@ pub struct ShardStats {
     pub storage: StorageStats,
     /// Counters of the client protocol.
     pub front: FrontStats,
+    /// Counters of each way to log in that clients have tried.
+    pub logins: Vec<LoginStats>,
     /// The driver's counters by name, such as loop turns, system calls, wake-ups and overflows of the completion queue.
     pub driver: Vec<(&'static str, u64)>,
     /// Time from the arrival of an append at the shard that owns the partition until its answer, in nanoseconds.
@@ -226,6 +228,17 @@ pub struct FrontStats {
     pub malformed: u64,
     /// How often the shard paused reading from a connection to throttle its producer.
     pub pauses: u64,
+}
+
+/// Counters of one way to log in.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LoginStats {
+    /// The protocol's name for the mechanism.
+    pub mechanism: &'static str,
+    /// Successful logins.
+    pub accepted: u64,
+    /// Logins that were refused or not completed.
+    pub failed: u64,
 }
 
 /// Number of buckets in [`RequestStats::latency`] and [`Latencies::buckets`].

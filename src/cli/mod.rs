@@ -4,6 +4,7 @@
 //! a bare `highwater` is `highwater serve`. Each command has a file or folder of its name. They share `connect` and
 //! `context` (addresses and credentials), `admin` (HTTP), `values` and `output`.
 
+pub mod acl;
 mod admin;
 mod backup;
 pub mod cluster;
@@ -24,6 +25,7 @@ mod supervisor;
 mod tests;
 mod top;
 pub mod topic;
+pub mod user;
 mod values;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
@@ -82,6 +84,12 @@ pub enum Command {
     /// See what consumer groups have read, move their offsets, or delete them
     #[command(subcommand, after_help = group::args::HELP)]
     Group(GroupCommand),
+    /// Create, list or delete users that log in with a password
+    #[command(subcommand, after_help = user::HELP)]
+    User(user::UserCommand),
+    /// Create, list or delete the ACLs that say what users may do
+    #[command(subcommand, after_help = acl::HELP)]
+    Acl(acl::AclCommand),
     /// Show the nodes of the cluster; drain, rebalance, replace and upgrade them
     #[command(subcommand, after_help = CLUSTER_HELP)]
     Cluster(ClusterCommand),

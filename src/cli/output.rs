@@ -87,10 +87,7 @@ impl Outcome {
     }
 
     pub fn failed(&mut self, name: &str, code: i16, message: Option<&str>) {
-        let why = match message.filter(|message| !message.is_empty()) {
-            Some(message) => printable(message),
-            None => words_of(code),
-        };
+        let why = why_refused(code, message);
         self.failures.push(format!("{name}: {why}"));
     }
 
@@ -111,6 +108,15 @@ impl Outcome {
     }
 }
 
+fn why_refused(code: i16, message: Option<&str>) -> String {
+    message.filter(|message| !message.is_empty()).map_or_else(|| words_of(code), printable)
+}
+
+/// Fails with the node's message unless the error code is 0.
+pub fn check_code(code: i16, message: Option<&str>) -> Result<(), Failure> {
+    if code == 0 { Ok(()) } else { Err(Failure::new(ExitStatus::Refused, why_refused(code, message))) }
+}
+
 /// Returns what an error code of the protocol means, for nodes that send no message with the code.
 pub fn words_of(code: i16) -> String {
     let words = match code {
@@ -127,7 +133,7 @@ pub fn words_of(code: i16) -> String {
         19 | 20 => "fewer replicas are in sync than the topic's min.insync.replicas",
         56 => "the disk of the node is full or has failed",
         87 => "the node refused a record; in a compacted topic, each needs a key",
-        29 => "not allowed for this client",
+        29..=31 | 53 => "not allowed for this client; the node's log names the ACL that is missing",
         36 => "the topic exists already",
         37 => "the node does not accept this number of partitions",
         38 => "the replication factor is invalid, or larger than the number of nodes",

@@ -78,7 +78,7 @@ impl Access {
     }
 
     #[cfg(feature = "tls")]
-    fn config(&self) -> Result<rustls::ClientConfig, String> {
+    pub fn config(&self) -> Result<rustls::ClientConfig, String> {
         use crate::pem::Pem;
         let mut roots = rustls::RootCertStore::empty();
         match &self.ca_file {

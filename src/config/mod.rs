@@ -7,6 +7,7 @@
 //!
 //! All of this is pure, apart from the driver `host`, and is used once at start on the main thread.
 
+mod clients;
 mod cores;
 mod forming;
 mod host;
@@ -33,6 +34,7 @@ pub use highwater_shards::ids::NodeId;
 use highwater_shards::log::journal::OnDamage;
 use highwater_shards::mail::Durability;
 
+pub use clients::{ClientSecurity, OAuth};
 pub use cores::{CoreError, CoreId, CorePlan, Host};
 pub use forming::can_be_told;
 pub use host::{CoreClaims, memory_limit};
@@ -45,7 +47,7 @@ pub use layers::{
 pub use listeners::{ClientAuth, Listener, Tls, TlsFiles};
 pub use memory::Memory;
 pub use render::{render_effective, render_reference};
-pub use secret::{SECRET_BYTES_MAX, SECRET_BYTES_MIN, Secret};
+pub use secret::{SECRET_BYTES_MAX, SECRET_BYTES_MIN, Secret, read_password};
 pub use shape::HostPort;
 use shape::show_size;
 pub use text::decode;
@@ -210,6 +212,8 @@ pub struct Security {
     pub cluster_secret_file: Option<PathBuf>,
     /// The certificate for clients and the admin port.
     pub tls: Tls,
+    /// Logins and ACLs of Kafka clients.
+    pub clients: ClientSecurity,
 }
 
 impl Security {
@@ -432,7 +436,12 @@ impl Default for Config {
                 },
                 placement: Placement::default(),
             },
-            security: Security { cluster_secret: None, cluster_secret_file: None, tls: Tls::default() },
+            security: Security {
+                cluster_secret: None,
+                cluster_secret_file: None,
+                tls: Tls::default(),
+                clients: ClientSecurity::default(),
+            },
             cores: Cores::default(),
             storage: Storage {
                 data_dir: PathBuf::from("./highwater-data"),
@@ -628,6 +637,7 @@ impl Config {
         }
         self.cluster_contradictions(&mut out);
         self.listener_contradictions(&mut out);
+        self.security.clients.contradictions(&mut out);
         out
     }
 }

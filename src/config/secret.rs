@@ -29,16 +29,7 @@ impl Secret {
     /// # Errors
     /// When the file cannot be read, or its content is too short or too long. The error omits the content.
     pub fn read(path: &Path) -> Result<Self, String> {
-        // The buffer has room for more bytes than are accepted. So it
-        // never moves, which would leave a copy that is not wiped.
-        let mut bytes = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX + 8));
-        let file = File::open(path).map_err(|e| format!("{} cannot be read: {e}", path.display()))?;
-        let limit = u64::try_from(SECRET_BYTES_MAX + 3).unwrap_or(u64::MAX);
-        file.take(limit)
-            .read_to_end(&mut bytes)
-            .map_err(|e| format!("{} cannot be read: {e}", path.display()))?;
-        let len = bytes.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |last| last + 1);
-        Self::new(&bytes[..len]).ok_or_else(|| {
+        Self::new(&read_line(path)?).ok_or_else(|| {
             format!(
                 "{} must hold the secret alone, {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes; make one with \
                  `head -c 32 /dev/urandom | base64`",
@@ -51,6 +42,34 @@ impl Secret {
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
+}
+
+/// Reads a file that holds one line with a password. The line end is not part of the result.
+///
+/// # Errors
+/// When the file cannot be read, or holds anything but one line of text. The error omits the content.
+pub fn read_password(path: &Path) -> Result<Zeroizing<String>, String> {
+    match str::from_utf8(&read_line(path)?) {
+        Ok(line) if (1..=SECRET_BYTES_MAX).contains(&line.len()) && !line.contains(['\n', '\0']) => {
+            Ok(Zeroizing::new(line.to_owned()))
+        }
+        _ => Err(format!("{} must hold one line of 1 to {SECRET_BYTES_MAX} bytes", path.display())),
+    }
+}
+
+/// Reads a little more than [`SECRET_BYTES_MAX`] bytes at most, and removes line ends from their end.
+fn read_line(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
+    // The buffer has room for more bytes than are accepted. So it
+    // never moves, which would leave a copy that is not wiped.
+    let mut bytes = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX + 8));
+    let file = File::open(path).map_err(|e| format!("{} cannot be read: {e}", path.display()))?;
+    let limit = u64::try_from(SECRET_BYTES_MAX + 3).unwrap_or(u64::MAX);
+    file.take(limit)
+        .read_to_end(&mut bytes)
+        .map_err(|e| format!("{} cannot be read: {e}", path.display()))?;
+    let len = bytes.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |last| last + 1);
+    bytes.truncate(len);
+    Ok(bytes)
 }
 
 impl Drop for Secret {

@@ -11,6 +11,7 @@ use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 
 use super::asking::Asking;
 use super::configs::{self, SOURCE_TOPIC};
+use super::errors::ErrorCode;
 use super::messages::admin::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest,
     CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest,
@@ -18,6 +19,7 @@ use super::messages::admin::{
 };
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{
@@ -69,6 +71,10 @@ pub(super) fn create_topics(
         };
         let new = if counts[topic.name.as_str()] > 1 {
             Err(invalid(Why::InvalidRequest, "the topic is in the request more than once"))
+        } else if let Err(denied) =
+            kafka.authorize_topic_change(cx.view, header, Operation::Create, &topic.name)
+        {
+            Err(denied.into())
         } else {
             new_topic(brokers, topic)
         };
@@ -140,8 +146,18 @@ pub(super) fn replicas(brokers: Brokers<'_>, ids: &[i32]) -> Result<Vec<NodeId>,
         .collect()
 }
 
-fn created(kafka: &Kafka, image: &Image, result: &mut CreatableTopicResult, topic: CreatedTopic) {
+fn created(
+    kafka: &Kafka,
+    image: &Image,
+    header: &Header,
+    result: &mut CreatableTopicResult,
+    topic: CreatedTopic,
+) {
     result.topic_id = topic.id;
+    if !kafka.allows(image, header, Operation::DescribeConfigs, Resource::Topic(&result.name)) {
+        result.topic_config_error_code = ErrorCode::TopicAuthorizationFailed.wire();
+        return;
+    }
     result.num_partitions = i32::try_from(topic.partitions).unwrap_or(i32::MAX);
     result.replication_factor = i16::try_from(topic.replication_factor).unwrap_or(i16::MAX);
     result.configs = Some(match image.topic_by_id(topic.id) {
@@ -185,6 +201,8 @@ pub(super) fn delete_topics(
             (None, TopicId(1..)) => Ok(TopicRef::Id(topic_id)),
             _ => Err(invalid(Why::InvalidRequest, "give either the name or the id of a topic")),
         };
+        let topic =
+            topic.and_then(|topic| authorize_deletion(kafka, cx.view, header, &topic).map(|()| topic));
         asking.put(kafka, header, result, topic, &mut topics);
     }
     if topics.is_empty() {
@@ -192,6 +210,23 @@ pub(super) fn delete_topics(
     }
     cx.ask(header.whole(), Request::DeleteTopics { topics, timeout: timeout(request.timeout_ms) });
     Ok(Step::Wait(Waiting::Delete(asking)))
+}
+
+fn authorize_deletion(
+    kafka: &Kafka,
+    image: &Image,
+    header: &Header,
+    topic: &TopicRef,
+) -> Result<(), Refusal> {
+    let name: &str = match topic {
+        _ if kafka.subject(header).is_none() => return Ok(()),
+        TopicRef::Name(name) => name,
+        // The control core may know the id already, so an unknown one must not pass.
+        TopicRef::Id(id) => {
+            &image.topic_by_id(*id).ok_or_else(|| invalid(Why::UnknownTopicId, "no topic has this id"))?.name
+        }
+    };
+    Ok(kafka.authorize_topic_change(image, header, Operation::Delete, name)?)
 }
 
 fn topics_deleted(responses: Vec<DeletableTopicResult>) -> DeleteTopicsResponse {
@@ -215,6 +250,10 @@ pub(super) fn create_partitions(
         };
         let more = if counts[topic.name.as_str()] > 1 {
             Err(invalid(Why::InvalidRequest, "the topic is in the request more than once"))
+        } else if let Err(denied) =
+            kafka.authorize(cx.view, header, Operation::Alter, Resource::Topic(&topic.name))
+        {
+            Err(denied.into())
         } else {
             more_partitions(brokers, topic)
         };
@@ -253,7 +292,7 @@ pub(super) fn on_reply(
 ) -> Parts {
     match (waiting, reply) {
         (Waiting::Create(asking), Reply::CreateTopics(results)) => {
-            let done = |kafka: &Kafka, out: &mut _, topic| created(kafka, image, out, topic);
+            let done = |kafka: &Kafka, out: &mut _, topic| created(kafka, image, header, out, topic);
             header.answer(&topics_created(asking.fill(kafka, header, results, done)))
         }
         (Waiting::Delete(asking), Reply::DeleteTopics(results)) => {

@@ -73,13 +73,18 @@ apis! {
     SyncGroup = 14, versions 0..=5, flexible from 4;
     DescribeGroups = 15, versions 0..=6, flexible from 5;
     ListGroups = 16, versions 0..=5, flexible from 3;
+    SaslHandshake = 17, versions 0..=1, flexible from 2;
     ApiVersions = 18, versions 0..=4, flexible from 3;
     CreateTopics = 19, versions 0..=7, flexible from 5;
     DeleteTopics = 20, versions 0..=6, flexible from 4;
     DeleteRecords = 21, versions 0..=2, flexible from 2;
     InitProducerId = 22, versions 0..=5, flexible from 2;
     OffsetForLeaderEpoch = 23, versions 2..=4, flexible from 4;
+    DescribeAcls = 29, versions 1..=3, flexible from 2;
+    CreateAcls = 30, versions 1..=3, flexible from 2;
+    DeleteAcls = 31, versions 1..=3, flexible from 2;
     DescribeConfigs = 32, versions 1..=4, flexible from 4;
+    SaslAuthenticate = 36, versions 0..=2, flexible from 2;
     CreatePartitions = 37, versions 0..=3, flexible from 2;
     DeleteGroups = 42, versions 0..=2, flexible from 2;
     ElectLeaders = 43, versions 0..=2, flexible from 2;
@@ -88,6 +93,8 @@ apis! {
     ListPartitionReassignments = 46, versions 0..=0, flexible from 0;
     /// No supported version uses the flexible encoding (KIP-482).
     OffsetDelete = 47, versions 0..=0, flexible from 1;
+    DescribeUserScramCredentials = 50, versions 0..=0, flexible from 0;
+    AlterUserScramCredentials = 51, versions 0..=0, flexible from 0;
     DescribeCluster = 60, versions 0..=2, flexible from 0;
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;
     ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0;
@@ -107,17 +114,12 @@ impl ApiKey {
 
 /// The keys and names of APIs that clients may request but this node does not support.
 const ABSENT: &[(i16, &str)] = &[
-    (17, "SaslHandshake"),
     (24, "AddPartitionsToTxn"),
     (25, "AddOffsetsToTxn"),
     (26, "EndTxn"),
     (28, "TxnOffsetCommit"),
-    (29, "DescribeAcls"),
-    (30, "CreateAcls"),
-    (31, "DeleteAcls"),
     (33, "AlterConfigs"),
     (35, "DescribeLogDirs"),
-    (36, "SaslAuthenticate"),
     (61, "DescribeProducers"),
     (65, "DescribeTransactions"),
     (66, "ListTransactions"),

@@ -6,6 +6,7 @@
 use super::errors::refused;
 use super::messages::admin::{CreatableTopicResult, CreatePartitionsTopicResult, DeletableTopicResult};
 use super::messages::cluster::AlterConfigsResourceResponse;
+use super::messages::security::{AclCreationResult, AlterUserScramCredentialsResult, DeleteAclsFilterResult};
 use super::request::{Header, Kafka};
 use highwater_metadata::request::Refusal;
 
@@ -26,6 +27,9 @@ macro_rules! elements {
 }
 
 elements! {
+    AclCreationResult,
+    DeleteAclsFilterResult,
+    AlterUserScramCredentialsResult,
     CreatableTopicResult,
     DeletableTopicResult,
     CreatePartitionsTopicResult,

@@ -18,6 +18,7 @@ use super::messages::cluster::{
 };
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::image::Image;
 use highwater_metadata::node_config;
@@ -76,7 +77,15 @@ pub(super) fn describe(
             resource_name: resource.resource_name.clone(),
             ..DescribeConfigsResult::default()
         };
-        match entries(kafka, image, resource) {
+        let permitted = authorize(
+            kafka,
+            image,
+            header,
+            Operation::DescribeConfigs,
+            resource.resource_type,
+            &resource.resource_name,
+        );
+        match permitted.and_then(|()| entries(kafka, image, resource)) {
             Ok(entries) => {
                 let keys = resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
                 result.configs = entries
@@ -95,6 +104,18 @@ pub(super) fn describe(
         response.results.push(result);
     }
     Ok(header.answer(&response))
+}
+
+fn authorize(
+    kafka: &Kafka,
+    image: &Image,
+    header: &Header,
+    operation: Operation,
+    resource_type: i8,
+    name: &str,
+) -> Result<(), Refusal> {
+    let resource = if resource_type == RESOURCE_TOPIC { Resource::Topic(name) } else { Resource::Cluster };
+    Ok(kafka.authorize(image, header, operation, resource)?)
 }
 
 fn described(
@@ -232,7 +253,15 @@ pub(super) fn alter(
         };
         let first = seen.insert((resource.resource_type, resource.resource_name.as_str()));
         let change = if first {
-            alteration(kafka, cx.view, resource)
+            authorize(
+                kafka,
+                cx.view,
+                header,
+                Operation::AlterConfigs,
+                resource.resource_type,
+                &resource.resource_name,
+            )
+            .and_then(|()| alteration(kafka, cx.view, resource))
         } else {
             Err(Refusal::new(Why::InvalidRequest, "the resource is in the request more than once"))
         };

@@ -79,6 +79,7 @@ pub(super) fn heartbeat(
         pattern: request.subscribed_topic_regex,
         assignor,
         owned: request.topic_partitions.map(owned),
+        subject: None,
     })
 }
 
@@ -117,30 +118,35 @@ pub(super) fn refused(code: i16, words: impl ToString) -> ConsumerGroupHeartbeat
     }
 }
 
+/// Builds the response from each group's name, authorized operations and description.
 pub(super) fn described(
     image: &Image,
-    groups: Vec<(String, Result<DescribedConsumers, GroupError>)>,
-    operations: i32,
+    groups: Vec<((String, i32), Result<DescribedConsumers, GroupError>)>,
     mut code: impl FnMut(GroupError) -> i16,
 ) -> ConsumerGroupDescribeResponse {
-    let mut group = |(group_id, result): (String, Result<DescribedConsumers, GroupError>)| match result {
-        Ok(found) => DescribedGroup {
-            group_id,
-            group_state: found.state.to_owned(),
-            group_epoch: found.epoch,
-            assignment_epoch: found.target_epoch,
-            assignor_name: found.assignor.name().to_owned(),
-            members: found.members.iter().map(|(id, member)| described_member(image, id, member)).collect(),
-            authorized_operations: operations,
-            ..DescribedGroup::default()
-        },
-        Err(error) => DescribedGroup {
-            group_id,
-            error_code: code(error),
-            error_message: Some(error.to_string()),
-            ..DescribedGroup::default()
-        },
-    };
+    let mut group =
+        |((group_id, operations), result): (_, Result<DescribedConsumers, GroupError>)| match result {
+            Ok(found) => DescribedGroup {
+                group_id,
+                group_state: found.state.to_owned(),
+                group_epoch: found.epoch,
+                assignment_epoch: found.target_epoch,
+                assignor_name: found.assignor.name().to_owned(),
+                members: found
+                    .members
+                    .iter()
+                    .map(|(id, member)| described_member(image, id, member))
+                    .collect(),
+                authorized_operations: operations,
+                ..DescribedGroup::default()
+            },
+            Err(error) => DescribedGroup {
+                group_id,
+                error_code: code(error),
+                error_message: Some(error.to_string()),
+                ..DescribedGroup::default()
+            },
+        };
     let groups = groups.into_iter().map(&mut group).collect();
     ConsumerGroupDescribeResponse { groups, ..ConsumerGroupDescribeResponse::default() }
 }

@@ -13,6 +13,7 @@ use super::listener::Listener;
 use super::messages::coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::groups::slots::new_offsets_topic;
 use highwater_metadata::image::Image;
@@ -30,7 +31,15 @@ pub(super) fn find(
     header: &Header,
     r: &mut Reader<'_>,
 ) -> Result<Step<FindCoordinatorRequest>, DecodeError> {
-    let request: FindCoordinatorRequest = header.body(r)?;
+    let mut request: FindCoordinatorRequest = header.body(r)?;
+    if header.v.number < 4 {
+        request.coordinator_keys.push(std::mem::take(&mut request.key));
+    }
+    let is_allowed =
+        |key: &String| kafka.allows(cx.view, header, Operation::Describe, resource(request.key_type, key));
+    if !request.coordinator_keys.iter().any(is_allowed) {
+        return Ok(Step::Answer(answer(kafka, cx.view, header, request)));
+    }
     if request.key_type != KEY_GROUP || cx.view.offsets_topic().is_some() {
         return Ok(Step::Answer(answer(kafka, cx.view, header, request)));
     }
@@ -48,7 +57,7 @@ pub(super) fn answer(
     request: FindCoordinatorRequest,
 ) -> Parts {
     let brokers = Brokers { image, this: kafka.config.node };
-    let keys = if header.v.number < 4 { vec![request.key] } else { request.coordinator_keys };
+    let keys = request.coordinator_keys;
     let mut all: Vec<Coordinator> =
         keys.into_iter().map(|key| coordinator(kafka, header, brokers, key, request.key_type)).collect();
     if header.v.number >= 4 {
@@ -66,6 +75,10 @@ pub(super) fn answer(
     })
 }
 
+fn resource(key_type: i8, key: &str) -> Resource<'_> {
+    if key_type == KEY_TRANSACTION { Resource::TransactionalId(key) } else { Resource::Group(key) }
+}
+
 fn coordinator(
     kafka: &mut Kafka,
     header: &Header,
@@ -81,7 +94,8 @@ fn coordinator(
         }
         _ => Err((ErrorCode::InvalidRequest, "only groups (0) and transactions (1) have coordinators")),
     };
-    match found {
+    let permitted = kafka.authorize(brokers.image, header, Operation::Describe, resource(key_type, &key));
+    match permitted.map_err(|denied| (denied.into(), "not authorized")).and(found) {
         Ok((node_id, host, port)) => Coordinator { key, node_id, host, port, ..Coordinator::default() },
         Err((code, words)) => {
             kafka.stats.error(ApiKey::FindCoordinator, code);

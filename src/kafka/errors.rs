@@ -8,6 +8,7 @@ use highwater_shards::mail::PartitionError;
 
 use highwater_metadata::groups::request::GroupError;
 use highwater_metadata::request::{Refusal, Why};
+use highwater_metadata::security::acl::ResourceType;
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $code:literal,)*) => {
@@ -65,7 +66,12 @@ codes! {
     InvalidSessionTimeout = 26,
     RebalanceInProgress = 27,
     InvalidCommitOffsetSize = 28,
+    TopicAuthorizationFailed = 29,
+    GroupAuthorizationFailed = 30,
+    ClusterAuthorizationFailed = 31,
     InvalidTimestamp = 32,
+    UnsupportedSaslMechanism = 33,
+    IllegalSaslState = 34,
     UnsupportedVersion = 35,
     TopicAlreadyExists = 36,
     InvalidPartitions = 37,
@@ -79,7 +85,9 @@ codes! {
     OutOfOrderSequenceNumber = 45,
     InvalidProducerEpoch = 47,
     TransactionalIdAuthorizationFailed = 53,
+    SecurityDisabled = 54,
     KafkaStorageError = 56,
+    SaslAuthenticationFailed = 58,
     NonEmptyGroup = 68,
     GroupIdNotFound = 69,
     FetchSessionIdNotFound = 70,
@@ -95,6 +103,9 @@ codes! {
     NoReassignmentInProgress = 85,
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
+    ResourceNotFound = 91,
+    DuplicateResource = 92,
+    UnacceptableCredential = 93,
     InvalidUpdateVersion = 95,
     UnknownTopicId = 100,
     DuplicateBrokerRegistration = 101,
@@ -138,6 +149,8 @@ impl From<GroupError> for ErrorCode {
     fn from(error: GroupError) -> Self {
         match error {
             GroupError::NotCoordinator => Self::NotCoordinator,
+            GroupError::GroupDenied => Self::GroupAuthorizationFailed,
+            GroupError::TopicDenied => Self::TopicAuthorizationFailed,
             GroupError::Loading => Self::CoordinatorLoadInProgress,
             GroupError::NotAvailable => Self::CoordinatorNotAvailable,
             GroupError::InvalidGroup => Self::InvalidGroupId,
@@ -165,6 +178,15 @@ impl From<GroupError> for ErrorCode {
 impl From<Why> for ErrorCode {
     fn from(why: Why) -> Self {
         match why {
+            Why::Denied(ResourceType::Topic) => Self::TopicAuthorizationFailed,
+            Why::Denied(ResourceType::Group) => Self::GroupAuthorizationFailed,
+            Why::Denied(ResourceType::TransactionalId) => Self::TransactionalIdAuthorizationFailed,
+            Why::Denied(_) => Self::ClusterAuthorizationFailed,
+            Why::UnsupportedMechanism => Self::UnsupportedSaslMechanism,
+            Why::SecurityDisabled => Self::SecurityDisabled,
+            Why::UnacceptableCredential => Self::UnacceptableCredential,
+            Why::ResourceNotFound => Self::ResourceNotFound,
+            Why::DuplicateResource => Self::DuplicateResource,
             Why::TopicExists => Self::TopicAlreadyExists,
             Why::UnknownTopic => Self::UnknownTopicOrPartition,
             Why::UnknownTopicId => Self::UnknownTopicId,

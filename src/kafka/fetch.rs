@@ -27,6 +27,7 @@ use super::errors::ErrorCode;
 use super::messages::fetch::ForgottenTopic;
 use super::request::{Header, Kafka, Step};
 use super::route::{Brokers, TopicKey, followers_in, read_topic, route_read, topic_size_min};
+use super::security::Operation;
 use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::Image;
 
@@ -146,6 +147,7 @@ impl Fetch {
         };
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, cx.view)?;
+            let topic = kafka.authorize_found(cx.view, header, Operation::Read, &key, topic);
             let count = r.array_len(v, partition_size_min(v))?;
             fetch.partitions.reserve(count);
             for _ in 0..count {

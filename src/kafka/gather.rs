@@ -14,11 +14,14 @@ use super::api::{Call, response_frame};
 use super::errors::ErrorCode;
 use super::request::{Header, Kafka, Step};
 use super::route::route;
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::image::{Image, Topic};
 
 /// An API whose requests are answered partition by partition.
 pub(super) trait Gather: Call {
+    /// What the client must be allowed to do with each topic.
+    const OPERATION: Operation;
     /// The request's entry for one partition.
     type Question;
     /// The response for one partition.
@@ -105,6 +108,7 @@ impl<G: Gather> Gathering<G> {
     ) -> Result<(), ErrorCode> {
         let image: &Image = cx.view;
         let (name, _) = self.topics.last().expect("the caller has put the topic there");
+        kafka.authorize(image, header, G::OPERATION, Resource::Topic(name))?;
         let topic = image.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
         let (shard, partition) = route(image, kafka.config.node, topic, G::index(asked))?;
         if let Some(op) = request.question(Place { kafka, image, header, topic }, asked)? {

@@ -14,6 +14,8 @@ use super::messages::consumer_describe::ConsumerGroupDescribeRequest;
 use super::messages::coordinator::FindCoordinatorRequest;
 use super::messages::groups::*;
 use super::request::{Header, Kafka, Parts, Step};
+use super::security::groups::{authorize, permitted, redact, then_denied};
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use super::{consumers, coordinator};
 use highwater_metadata::groups::request::{
@@ -25,8 +27,6 @@ use highwater_metadata::request::{Reply, Request};
 
 /// Maximum length of the metadata string that a client commits with an offset, in characters.
 const METADATA_MAX: usize = 4096;
-/// The set of all operations on a group, as a bit field of Kafka's operation numbers (KIP-430).
-const GROUP_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 8 | 1 << 10 | 1 << 11;
 
 /// A request that waits for the coordinator, with the data needed to build its response.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ pub(super) fn start(
     r: &mut Reader<'_>,
     (peer, client_id): (SocketAddr, Option<&str>),
 ) -> Result<Step<Waiting>, DecodeError> {
-    let (waiting, request) = match header.api {
+    let (waiting, mut request) = match header.api {
         ApiKey::FindCoordinator => return Ok(coordinator::find(kafka, cx, header, r)?.map(Waiting::Find)),
         ApiKey::JoinGroup => {
             let request: JoinGroupRequest = header.body(r)?;
@@ -152,9 +152,11 @@ pub(super) fn start(
             }
         }
         ApiKey::ConsumerGroupDescribe => {
-            let request: ConsumerGroupDescribeRequest = header.body(r)?;
+            let mut request: ConsumerGroupDescribeRequest = header.body(r)?;
             r.check_repeats(request.group_ids.iter())?;
-            let describe = GroupRequest::DescribeConsumers { groups: request.group_ids.clone() };
+            let describe = GroupRequest::DescribeConsumers {
+                groups: permitted(kafka, cx.view, header, Operation::Describe, &mut request.group_ids),
+            };
             (Waiting::DescribeConsumers(request), describe)
         }
         ApiKey::LeaveGroup => {
@@ -174,20 +176,24 @@ pub(super) fn start(
             (Waiting::Leave(members), leave)
         }
         ApiKey::OffsetCommit => return commit(kafka, cx, header, header.body(r)?),
-        ApiKey::OffsetFetch => return fetch(cx, header, r),
+        ApiKey::OffsetFetch => return fetch(kafka, cx, header, r),
         ApiKey::OffsetDelete => {
             let request: OffsetDeleteRequest = header.body(r)?;
             let (mut response, mut topics) = (OffsetDeleteResponse::default(), Vec::new());
             for OffsetDeleteRequestTopic { name, partitions } in request.topics {
-                let known = |p: &OffsetDeleteRequestPartition| exists(cx.view, &name, p.partition_index);
+                let denied = kafka.authorize(cx.view, header, Operation::Read, Resource::Topic(&name)).err();
+                let error = denied.map_or(ErrorCode::UnknownTopicOrPartition, ErrorCode::from);
+                let known = |p: &OffsetDeleteRequestPartition| {
+                    denied.is_none() && exists(cx.view, &name, p.partition_index)
+                };
                 let partition = |p: &OffsetDeleteRequestPartition| OffsetDeleteResponsePartition {
                     partition_index: p.partition_index,
-                    error_code: if known(p) { 0 } else { ErrorCode::UnknownTopicOrPartition.wire() },
+                    error_code: if known(p) { 0 } else { error.wire() },
                 };
                 let indexes = partitions.iter().filter(|p| known(p)).map(|p| p.partition_index).collect();
                 topics.push((name.clone(), indexes));
                 // Kafka leaves out a topic of which nothing was asked, if it exists.
-                if !partitions.is_empty() || cx.view.topic(&name).is_none() {
+                if !partitions.is_empty() || denied.is_some() || cx.view.topic(&name).is_none() {
                     let partitions = partitions.iter().map(partition).collect();
                     response.topics.push(OffsetDeleteResponseTopic { name, partitions });
                 }
@@ -203,18 +209,25 @@ pub(super) fn start(
             (Waiting::List, GroupRequest::List(filter))
         }
         ApiKey::DescribeGroups => {
-            let request: DescribeGroupsRequest = header.body(r)?;
+            let mut request: DescribeGroupsRequest = header.body(r)?;
             r.check_repeats(request.groups.iter())?;
-            let describe = GroupRequest::Describe { groups: request.groups.clone() };
+            let describe = GroupRequest::Describe {
+                groups: permitted(kafka, cx.view, header, Operation::Describe, &mut request.groups),
+            };
             (Waiting::Describe(request), describe)
         }
         ApiKey::DeleteGroups => {
-            let request: DeleteGroupsRequest = header.body(r)?;
-            let delete = GroupRequest::Delete { groups: request.groups_names.clone() };
+            let mut request: DeleteGroupsRequest = header.body(r)?;
+            let delete = GroupRequest::Delete {
+                groups: permitted(kafka, cx.view, header, Operation::Delete, &mut request.groups_names),
+            };
             (Waiting::Delete(request), delete)
         }
         api => unreachable!("{api:?} is not about groups"),
     };
+    if let Err(error) = authorize(kafka, cx.view, header, &mut request) {
+        return Ok(on_reply(kafka, cx.view, header, 0, waiting, Reply::Group(request.refused(error))));
+    }
     if let Some(until) = kafka.heartbeats.hold_until(cx.now, &request) {
         cx.set_timer(header.whole(), until);
         return Ok(Step::Wait(Waiting::Held(Box::new((request, waiting)))));
@@ -232,8 +245,12 @@ fn commit(
 ) -> Result<Step<Waiting>, DecodeError> {
     let mut response = OffsetCommitResponse::default();
     let mut topics = Vec::new();
+    let may_commit = kafka.authorize(cx.view, header, Operation::Read, Resource::Group(&request.group_id));
     for topic in request.topics {
-        let is_known = cx.view.topic(&topic.name).is_some();
+        let denied = may_commit
+            .and_then(|()| kafka.authorize(cx.view, header, Operation::Read, Resource::Topic(&topic.name)))
+            .err();
+        let is_known = denied.is_none() && cx.view.topic(&topic.name).is_some();
         let mut answered =
             OffsetCommitResponseTopic { name: topic.name.clone(), ..OffsetCommitResponseTopic::default() };
         let mut partitions = Vec::new();
@@ -246,6 +263,7 @@ fn commit(
                 (true, true) => ErrorCode::OffsetMetadataTooLarge,
                 (true, false) => ErrorCode::None,
             };
+            let code = denied.map_or(code, ErrorCode::from);
             if code == ErrorCode::None {
                 partitions.push((partition_index, committed(asked)));
             } else {
@@ -278,7 +296,12 @@ fn commit(
 }
 
 /// Starts an OffsetFetch, with one coordinator request per group.
-fn fetch(cx: &mut Cx<'_, Kafka>, header: &Header, r: &mut Reader<'_>) -> Result<Step<Waiting>, DecodeError> {
+fn fetch(
+    kafka: &mut Kafka,
+    cx: &mut Cx<'_, Kafka>,
+    header: &Header,
+    r: &mut Reader<'_>,
+) -> Result<Step<Waiting>, DecodeError> {
     let request: OffsetFetchRequest = header.body(r)?;
     let groups = if header.v.number >= 8 {
         request.groups
@@ -299,18 +322,23 @@ fn fetch(cx: &mut Cx<'_, Kafka>, header: &Header, r: &mut Reader<'_>) -> Result<
             topics.iter().flat_map(|t| t.partition_indexes.iter().map(|index| (index, &t.name))),
         )?;
     }
-    for (part, group) in groups.iter().enumerate() {
+    let mut groups: Vec<_> = groups.into_iter().map(|group| (group, None)).collect();
+    for (part, (group, result)) in groups.iter_mut().enumerate() {
         let partitions = |t: &OffsetFetchRequestTopics| (t.name.clone(), t.partition_indexes.clone());
         let topics = group.topics.as_ref().map(|topics| topics.iter().map(partitions).collect());
         let is_member = group.member_id.is_some() || group.member_epoch >= 0;
         let member = is_member.then(|| (group.member_id.clone().unwrap_or_default(), group.member_epoch));
         let fetch = FetchOffsets { group: group.group_id.clone(), topics, member };
-        cx.ask(header.token(part), Request::Group(GroupRequest::FetchOffsets(fetch)));
+        let mut request = GroupRequest::FetchOffsets(fetch);
+        match authorize(kafka, cx.view, header, &mut request) {
+            Ok(()) => cx.ask(header.token(part), Request::Group(request)),
+            Err(error) => *result = Some(Err(error)),
+        }
     }
-    if groups.is_empty() {
-        return Ok(Step::Answer(header.answer(&OffsetFetchResponse::default())));
+    if groups.iter().all(|(_, result)| result.is_some()) {
+        return Ok(Step::Answer(fetched(kafka, cx.view, header, groups)));
     }
-    Ok(Step::Wait(Waiting::Fetch(groups.into_iter().map(|group| (group, None)).collect())))
+    Ok(Step::Wait(Waiting::Fetch(groups)))
 }
 
 /// Handles the control core's reply to a request, or to the sub-request with index `part`.
@@ -320,8 +348,11 @@ pub(super) fn on_reply(
     header: &Header,
     part: usize,
     waiting: Waiting,
-    reply: Reply,
+    mut reply: Reply,
 ) -> Step<Waiting> {
+    if let Reply::Group(reply) = &mut reply {
+        redact(kafka, image, header, reply);
+    }
     let reply = match (reply, waiting) {
         (_, Waiting::Find(request)) => {
             return Step::Answer(coordinator::answer(kafka, image, header, request));
@@ -331,7 +362,7 @@ pub(super) fn on_reply(
             if groups.iter().any(|(_, result)| result.is_none()) {
                 return Step::Wait(Waiting::Fetch(groups));
             }
-            return Step::Answer(fetched(kafka, header, groups));
+            return Step::Answer(fetched(kafka, image, header, groups));
         }
         (Reply::Group(reply), waiting) => (reply, waiting),
         (other, _) => unreachable!("the reply is that of the request's name, not {other:?}"),
@@ -365,9 +396,18 @@ pub(super) fn on_reply(
             header.answer(&answer)
         }
         (GroupReply::DescribeConsumers(results), Waiting::DescribeConsumers(request)) => {
-            let operations = if request.include_authorized_operations { GROUP_OPERATIONS } else { i32::MIN };
-            let groups = request.group_ids.into_iter().zip(results).collect();
-            header.answer(&consumers::described(image, groups, operations, |error| code(Err(error))))
+            let with_operations = |group: String| {
+                let operations = kafka.operations_if(
+                    request.include_authorized_operations,
+                    image,
+                    header,
+                    Resource::Group(&group),
+                );
+                (group, operations)
+            };
+            let groups =
+                request.group_ids.into_iter().map(with_operations).zip(then_denied(results)).collect();
+            header.answer(&consumers::described(image, groups, |error| code_of(kafka, header, Err(error))))
         }
         (GroupReply::Leave(result), Waiting::Leave(members)) => {
             let mut response = LeaveGroupResponse::default();
@@ -425,8 +465,14 @@ pub(super) fn on_reply(
             header.answer(&response)
         }
         (GroupReply::Describe(results), Waiting::Describe(request)) => {
-            let operations = if request.include_authorized_operations { GROUP_OPERATIONS } else { i32::MIN };
             let described = |(group_id, result): (String, Result<Described, GroupError>)| {
+                let operations = kafka.operations_if(
+                    request.include_authorized_operations,
+                    image,
+                    header,
+                    Resource::Group(&group_id),
+                );
+                let mut code = |result| code_of(kafka, header, result);
                 // Those of the default stand for "not asked for".
                 let group = DescribedGroup { group_id, ..DescribedGroup::default() };
                 match result {
@@ -442,12 +488,12 @@ pub(super) fn on_reply(
                     Err(error) => DescribedGroup { error_code: code(Err(error)), ..group },
                 }
             };
-            let groups = request.groups.into_iter().zip(results).map(described).collect();
+            let groups = request.groups.into_iter().zip(then_denied(results)).map(described).collect();
             header.answer(&DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() })
         }
         (GroupReply::Delete(results), Waiting::Delete(request)) => {
             let result = |(group_id, result)| DeletableGroupResult { group_id, error_code: code(result) };
-            let results = request.groups_names.into_iter().zip(results).map(result).collect();
+            let results = request.groups_names.into_iter().zip(then_denied(results)).map(result).collect();
             header.answer(&DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() })
         }
         (reply, _) => unreachable!("the reply is that of the request's name, not {reply:?}"),
@@ -504,6 +550,7 @@ fn described_group(group: DescribedGroup, found: Described) -> DescribedGroup {
 /// only partition errors.
 fn fetched(
     kafka: &mut Kafka,
+    image: &Image,
     header: &Header,
     groups: Vec<(OffsetFetchRequestGroup, Option<Result<FetchedOffsets, GroupError>>)>,
 ) -> Parts {
@@ -511,13 +558,23 @@ fn fetched(
     for (asked, result) in groups {
         let result = result.expect("the request has all of its replies");
         let error_code = code_of(kafka, header, result.as_ref().map(|_| ()).map_err(|error| *error));
-        let offsets = result.unwrap_or_else(|_| {
-            let nothing = |t: OffsetFetchRequestTopics| {
-                (t.name, t.partition_indexes.into_iter().map(|index| (index, None)).collect())
+        let mut offsets: Vec<_> =
+            result.into_iter().flatten().map(|(name, partitions)| (name, partitions, 0)).collect();
+        for OffsetFetchRequestTopics { name, partition_indexes } in asked.topics.into_iter().flatten() {
+            let error_code = match error_code {
+                0 if kafka.authorize(image, header, Operation::Describe, Resource::Topic(&name)).is_ok() => {
+                    continue;
+                }
+                0 => code_of(kafka, header, Err(GroupError::TopicDenied)),
+                of_group => of_group,
             };
-            asked.topics.into_iter().flatten().map(nothing).collect()
-        });
-        let partition = |(partition_index, committed): (i32, Option<Committed>)| {
+            offsets.push((
+                name,
+                partition_indexes.into_iter().map(|index| (index, None)).collect(),
+                error_code,
+            ));
+        }
+        let partition = |(partition_index, committed): (i32, Option<Committed>), error_code| {
             let nothing = Committed { offset: -1, leader_epoch: -1, metadata: String::new() };
             let Committed { offset, leader_epoch, metadata } = committed.unwrap_or(nothing);
             OffsetFetchResponsePartitions {
@@ -528,9 +585,9 @@ fn fetched(
                 error_code,
             }
         };
-        let topic = |(name, partitions): (String, Vec<_>)| OffsetFetchResponseTopics {
+        let topic = |(name, partitions, error_code): (String, Vec<_>, i16)| OffsetFetchResponseTopics {
             name,
-            partitions: partitions.into_iter().map(partition).collect(),
+            partitions: partitions.into_iter().map(|offset| partition(offset, error_code)).collect(),
         };
         let topics = offsets.into_iter().map(topic).collect();
         all.push(OffsetFetchResponseGroup { group_id: asked.group_id, topics, error_code });

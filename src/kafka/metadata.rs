@@ -21,6 +21,7 @@ use super::messages::metadata::{
 };
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::groups::slots::{OFFSETS_TOPIC, new_offsets_topic};
 use highwater_metadata::image::{Image, Topic};
@@ -29,22 +30,6 @@ use highwater_metadata::topic_name;
 
 /// How long a Metadata request waits for the topics that it creates.
 const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The set of all operations on a topic, as a bit field of Kafka's operation numbers
-/// (KIP-430). Every client may do everything, because there is no authorization yet.
-const TOPIC_OPERATIONS: i32 = bits(&[3, 4, 5, 6, 7, 8, 10, 11]);
-/// The set of all operations on the cluster, as a bit field of Kafka's operation numbers (KIP-430).
-const CLUSTER_OPERATIONS: i32 = bits(&[5, 7, 8, 9, 10, 11, 12]);
-
-const fn bits(numbers: &[u32]) -> i32 {
-    let mut all = 0;
-    let mut at = 0;
-    while at < numbers.len() {
-        all |= 1 << numbers[at];
-        at += 1;
-    }
-    all
-}
 
 pub(super) fn api_versions(header: &Header, r: &mut Reader<'_>) -> Result<Parts, DecodeError> {
     let _: ApiVersionsRequest = header.body(r)?;
@@ -73,6 +58,8 @@ fn version_range(api: ApiKey) -> ApiVersion {
 pub(super) struct Waiting {
     request: MetadataRequest,
     made: Vec<String>,
+    /// The missing topics that the client may not create.
+    refused: BTreeMap<String, Refusal>,
 }
 
 pub(super) fn start(
@@ -83,9 +70,18 @@ pub(super) fn start(
 ) -> Result<Step<Waiting>, DecodeError> {
     let request: MetadataRequest = header.body(r)?;
     let may_create = kafka.config.auto_create_topics && request.allow_auto_topic_creation;
-    let made = if may_create { missing(&request, cx.view) } else { Vec::new() };
+    let mut made = if may_create { missing(&request, cx.view) } else { Vec::new() };
+    let mut refused = BTreeMap::new();
+    made.retain(|name| {
+        if !kafka.allows(cx.view, header, Operation::Describe, Resource::Topic(name)) {
+            return false;
+        }
+        let denied = kafka.authorize_topic_change(cx.view, header, Operation::Create, name).err();
+        refused.extend(denied.map(|denied| (name.clone(), denied.into())));
+        denied.is_none()
+    });
     if made.is_empty() {
-        return Ok(Step::Answer(answer(kafka, cx.view, header, &request, &BTreeMap::new())));
+        return Ok(Step::Answer(answer(kafka, cx.view, header, &request, &refused)));
     }
     let topics = made
         .iter()
@@ -96,7 +92,7 @@ pub(super) fn start(
         .collect();
     let ask = Request::CreateTopics { topics, validate_only: false, timeout: AUTO_CREATE_TIMEOUT };
     cx.ask(header.whole(), ask);
-    Ok(Step::Wait(Waiting { request, made }))
+    Ok(Step::Wait(Waiting { request, made, refused }))
 }
 
 /// Returns the requested topic names that are valid but do not exist.
@@ -118,7 +114,7 @@ pub(super) fn on_reply(
     assert_eq!(results.len(), waiting.made.len(), "one result for each topic");
     let refused =
         waiting.made.into_iter().zip(results).filter_map(|(name, result)| Some((name, result.err()?)));
-    answer(kafka, image, header, &waiting.request, &refused.collect())
+    answer(kafka, image, header, &waiting.request, &refused.chain(waiting.refused).collect())
 }
 
 fn answer(
@@ -130,9 +126,10 @@ fn answer(
 ) -> Parts {
     let brokers = Brokers { image, this: kafka.config.node };
     let listener = &kafka.config.listener(header.conn).clone();
-    let operations = |asked, all| if asked { all } else { i32::MIN };
-    let topic_operations = operations(request.include_topic_authorized_operations, TOPIC_OPERATIONS);
-    let describe = |topic: &Topic| MetadataResponseTopic {
+    let operations = |kafka: &Kafka, name: &str| {
+        kafka.operations_if(request.include_topic_authorized_operations, image, header, Resource::Topic(name))
+    };
+    let describe = |kafka: &Kafka, topic: &Topic| MetadataResponseTopic {
         name: Some(topic.name.clone()),
         topic_id: topic.id,
         is_internal: header.v.number > 0 && &*topic.name == OFFSETS_TOPIC,
@@ -140,7 +137,7 @@ fn answer(
             .take(topic.partitions.len())
             .map(|at| partition(brokers, listener, topic, at))
             .collect(),
-        topic_authorized_operations: topic_operations,
+        topic_authorized_operations: operations(kafka, &topic.name),
         ..MetadataResponseTopic::default()
     };
     let listed = match &request.topics {
@@ -148,12 +145,16 @@ fn answer(
         _ => None,
     };
     let topics = match listed {
-        None => image.topics().map(|topic| describe(topic)).collect(),
+        None => image
+            .topics()
+            .filter(|topic| kafka.allows(image, header, Operation::Describe, Resource::Topic(&topic.name)))
+            .map(|topic| describe(kafka, topic))
+            .collect(),
         // A topic that is named several times is described once, so the
         // answer cannot be larger than the description of all topics.
         Some(topics) => once(topics)
-            .map(|asked| match find(asked, image, refused) {
-                Ok(topic) => describe(topic),
+            .map(|asked| match find(kafka, header, asked, image, refused) {
+                Ok(topic) => describe(kafka, topic),
                 Err(code) => {
                     kafka.stats.error(ApiKey::Metadata, code);
                     let name = asked.name.as_deref().map(Arc::from);
@@ -161,7 +162,10 @@ fn answer(
                         error_code: code.wire(),
                         name: if header.v.number >= 12 { name } else { Some(name.unwrap_or_default()) },
                         topic_id: asked.topic_id,
-                        topic_authorized_operations: topic_operations,
+                        topic_authorized_operations: operations(
+                            kafka,
+                            asked.name.as_deref().unwrap_or_default(),
+                        ),
                         ..MetadataResponseTopic::default()
                     }
                 }
@@ -185,9 +189,11 @@ fn answer(
         cluster_id: Some(image.cluster_id.clone()),
         controller_id: brokers.controller().unwrap_or(-1),
         topics,
-        cluster_authorized_operations: operations(
+        cluster_authorized_operations: kafka.operations_if(
             request.include_cluster_authorized_operations,
-            CLUSTER_OPERATIONS,
+            image,
+            header,
+            Resource::Cluster,
         ),
         ..MetadataResponse::default()
     };
@@ -200,20 +206,26 @@ fn once(topics: &[MetadataRequestTopic]) -> impl Iterator<Item = &MetadataReques
 }
 
 fn find<'i>(
+    kafka: &Kafka,
+    header: &Header,
     asked: &MetadataRequestTopic,
     image: &'i Image,
     refused: &BTreeMap<String, Refusal>,
 ) -> Result<&'i Topic, ErrorCode> {
-    match (&asked.name, asked.topic_id) {
+    let found = match (&asked.name, asked.topic_id) {
         (None, TopicId(0)) => Err(ErrorCode::InvalidRequest),
         (Some(name), TopicId(0)) => match (image.topic(name), refused.get(name)) {
-            (Some(topic), _) => Ok(topic),
+            (Some(topic), _) => Ok(&**topic),
             (None, Some(refusal)) => Err(refusal.why.into()),
             (None, None) if topic_name::check(name).is_err() => Err(ErrorCode::InvalidTopic),
             (None, None) => Err(ErrorCode::UnknownTopicOrPartition),
         },
         (_, id) => image.topic_by_id(id).map(Arc::as_ref).ok_or(ErrorCode::UnknownTopicId),
+    };
+    if let Some(name) = found.ok().map(|topic| &*topic.name).or(asked.name.as_deref()) {
+        kafka.authorize(image, header, Operation::Describe, Resource::Topic(name))?;
     }
+    found
 }
 
 fn partition(
@@ -277,11 +289,12 @@ pub(super) fn describe_cluster(
                 })
             })
             .collect(),
-        cluster_authorized_operations: if request.include_cluster_authorized_operations {
-            CLUSTER_OPERATIONS
-        } else {
-            i32::MIN
-        },
+        cluster_authorized_operations: kafka.operations_if(
+            request.include_cluster_authorized_operations,
+            image,
+            header,
+            Resource::Cluster,
+        ),
         ..DescribeClusterResponse::default()
     }))
 }

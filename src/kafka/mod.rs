@@ -4,6 +4,7 @@
 //!
 //! - [`wire`], [`api`], [`messages`]: decode and encode messages, for both sides of the protocol
 //! - [`errors`]: maps all errors of the node to Kafka's error codes
+//! - [`security`]: logins and ACLs
 //! - [`session`]: decides when requests start and in which order
 //!   they are answered; one file per API family does the work
 
@@ -29,6 +30,7 @@ mod producer_ids;
 mod replicas;
 mod request;
 mod route;
+pub mod security;
 mod session;
 mod stats;
 #[cfg(test)]

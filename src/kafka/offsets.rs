@@ -17,6 +17,7 @@ use super::messages::offsets::{
     OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopicResult,
 };
 use super::request::Header;
+use super::security::Operation;
 use highwater_metadata::topic_config::partition_config;
 
 /// Timestamps with a special meaning in ListOffsets, such as the ends of a log.
@@ -34,6 +35,7 @@ mod place {
 const OFFSET_NOT_AVAILABLE_FROM: i16 = 5;
 
 impl Gather for ListOffsetsRequest {
+    const OPERATION: Operation = Operation::Describe;
     type Question = ListOffsetsPartition;
     type Item = ListOffsetsPartitionResponse;
 
@@ -92,6 +94,7 @@ impl Gather for ListOffsetsRequest {
 }
 
 impl Gather for OffsetForLeaderEpochRequest {
+    const OPERATION: Operation = Operation::Describe;
     type Question = OffsetForLeaderPartition;
     type Item = EpochEndOffset;
 
@@ -139,6 +142,7 @@ impl Gather for OffsetForLeaderEpochRequest {
 const HIGH_WATERMARK: i64 = -1;
 
 impl Gather for DeleteRecordsRequest {
+    const OPERATION: Operation = Operation::Delete;
     type Question = DeleteRecordsPartition;
     type Item = DeleteRecordsPartitionResult;
 

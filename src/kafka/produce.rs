@@ -15,6 +15,7 @@ use super::api::{ApiKey, PRODUCE_VERSION_MIN, begin_response};
 use super::errors::ErrorCode;
 use super::request::{Header, Kafka};
 use super::route::{TopicKey, read_topic, route, topic_size_min};
+use super::security::Operation;
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::groups::slots::OFFSETS_TOPIC;
 
@@ -89,6 +90,7 @@ impl Produce {
         };
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, image)?;
+            let topic = kafka.authorize_found(image, &header, Operation::Write, &key, topic);
             // Only the coordinators of groups write committed offsets.
             let is_internal = topic.is_ok_and(|topic| &*topic.name == OFFSETS_TOPIC);
             let topic = if is_internal { Err(ErrorCode::InvalidTopic) } else { topic };

@@ -23,6 +23,9 @@ pub(super) fn start(
         // client give up immediately. After most others, librdkafka tries again forever.
         return Ok(Step::Answer(refuse(kafka, header, ErrorCode::TransactionalIdAuthorizationFailed)));
     }
+    if let Err(denied) = kafka.authorize_idempotence(cx.view, header) {
+        return Ok(Step::Answer(refuse(kafka, header, denied.into())));
+    }
     // A producer that names its previous id gets a new one, too. It sends no more records under the previous one.
     cx.ask(header.whole(), Request::NewProducerId);
     Ok(Step::Wait(()))

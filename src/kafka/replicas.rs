@@ -18,6 +18,7 @@ use super::messages::replicas::{
 };
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::request::{ElectionKind, PartitionRef, Reassignment, Refusal, Reply, Request, Why};
@@ -159,6 +160,19 @@ pub(super) fn elect(
             ));
         }
     };
+    let permitted =
+        kafka.authorize(cx.view, header, Operation::Alter, Resource::Cluster).map_err(Refusal::from);
+    // Version 0 has error codes only for partitions.
+    if let Err(refusal) = &permitted
+        && (header.v.number > 0 || request.topic_partitions.is_none())
+    {
+        return Ok(Step::Answer(on_reply(
+            kafka,
+            header,
+            Waiting::ElectAll,
+            Reply::ElectLeaders(Err(refusal.clone())),
+        )));
+    }
     let Some(topics) = request.topic_partitions else {
         cx.ask(header.whole(), Request::ElectLeaders { kind, partitions: None, timeout });
         return Ok(Step::Wait(Waiting::ElectAll));
@@ -167,7 +181,8 @@ pub(super) fn elect(
     for topic in &topics {
         for &index in &topic.partitions {
             let of = OfPartition { topic: topic.topic.clone(), index, ..OfPartition::default() };
-            asking.put(kafka, header, of, partition_ref(&topic.topic, index), &mut partitions);
+            let partition = permitted.clone().and_then(|()| partition_ref(&topic.topic, index));
+            asking.put(kafka, header, of, partition, &mut partitions);
         }
     }
     if partitions.is_empty() {

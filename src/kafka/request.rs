@@ -13,6 +13,8 @@ use super::api::{ApiKey, Call, response_frame};
 use super::heartbeats::Heartbeats;
 use super::listed::Listed;
 use super::listener::{self, Listener};
+use super::security::SecurityConfig;
+use super::security::clients::Clients;
 use super::stats::Stats;
 use super::wire::{DecodeError, Reader, Version, Wire};
 use highwater_metadata::topic_config::TopicDefaults;
@@ -24,6 +26,8 @@ pub struct KafkaConfig {
     pub node: NodeId,
     /// The listener behind each of the shard's addresses, in their order. An address without an entry is plaintext.
     pub listeners: Vec<Listener>,
+    /// Logins and ACLs.
+    pub security: SecurityConfig,
     /// Whether a Metadata request creates the topics that it names if they do not exist.
     pub auto_create_topics: bool,
     /// Values for the settings that a topic does not set itself.
@@ -55,6 +59,7 @@ impl Default for KafkaConfig {
         Self {
             node: NodeId(1),
             listeners: Vec::new(),
+            security: SecurityConfig::default(),
             auto_create_topics: true,
             topic_defaults: TopicDefaults::default(),
             request_bytes_max: 100 * 1024 * 1024,
@@ -70,6 +75,7 @@ impl Default for KafkaConfig {
 pub struct Kafka {
     pub(super) config: KafkaConfig,
     pub(super) stats: Stats,
+    pub(super) clients: Clients,
     /// Log rate limits for unsupported requests, by `(API key, version)`. Malformed requests, and pairs beyond the
     /// first `UNSERVED_MAX`, share the entry `None`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
@@ -83,6 +89,7 @@ impl Kafka {
         Self {
             config,
             stats: Stats::default(),
+            clients: Clients::default(),
             unserved: BTreeMap::new(),
             listed: Listed::default(),
             heartbeats: Heartbeats::default(),
@@ -134,6 +141,8 @@ pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
 const WHOLE: u64 = PART_MASK;
 /// The token of the timer that ends throttling. No request has enough partitions to collide with it.
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
+/// The token of a login's deadline and of its requests to the control core.
+pub(super) const LOGIN: Token = Token(PART_MASK - 8);
 
 impl Header {
     /// Returns the token for the partition with the index `part` in this request.

@@ -18,10 +18,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_shards::front::{CloseReason, Cx, Front};
+use highwater_shards::front::{ClientCertificate, CloseReason, Cx, Front};
 use highwater_shards::ids::{PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
-use highwater_shards::stats::FrontStats;
+use highwater_shards::stats::{FrontStats, LoginStats};
 use highwater_shards::time::Instant;
 
 use super::api::{self, ApiKey, Head};
@@ -30,8 +30,10 @@ use super::fetch::Fetch;
 use super::gather::Gathering;
 use super::messages::offsets::{DeleteRecordsRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest};
 use super::produce::Produce;
-use super::request::{Header, Kafka, NUMBER_MASK, PAUSE_OVER, Parts, Step, parts_of};
+use super::request::{Header, Kafka, LOGIN, NUMBER_MASK, PAUSE_OVER, Parts, Step, parts_of};
 use super::route::Brokers;
+use super::security::login::Login;
+use super::security::{self, acls, policy, users};
 use super::wire::{DecodeError, Reader};
 use super::{admin, configs, groups, metadata, producer_ids, replicas};
 use highwater_metadata::request::{Reply, Request};
@@ -44,6 +46,7 @@ const UNSERVED_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Session {
     peer: SocketAddr,
+    login: Login,
     /// The sequence number of the next request to start. The previous number belongs to the request in `other`, or to
     /// the newest request in `produces` or `changes`.
     next: u64,
@@ -73,6 +76,7 @@ enum Other {
     Deletions(Box<Gathering<DeleteRecordsRequest>>),
     Metadata(Box<metadata::Waiting>),
     Replicas(Box<replicas::Waiting>),
+    Security(Box<security::changes::Waiting>),
     ProducerId,
     Group(Box<groups::Waiting>),
 }
@@ -143,9 +147,10 @@ impl Front for Kafka {
         view.topic_by_id(topic).map(|topic| &*topic.name)
     }
 
-    fn open(&mut self, _: &mut Cx<'_, Self>, peer: SocketAddr) -> Session {
+    fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Session {
         Session {
             peer,
+            login: Login::open(self, cx, peer),
             next: 0,
             produces: VecDeque::new(),
             changes: Changes::default(),
@@ -156,6 +161,16 @@ impl Front for Kafka {
             ends: false,
             closed: false,
         }
+    }
+
+    fn on_certificate(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        certificate: &ClientCertificate,
+    ) {
+        session.login.on_certificate(self, cx, certificate);
+        self.advance(cx, session);
     }
 
     fn on_frame(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: Bytes) {
@@ -188,7 +203,11 @@ impl Front for Kafka {
                 Other::Offsets(offsets) => offsets.on_answer(self, &header, part, answer),
                 Other::EpochEnds(ends) => ends.on_answer(self, &header, part, answer),
                 Other::Deletions(deletions) => deletions.on_answer(self, &header, part, answer),
-                Other::Metadata(_) | Other::Replicas(_) | Other::ProducerId | Other::Group(_) => None,
+                Other::Metadata(_)
+                | Other::Replicas(_)
+                | Other::Security(_)
+                | Other::ProducerId
+                | Other::Group(_) => None,
             };
             self.answer_other(cx, session, answer);
         }
@@ -199,6 +218,10 @@ impl Front for Kafka {
         let (number, part) = parts_of(token);
         if session.closed {
             return;
+        }
+        if token == LOGIN {
+            session.login.on_reply(self, cx, reply);
+            return self.advance(cx, session);
         }
         if session.other_numbered(number).is_none() {
             if session.changes.on_reply(self, cx.view, number, reply) {
@@ -211,6 +234,7 @@ impl Front for Kafka {
             Other::Metadata(waiting) => {
                 Step::Answer(metadata::on_reply(self, cx.view, &header, *waiting, reply))
             }
+            Other::Security(waiting) => Step::Answer(waiting.on_reply(self, &header, reply)),
             Other::Replicas(waiting) => Step::Answer(replicas::on_reply(self, &header, *waiting, reply)),
             Other::ProducerId => Step::Answer(producer_ids::on_reply(self, &header, reply)),
             Other::Group(waiting) => groups::on_reply(self, cx.view, &header, part, *waiting, reply)
@@ -225,6 +249,10 @@ impl Front for Kafka {
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, token: Token) {
+        if token == LOGIN {
+            session.login.on_timeout(self, cx.now);
+            return self.advance(cx, session);
+        }
         if token == PAUSE_OVER {
             session.paused_until = None;
             if !session.closed {
@@ -258,6 +286,7 @@ impl Front for Kafka {
             Some((header, Other::Group(waiting))) if waiting.is_held() => cx.cancel_timer(header.whole()),
             _ => {}
         }
+        session.login.on_closed(self, cx);
         session.produces.clear();
         session.changes = Changes::default();
         session.waiting.clear();
@@ -266,6 +295,7 @@ impl Front for Kafka {
 
     fn in_flight(&self, session: &Session) -> usize {
         if session.ends
+            || (!session.login.is_ready() && !session.waiting.is_empty())
             || session.paused_until.is_some()
             || session.waiting_bytes > self.config.waiting_bytes_max
         {
@@ -277,6 +307,10 @@ impl Front for Kafka {
 
     fn stats(&self) -> FrontStats {
         self.stats.snapshot()
+    }
+
+    fn logins(&self) -> Vec<LoginStats> {
+        self.clients.logins()
     }
 }
 
@@ -299,8 +333,10 @@ impl Kafka {
             while let Some(answer) = session.changes.pop_answered(self, cx.now) {
                 cx.send(answer);
             }
-            if session.ends && session.produces.is_empty() && session.changes.is_empty() && !session.closed {
-                return session.close(cx, CloseReason::Malformed);
+            let ends = session.ends || session.login.has_failed();
+            if ends && session.produces.is_empty() && session.changes.is_empty() && !session.closed {
+                let reason = if session.ends { CloseReason::Malformed } else { CloseReason::Unauthenticated };
+                return session.close(cx, reason);
             }
             if session.closed || !session.waiting.front().is_some_and(|frame| session.can_take_up(frame)) {
                 return;
@@ -314,6 +350,9 @@ impl Kafka {
 
     /// Starts a request. If it cannot be fully decoded, its only effect is to close the connection.
     fn take_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
+        if !session.login.admits(self, cx, frame) {
+            return;
+        }
         let acts_before = cx.acts.len();
         let Err(why) = self.try_take_up(cx, session, frame) else { return };
         cx.acts.truncate(acts_before);
@@ -390,6 +429,12 @@ impl Kafka {
             session.count();
             return Ok(());
         }
+        if let Some(refusal) = policy::refusal(self, cx.view, &header) {
+            session.count();
+            self.settle(cx, session, &header, Step::Answer(refusal));
+            return Ok(());
+        }
+        let security = |waiting| Other::Security(Box::new(waiting)).into();
         let topics = |waiting| PendingChange::Topics(Box::new(waiting)).into();
         let replicas = |waiting| Other::Replicas(Box::new(waiting)).into();
         let step = match api {
@@ -414,6 +459,13 @@ impl Kafka {
             ApiKey::CreatePartitions => admin::create_partitions(self, cx, &header, r)?.map(topics),
             ApiKey::IncrementalAlterConfigs => configs::alter(self, cx, &header, r)?
                 .map(|waiting| PendingChange::Configs(Box::new(waiting)).into()),
+            ApiKey::SaslHandshake => Step::Answer(session.login.handshake(self, cx, &header, r)?),
+            ApiKey::SaslAuthenticate => return Ok(session.login.authenticate(self, cx, &header, r)?),
+            ApiKey::DescribeAcls => Step::Answer(acls::describe(self, cx.view, &header, r)?),
+            ApiKey::CreateAcls => acls::create(self, cx, &header, r)?.map(security),
+            ApiKey::DeleteAcls => acls::delete(self, cx, &header, r)?.map(security),
+            ApiKey::DescribeUserScramCredentials => Step::Answer(users::describe(self, cx.view, &header, r)?),
+            ApiKey::AlterUserScramCredentials => users::alter(self, cx, &header, r)?.map(security),
             ApiKey::ElectLeaders => replicas::elect(self, cx, &header, r)?.map(replicas),
             ApiKey::AlterPartitionReassignments => replicas::reassign(self, cx, &header, r)?.map(replicas),
             ApiKey::ListPartitionReassignments => Step::Answer(replicas::list(self, cx.view, &header, r)?),
@@ -463,7 +515,7 @@ impl Kafka {
 impl Session {
     /// Whether this request can start now. Otherwise it waits for the requests before it.
     fn can_take_up(&self, frame: &Bytes) -> bool {
-        if self.ends || self.paused_until.is_some() || self.other.is_some() {
+        if self.ends || self.paused_until.is_some() || self.other.is_some() || !self.login.is_ready() {
             return false;
         }
         if self.produces.is_empty() && self.changes.is_empty() {

@@ -10,14 +10,25 @@ use super::api::ApiKey;
 use super::errors::ErrorCode;
 
 /// Counters for all client sessions of one shard since the shard's start.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Stats {
     by_api: [Latencies; ApiKey::ALL.len()],
     errors: BTreeMap<(ApiKey, ErrorCode), u64>,
     /// Requests that could not be decoded, or whose API or version is not supported.
     pub malformed: u64,
-    /// How often a producer was throttled.
+    /// How often a client was throttled.
     pub pauses: u64,
+}
+
+impl Default for Stats {
+    fn default() -> Self {
+        Self {
+            by_api: std::array::from_fn(|_| Latencies::default()),
+            errors: BTreeMap::new(),
+            malformed: 0,
+            pauses: 0,
+        }
+    }
 }
 
 impl Stats {

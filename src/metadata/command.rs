@@ -14,6 +14,7 @@ use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};
 use super::key_values::StoreOp;
 use super::listeners::Advertised;
+use super::security::SecurityChange;
 
 /// Number of producer ids in a block: the most that one [`Command::ReserveProducerIds`] can reserve.
 pub const PRODUCER_ID_BLOCK: u32 = 1000;
@@ -176,6 +177,8 @@ pub enum Command {
         /// Whether the node is drained afterwards.
         drained: bool,
     },
+    /// Changes users or ACLs. This requires [`FeatureLevel::SECURITY`].
+    Security(SecurityChange),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -379,6 +382,7 @@ impl Command {
             Self::GrowStaged { more, .. } => 10 + more.weight(),
             Self::ChangeGroups { changes, .. } => 8 + changes.iter().map(GroupChange::weight).sum::<usize>(),
             Self::Store(op) => op.weight(),
+            Self::Security(change) => change.weight(),
             Self::SetListeners { listeners, .. } => {
                 18 + listeners.iter().map(Advertised::weight).sum::<usize>()
             }

@@ -20,7 +20,7 @@ pub struct Delta {
     pub changed: BTreeSet<PartitionId>,
     /// Partitions that were deleted with their topics.
     pub removed: BTreeSet<PartitionId>,
-    /// Whether the controller or the feature level changed, or the key-value space was used.
+    /// Whether the controller or the feature level changed, or the key-value space, users or ACLs were used.
     pub cluster: bool,
     /// Whether the replica sets staged for a large topic changed. Clients see them only once they are part of the
     /// topic.

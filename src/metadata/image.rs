@@ -19,6 +19,7 @@ use super::listeners::Advertised;
 use crate::groups::{GroupUpdate, StoredGroup};
 use crate::key_values::KeyValues;
 use crate::placement::NodeLoad;
+use crate::security::Security;
 
 /// A node's start counter: each start has a higher incarnation than the last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
@@ -66,6 +67,8 @@ impl FeatureLevel {
     pub const LISTENERS: Self = Self(5);
     /// At this level and above, nodes may be drained.
     pub const DRAINING: Self = Self(5);
+    /// At this level and above, the metadata log may hold users and ACLs.
+    pub const SECURITY: Self = Self(5);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(5);
 }
@@ -114,6 +117,8 @@ pub struct Image {
     pub producer_id_next: ProducerId,
     /// The key-value space of the embedding program.
     pub store: KeyValues,
+    /// Users and ACLs.
+    pub security: Security,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// Topics whose names contain '.' or '_', indexed by the name with '_' in place of each '.'. Two names that differ

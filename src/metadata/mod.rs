@@ -14,6 +14,7 @@ pub mod listeners;
 pub mod node_config;
 pub mod placement;
 pub mod request;
+pub mod security;
 pub mod snapshot;
 pub mod topic_config;
 pub mod topic_name;

@@ -10,6 +10,9 @@ use highwater_shards::ids::{NodeId, PartitionIndex, ProducerEpoch, ProducerId, T
 pub use super::command::{ConfigChange, ConfigOp, ElectionKind};
 use super::groups::request::{GroupReply, GroupRequest};
 use super::key_values::{StoreOp, StoreRefusal};
+use super::security::SecurityChange;
+use super::security::acl::{Acl, ResourceType};
+use super::security::login::{LoginCheck, Verdict};
 
 /// A request to the control core from a client session, an embedder or the admin HTTP server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -85,6 +88,10 @@ pub enum Request {
     Group(GroupRequest),
     /// An operation on the embedding program's key-value space.
     Store(StoreOp),
+    /// Changes users or ACLs. Each change succeeds or fails independently.
+    Security(Vec<SecurityChange>),
+    /// A part of a login. The driver of the control core answers it.
+    Login(LoginCheck),
 }
 
 /// An action that an operator can take on a node.
@@ -155,6 +162,10 @@ pub enum Reply {
     Group(GroupReply),
     /// Whether the operation took effect.
     Store(Result<(), Refusal>),
+    /// One result per change, with the ACLs that it deleted.
+    Security(Vec<Result<Vec<Acl>, Refusal>>),
+    /// The result of the check.
+    Login(Verdict),
 }
 
 /// A topic that a client asks to create, before validation and replica placement.
@@ -296,6 +307,18 @@ pub enum Why {
     PreferredLeaderNotAvailable,
     /// An unclean election found no replica that can lead.
     EligibleLeadersNotAvailable,
+    /// The client is not authorized for a resource of this type.
+    Denied(ResourceType),
+    /// ACLs are switched off.
+    SecurityDisabled,
+    /// The SCRAM mechanism is unknown.
+    UnsupportedMechanism,
+    /// The user's name, the salt or the number of iterations is not allowed.
+    UnacceptableCredential,
+    /// The credential does not exist.
+    ResourceNotFound,
+    /// The request changes one credential twice.
+    DuplicateResource,
 }
 
 impl Refusal {

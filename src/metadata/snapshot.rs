@@ -18,6 +18,7 @@ use super::image::{
 };
 use super::key_values::KeyValues;
 use super::listeners::Advertised;
+use super::security::Security;
 
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 6 };
 /// The schema without [`Level5`], written while the feature level is below 5.
@@ -60,6 +61,7 @@ struct WithStore {
 struct Level5 {
     listeners: BTreeMap<NodeId, Vec<Advertised>>,
     drained: Vec<NodeId>,
+    security: Security,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -180,6 +182,7 @@ pub fn encode(image: &Image) -> Vec<u8> {
     let level_5 = Level5 {
         listeners: image.nodes.values().map(|node| (node.id, node.listeners.clone())).collect(),
         drained: image.nodes.values().filter(|node| node.drained).map(|node| node.id).collect(),
+        security: image.security.clone(),
     };
     envelope::seal(SNAPSHOT, &(rest, level_5))
 }
@@ -206,6 +209,7 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
     let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5) = open(bytes)?;
     let mut image = Image::default();
     image.store = KeyValues::restore(store);
+    image.security = level_5.security;
     image.revision = snapshot.revision;
     image.cluster_id = snapshot.cluster_id.into();
     image.controller = snapshot.controller;

@@ -18,6 +18,7 @@ use super::certificates::Certificates;
 use super::cluster::{GossipSetup, PeersSetup, Setup};
 use super::control_core::{self, ControlCore};
 use super::data_dir::DataDir;
+use super::logins::LoginSetup;
 use super::reshard::reshard;
 use super::shards::{entropy, shard_setups};
 use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
@@ -136,6 +137,8 @@ pub fn boot_with(
     if image.cluster_id.is_empty() {
         image.cluster_id = opened.identity.cluster_id.as_str().into();
     }
+    let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
+    let logins = LoginSetup::read(config, &image, commands.downgrade()).map_err(NodeError::Logins)?;
     reshard(config, &data_dir, &image, shard_count)?;
     let admin = config.admin.addr.map(listen_admin).transpose()?;
     let peers = match config.cluster.mode {
@@ -194,7 +197,6 @@ pub fn boot_with(
         image,
     )
     .with_listeners(listeners::named(&bound));
-    let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
     let (ready_sender, ready) = watch::channel(false);
     let core = ControlCore {
         control,
@@ -213,7 +215,7 @@ pub fn boot_with(
     let control = std::thread::Builder::new()
         .name("control".into())
         .spawn(move || {
-            let ended = control_core::run(core, cluster, core_id, admin);
+            let ended = control_core::run(core, cluster, logins, core_id, admin);
             if let Err(NodeError::Raft(error @ RaftError::OlderCopy { .. })) = &ended {
                 DataDir::refuse(&path, &error.to_string());
             }

@@ -23,11 +23,13 @@ use super::bell::Bell;
 use super::certificates::Certificates;
 use super::cluster::{Cluster, ClusterView, Effect, Next, Pin, Setup};
 use super::data_dir::DataDir;
+use super::logins::{Asker, LoginSetup, Logins};
 use super::loop_stats::Watch;
 use super::{Command, NodeError, Snapshot};
 use crate::control::{Control, Input, LocalId, Output};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
+use crate::metadata::security::login::Verdict;
 use crate::raft;
 use crate::runtime::fronts::Fronts;
 use crate::store::{Identity, Store, StoreEvent};
@@ -70,6 +72,7 @@ pub(super) struct ControlCore {
 pub(super) fn run(
     core: ControlCore,
     setup: Setup,
+    logins: LoginSetup,
     pin_to: Option<usize>,
     admin: Option<(std::net::TcpListener, mpsc::Sender<Command>)>,
 ) -> Result<(), NodeError> {
@@ -96,7 +99,7 @@ pub(super) fn run(
         }
         #[cfg(not(feature = "metrics"))]
         assert!(admin.is_none(), "`boot` refuses an address that nobody would serve");
-        Loop::new(core, cluster)?.run().await
+        Loop::new(core, cluster, logins)?.run().await
     })
 }
 
@@ -112,6 +115,7 @@ struct Loop {
     core: ControlCore,
     cluster: Cluster,
     bell: Bell,
+    logins: Logins,
     /// The metadata revision from which `cluster` last updated its list of nodes.
     learned: Option<Revision>,
     /// For each shard, the messages that did not fit into its ring buffer, in order. [`Control`] limits how many
@@ -132,12 +136,13 @@ struct Loop {
 }
 
 impl Loop {
-    fn new(core: ControlCore, cluster: Cluster) -> Result<Self, NodeError> {
+    fn new(core: ControlCore, cluster: Cluster, logins: LoginSetup) -> Result<Self, NodeError> {
         let bell =
             Bell::new(Arc::clone(&core.shards.doorbell)).map_err(|e| NodeError::Resources(e.to_string()))?;
         let backlog = core.shards.links.iter().map(|_| VecDeque::new()).collect();
         let watch = Watch::start(core.shards.links.len());
         Ok(Self {
+            logins: Logins::start(logins, core.images.subscribe()),
             core,
             cluster,
             bell,
@@ -217,6 +222,10 @@ impl Loop {
                 self.core.shards.doorbell.up();
                 self.hand_out_certificates();
             }
+            Some((asker, verdict)) = self.logins.next() => {
+                self.core.shards.doorbell.up();
+                self.send_verdict(asker, verdict);
+            }
             () = timeout => self.core.shards.doorbell.up(),
         }
         Ok(())
@@ -231,6 +240,10 @@ impl Loop {
                 );
             }
         }
+    }
+
+    fn send_verdict(&mut self, (shard, conn, token): Asker, verdict: Verdict) {
+        self.tell(shard, ToDriver::Control(FromControl::Reply { conn, token, reply: Reply::Login(verdict) }));
     }
 
     fn wake_at(&self) -> Option<Instant> {
@@ -249,6 +262,11 @@ impl Loop {
                 let shard = self.core.shards.links[shard].shard;
                 match message {
                     ToControl::Stats { id, stats } => self.on_stats(shard, id, *stats),
+                    ToControl::Request { conn, token, request: Request::Login(check) } => {
+                        if let Some(verdict) = self.logins.begin((shard, conn, token), check) {
+                            self.send_verdict((shard, conn, token), verdict);
+                        }
+                    }
                     ToControl::Dial { node, shard: remote } => {
                         let effect = self.cluster.dial(shard, node, remote, self.core.control.image());
                         self.carry_out(effect.into_iter().collect())?;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use highwater_shards::front::{Act, ClientCertificate, Cx, Front};
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
-use highwater_shards::stats::FrontStats;
+use highwater_shards::stats::{FrontStats, LoginStats};
 use highwater_shards::time::Instant;
 
 use crate::kafka::{Kafka, Session as KafkaSession};
@@ -305,5 +305,9 @@ impl Front for Fronts {
 
     fn stats(&self) -> FrontStats {
         self.kafka.stats()
+    }
+
+    fn logins(&self) -> Vec<LoginStats> {
+        self.kafka.logins()
     }
 }

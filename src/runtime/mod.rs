@@ -22,6 +22,8 @@ pub(crate) mod layout;
 #[cfg(feature = "node")]
 mod listeners;
 #[cfg(feature = "node")]
+mod logins;
+#[cfg(feature = "node")]
 mod loop_stats;
 #[cfg(feature = "metrics")]
 pub(crate) mod metrics;

@@ -169,6 +169,9 @@ pub enum NodeError {
     /// The cluster secret is missing or unusable, or the gossip key file cannot be used.
     #[error("cannot use the cluster secret: {0}")]
     Secret(String),
+    /// A file that logins need cannot be used.
+    #[error("{0}")]
+    Logins(String),
     /// A certificate or its key cannot be used.
     #[error("cannot serve TLS on {0}")]
     Tls(String),
@@ -252,6 +255,7 @@ impl NodeError {
             | Self::Control(ControlFatal::RegistrationRefused(_))
             | Self::Control(ControlFatal::Removed)
             | Self::Secret(_)
+            | Self::Logins(_)
             | Self::Tls(_)
             | Self::Forming(_)
             | Self::Raft(RaftError::OlderCopy { .. })

@@ -47,6 +47,7 @@ pub(super) fn shard_setups(
     let front = KafkaConfig {
         node: config.cluster.node_id,
         listeners: listeners::of_sessions(config),
+        security: config.security.clients.of_sessions(entropy()?),
         auto_create_topics: kafka.auto_create_topics,
         topic_defaults: config.topic_defaults(),
         request_bytes_max: usize::try_from(kafka.request_bytes_max).unwrap_or(usize::MAX),

@@ -93,6 +93,7 @@ impl Wire for KafkaWire {
             }
             Request::ElectLeaders { .. } => Reply::ElectLeaders(Err(refusal())),
             Request::SetFeatureLevel { .. } => Reply::SetFeatureLevel(Err(refusal())),
+            Request::Security(_) | Request::Login(_) => unreachable!("simulated clients do not log in"),
             Request::Store(_) => Reply::Store(Err(refusal())),
             Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
         }

@@ -89,6 +89,7 @@ impl Trace {
                 self.word("send", &[conn.0]);
                 parts.iter().for_each(|p| self.bytes(p));
             }
+            Output::LimitFrames { conn, .. } => self.word("limit_frames", &[conn.0]),
             Output::Receive { conn, on } => self.word("receive", &[conn.0, u64::from(*on)]),
             Output::Close { conn, flush, reason } => {
                 self.word("close", &[conn.0, u64::from(*flush), *reason as u64]);

@@ -89,6 +89,7 @@ fn reason_name(reason: CloseReason) -> &'static str {
         CloseReason::Stopping => "stopping",
         CloseReason::Superseded => "superseded",
         CloseReason::StalePeer => "stale_peer",
+        CloseReason::Unauthenticated => "unauthenticated",
     }
 }
 
@@ -290,6 +291,9 @@ impl<F: Front> Shard<F> {
                 Act::SetTimer { token, at } => self.timers.set(Timer::Session(conn, token), at),
                 Act::CancelTimer { token } => self.timers.cancel(Timer::Session(conn, token)),
                 Act::Close { reason } => self.close(conn, reason),
+                Act::LimitFrames { bytes_max } => {
+                    self.outputs.push_back(Output::LimitFrames { conn, bytes_max })
+                }
             }
         }
         self.clients.acts = acts;

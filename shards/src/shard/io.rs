@@ -140,6 +140,13 @@ pub enum Output<F: Front> {
         /// `true` resumes receiving, and `false` pauses it.
         on: bool,
     },
+    /// Lowers the limit on the length of a client's frames. A longer frame closes the connection.
+    LimitFrames {
+        /// The client's connection.
+        conn: ConnId,
+        /// The limit in bytes; `None` restores that of the node.
+        bytes_max: Option<u32>,
+    },
     /// Closes the connection. If `flush` is set, queued bytes are written first.
     /// [`ClientInput::Closed`] or [`PeerInput::Closed`] follows.
     Close {

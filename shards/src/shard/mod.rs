@@ -367,6 +367,7 @@ impl<F: Front> Shard<F> {
             replication: self.replication.stats(&self.replicas),
             followers: self.replication.follower_stats(&self.replicas),
             front: self.front.stats(),
+            logins: self.front.logins(),
             ..self.replicas.snapshot()
         }
     }

@@ -60,6 +60,7 @@ macro_rules! key {
     };
 }
 
+mod clients;
 mod cluster;
 mod node;
 mod security;
@@ -107,6 +108,9 @@ pub const SECTIONS: &[(&str, &str)] = &[
         "security.tls",
         "The certificate for clients and the admin port. All files are PEM, and are reloaded when they change.",
     ),
+    ("security.sasl", "How clients log in at listeners with SASL_PLAINTEXT or SASL_SSL."),
+    ("security.acl", "What clients may do. `highwater acl` edits the ACLs."),
+    ("security.oauth", "The JSON Web Tokens that OAUTHBEARER accepts."),
     (
         "cores",
         "Threads and CPU cores. `cores: auto` is short for `auto` throughout, `cores: 0-3` for control on 0, shards on 1-3.",
@@ -118,8 +122,9 @@ pub const SECTIONS: &[(&str, &str)] = &[
 ];
 
 /// All keys, in the order of the reference file. The keys directly in a section are adjacent.
-pub static KEYS: LazyLock<Vec<Key>> =
-    LazyLock::new(|| [TOP, cluster::KEYS, security::KEYS, node::KEYS].concat());
+pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
+    [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
+});
 
 /// The keys outside of sections.
 const TOP: &[Key] = &[

@@ -5,6 +5,7 @@
 
 mod create;
 mod partitions;
+mod security;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -23,6 +24,8 @@ use highwater_metadata::request::{
     AlterConfig, ConfigResource, CreatedTopic, DeletedTopic, NewTopic, NodeChange, PartitionRef, Refusal,
     Reply, Request, TopicRef, Why,
 };
+use highwater_metadata::security::acl::Acl;
+use highwater_metadata::security::login::Verdict;
 use highwater_metadata::topic_config::{InvalidSetting, TopicDefaults, feature_level};
 
 /// The metadata and settings from which a plan is made.
@@ -93,6 +96,15 @@ impl Terms {
             Request::SetFeatureLevel { timeout, .. } => {
                 (*timeout, false, 1, |results| Reply::SetFeatureLevel(results.only()))
             }
+            Request::Security(changes) => (REQUEST_TIMEOUT, false, changes.len(), |results| {
+                Reply::Security(results.each(|done| match done {
+                    Done::Secured(deleted) => deleted,
+                    other => unreachable!("changing users or ACLs does not come to {other:?}"),
+                }))
+            }),
+            Request::Login(_) => (REQUEST_TIMEOUT, false, 0, |_| {
+                Reply::Login(Verdict::Unavailable("only a client's session can log in".to_owned()))
+            }),
             Request::Store(_) => (REQUEST_TIMEOUT, false, 1, |results| Reply::Store(results.only())),
             Request::Group(_) => unreachable!("the coordinator answers requests to groups"),
             Request::NewProducerId => (REQUEST_TIMEOUT, false, 1, |results| {
@@ -155,6 +167,7 @@ pub struct Step {
 enum Done {
     Created(CreatedTopic),
     Deleted(DeletedTopic),
+    Secured(Vec<Acl>),
     Changed,
 }
 
@@ -186,6 +199,8 @@ impl Plan {
                 plan.sets_level = true;
                 plan.push(Command::SetFeatureLevel(FeatureLevel(*level)), vec![0], 0);
             }
+            Request::Security(changes) => security::changes(&mut plan, changes, basis.image),
+            Request::Login(_) => {}
             Request::Store(op) => {
                 match op
                     .check()
@@ -272,6 +287,7 @@ impl Plan {
         let results = match outcome {
             Outcome::Created(results) => all(results, Done::Created),
             Outcome::Deleted(results) => all(results, Done::Deleted),
+            Outcome::Secured(result) => all(vec![result], Done::Secured),
             Outcome::Grown(results)
             | Outcome::TopicConfigSet(results)
             | Outcome::Elected(results)

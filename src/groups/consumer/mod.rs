@@ -22,8 +22,8 @@ use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
 
 use self::assign::{Candidate, assign};
-use self::topics::Topics;
 pub use self::topics::is_pattern;
+use self::topics::{Rights, Topics};
 use super::{AskId, Cx};
 use highwater_metadata::groups::GROUP_BYTES_MAX;
 use highwater_metadata::groups::consumer::{
@@ -61,6 +61,7 @@ struct Member {
     expires: Instant,
     /// The member's deadline to revoke partitions or, with the classic protocol, to send JoinGroup or SyncGroup.
     act_until: Option<Instant>,
+    rights: Rights,
 }
 
 /// Counts the members that own or are revoking each partition. Only a converted classic group can have
@@ -143,7 +144,12 @@ impl Group {
             }
             group.holders.add(kept);
             let act_until = (!kept.revoking.is_empty()).then(|| from + rebalance_timeout(kept));
-            let member = Member { kept: kept.clone(), expires: from + session(kept), act_until };
+            let member = Member {
+                kept: kept.clone(),
+                expires: from + session(kept),
+                act_until,
+                rights: Rights::Unknown,
+            };
             group.members.insert(id.clone(), member);
         }
         // The target has all partitions of all topics as they were when it was computed.
@@ -251,7 +257,13 @@ impl Group {
         }
         self.admit(beat)?;
         let id = &beat.member;
-        let before = self.members[id].kept.clone();
+        let member = self.members.get_mut(id).expect("it was admitted");
+        let before = member.kept.clone();
+        let rights = beat.subject.clone().map_or(Rights::All, Rights::Of);
+        if rights != member.rights && !before.pattern.is_empty() {
+            self.topics.invalidate();
+        }
+        member.rights = rights;
         let mut new = ConsumerMember::clone(&before);
         new.client_id.clone_from(&beat.client_id);
         new.client_host.clone_from(&beat.client_host);
@@ -361,7 +373,7 @@ impl Group {
         }
         let mut has_changed = is_new_subscription || self.epoch == 0;
         if has_changed || self.topics.is_stale(cx.image) {
-            let members = self.members.values().map(|member| &*member.kept);
+            let members = self.members.iter().map(|(id, member)| (id, &*member.kept, &member.rights));
             has_changed |= self.topics.look_up(cx.now, cx.image, members);
         }
         if has_changed {
@@ -384,7 +396,7 @@ impl Group {
         let candidates = members.iter().map(|(id, kept)| Candidate {
             id,
             instance: kept.instance.as_deref(),
-            topics: self.topics.of(image, kept),
+            topics: self.topics.of(image, id, kept),
             target: kept.target.clone(),
         });
         let targets = assign(self.assignor(), candidates.collect(), &self.topics.all);

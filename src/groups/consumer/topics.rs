@@ -3,6 +3,7 @@
 //! Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::ids::{Revision, TopicId};
@@ -11,6 +12,8 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use highwater_metadata::groups::consumer::ConsumerMember;
 use highwater_metadata::image::Image;
+use highwater_metadata::security::acl::{Operation, Resource};
+use highwater_metadata::security::authorizer::Subject;
 
 /// Interval at which regex subscriptions are matched against new topics.
 const PATTERNS_EVERY: Duration = Duration::from_secs(10);
@@ -33,6 +36,17 @@ fn compile(pattern: &str) -> Option<Regex> {
     build(&format!(r"\A(?:{pattern})\z"))
 }
 
+/// Which of the topics that match its pattern a member may get.
+#[derive(Debug, Default, PartialEq)]
+pub enum Rights {
+    /// This coordinator has no heartbeat of the member yet. If there are ACLs, the member gets no further topics.
+    #[default]
+    Unknown,
+    All,
+    /// Those that the ACLs let this client describe.
+    Of(Arc<Subject>),
+}
+
 #[derive(Debug, Default)]
 pub struct Topics {
     /// The partition count of each existing topic that a member subscribes to.
@@ -42,6 +56,8 @@ pub struct Topics {
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
     /// The earliest time at which regex subscriptions are matched against new topics again.
     patterns_due: Instant,
+    /// The matching topics of each member that may not get all of them, by member id.
+    restricted: BTreeMap<String, BTreeSet<TopicId>>,
 }
 
 impl Topics {
@@ -55,9 +71,9 @@ impl Topics {
         &mut self,
         now: Instant,
         image: &Image,
-        members: impl Iterator<Item = &'a ConsumerMember> + Clone,
+        members: impl Iterator<Item = (&'a String, &'a ConsumerMember, &'a Rights)> + Clone,
     ) -> bool {
-        let used: BTreeSet<&String> = members.clone().map(|member| &member.pattern).collect();
+        let used: BTreeSet<&String> = members.clone().map(|(_, member, _)| &member.pattern).collect();
         self.patterns.retain(|pattern, _| used.contains(pattern));
         let is_due = now >= self.patterns_due;
         let mut is_current = true;
@@ -69,8 +85,14 @@ impl Topics {
                 is_current = false;
             }
         }
+        let restrict = |(id, member, rights): (&String, _, _)| {
+            self.restrict(image, member, rights).map(|topics| (id.clone(), topics))
+        };
+        let restricted: BTreeMap<_, _> = members.clone().filter_map(restrict).collect();
+        let have_rights_changed = restricted != self.restricted;
+        self.restricted = restricted;
         let mut all = BTreeMap::new();
-        for id in members.flat_map(|member| self.of(image, member)) {
+        for id in members.flat_map(|(id, member, _)| self.of(image, id, member)) {
             if let Some(topic) = image.topic_by_id(id) {
                 all.insert(id, u32::try_from(topic.partitions.len()).unwrap_or(u32::MAX));
             }
@@ -78,15 +100,34 @@ impl Topics {
         if is_current {
             self.revision = image.revision;
         }
-        let has_changed = all != self.all;
+        let has_changed = all != self.all || have_rights_changed;
         self.all = all;
         has_changed
     }
 
+    /// Returns the topics that match the member's pattern and that it may get, unless it may get all.
+    fn restrict(&self, image: &Image, member: &ConsumerMember, rights: &Rights) -> Option<BTreeSet<TopicId>> {
+        let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
+        let may_get = |id: &TopicId| match rights {
+            Rights::All => true,
+            Rights::Unknown => acls.is_empty() || member.target.contains_key(id),
+            Rights::Of(subject) => image
+                .topic_by_id(*id)
+                .is_some_and(|topic| acls.allows(subject, Operation::Describe, Resource::Topic(&topic.name))),
+        };
+        (!matching.iter().all(may_get)).then(|| matching.iter().copied().filter(may_get).collect())
+    }
+
+    /// Makes [`Self::is_stale`] true.
+    pub fn invalidate(&mut self) {
+        self.revision = Revision::default();
+    }
+
     /// Returns the existing topics that `member` subscribes to.
-    pub fn of(&self, image: &Image, member: &ConsumerMember) -> BTreeSet<TopicId> {
+    pub fn of(&self, image: &Image, id: &str, member: &ConsumerMember) -> BTreeSet<TopicId> {
         let named = member.topics.iter().filter_map(|name| image.topic(name)).map(|topic| topic.id);
-        named.chain(self.patterns.get(&member.pattern).into_iter().flatten().copied()).collect()
+        let matching = self.restricted.get(id).or_else(|| self.patterns.get(&member.pattern));
+        named.chain(matching.into_iter().flatten().copied()).collect()
     }
 }
 

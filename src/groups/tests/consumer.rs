@@ -273,6 +273,39 @@ fn g17_patterns_find_topics_and_new_ones_soon_after() {
     assert_eq!(one.owned.len(), 2);
 }
 
+#[test]
+fn a_pattern_matches_only_topics_that_the_member_may_describe() {
+    use highwater_metadata::security::acl::{Acl, Operation, Pattern, Permission, ResourceType};
+    use highwater_metadata::security::authorizer::Subject;
+    let acl = Acl {
+        principal: "User:ann".into(),
+        resource_type: ResourceType::Topic,
+        name: "orders".into(),
+        pattern: Pattern::Literal,
+        host: "*".into(),
+        operation: Operation::Read,
+        permission: Permission::Allow,
+    };
+    let mut world = World::new();
+    world.image.security.acls.insert(acl.clone());
+    put_topic(&mut world.image, PAYMENTS, "payments", std::iter::once(PartitionState::default()));
+    world.look();
+    let join = |world: &mut World, user: &str| {
+        let subject = Some(Subject::new(user, [10, 0, 0, 1].into(), false).into());
+        let beat = ConsumerHeartbeat { topics: None, pattern: Some(".*".into()), subject, ..joining(user) };
+        world.beat(beat).unwrap().assigned.unwrap()
+    };
+    assert_eq!(join(&mut world, "bob"), orders(&[]));
+    assert_eq!(join(&mut world, "ann"), orders(&[0, 1, 2, 3]));
+
+    // The group's topics stay the same, and only the members' rights change.
+    world.image.security.acls = [Acl { principal: "User:bob".into(), ..acl }].into_iter().collect();
+    world.image.revision.0 += 1;
+    world.look();
+    assert_eq!(join(&mut world, "ann"), orders(&[]));
+    assert_eq!(join(&mut world, "bob"), orders(&[0, 1, 2, 3]));
+}
+
 /// The subscription of a consumer to `orders`, with partitions that it has.
 fn subscription(owned: &[u8]) -> Bytes {
     let mut text = b"\0\x01\0\0\0\x01\0\x06orders\xff\xff\xff\xff\0\0\0\x01\0\x06orders\0\0\0".to_vec();

@@ -22,6 +22,7 @@ pub mod metadata;
 pub mod offsets;
 pub mod produce;
 pub mod replicas;
+pub mod security;
 #[cfg(test)]
 pub(crate) mod tests;
 

@@ -11,7 +11,7 @@ use kafka_protocol::protocol::{Decodable, Encodable, Message};
 
 use super::{
     admin, api_versions, cluster, consumer_describe, consumer_heartbeat, coordinator, fetch, groups,
-    metadata, offsets, produce, replicas,
+    metadata, offsets, produce, replicas, security,
 };
 use crate::api::{ApiKey, Call};
 use crate::wire::{Nullable, Reader, Uuid, Version, Wire, Writer};
@@ -212,6 +212,21 @@ fn every_message_of_every_version_is_kafkas_in_both_directions() {
         consumer_describe::ConsumerGroupDescribeRequest,
         ConsumerGroupDescribeRequest,
         ConsumerGroupDescribeResponse,
+    >();
+    same_call::<security::SaslHandshakeRequest, SaslHandshakeRequest, SaslHandshakeResponse>();
+    same_call::<security::DescribeAclsRequest, DescribeAclsRequest, DescribeAclsResponse>();
+    same_call::<security::CreateAclsRequest, CreateAclsRequest, CreateAclsResponse>();
+    same_call::<security::DeleteAclsRequest, DeleteAclsRequest, DeleteAclsResponse>();
+    same_call::<security::SaslAuthenticateRequest, SaslAuthenticateRequest, SaslAuthenticateResponse>();
+    same_call::<
+        security::DescribeUserScramCredentialsRequest,
+        DescribeUserScramCredentialsRequest,
+        DescribeUserScramCredentialsResponse,
+    >();
+    same_call::<
+        security::AlterUserScramCredentialsRequest,
+        AlterUserScramCredentialsRequest,
+        AlterUserScramCredentialsResponse,
     >();
     same_call::<admin::CreateTopicsRequest, CreateTopicsRequest, CreateTopicsResponse>();
     same_call::<admin::DeleteTopicsRequest, DeleteTopicsRequest, DeleteTopicsResponse>();

@@ -4,7 +4,9 @@
 use super::model::Model;
 use super::*;
 use crate::messages::tests::{Arbitrary, Random};
-use crate::messages::{admin, api_versions, cluster, coordinator, fetch, groups, metadata, offsets, produce};
+use crate::messages::{
+    admin, api_versions, cluster, coordinator, fetch, groups, metadata, offsets, produce, security,
+};
 
 /// Returns a complete frame for every API in every version.
 fn every_request(random: &mut Random) -> Vec<(ApiKey, i16, Bytes)> {
@@ -31,6 +33,13 @@ fn every_request(random: &mut Random) -> Vec<(ApiKey, i16, Bytes)> {
     of::<groups::ListGroupsRequest>(random, &mut all);
     of::<groups::DeleteGroupsRequest>(random, &mut all);
     of::<groups::OffsetDeleteRequest>(random, &mut all);
+    of::<security::SaslHandshakeRequest>(random, &mut all);
+    of::<security::DescribeAclsRequest>(random, &mut all);
+    of::<security::CreateAclsRequest>(random, &mut all);
+    of::<security::DeleteAclsRequest>(random, &mut all);
+    of::<security::SaslAuthenticateRequest>(random, &mut all);
+    of::<security::DescribeUserScramCredentialsRequest>(random, &mut all);
+    of::<security::AlterUserScramCredentialsRequest>(random, &mut all);
     of::<admin::CreateTopicsRequest>(random, &mut all);
     of::<admin::DeleteTopicsRequest>(random, &mut all);
     of::<offsets::DeleteRecordsRequest>(random, &mut all);

@@ -7,11 +7,13 @@ mod fetch;
 mod frames;
 mod groups;
 mod hostile;
+mod login;
 mod metadata;
 mod model;
 mod produce;
 mod racks;
 mod replicas;
+mod rights;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,6 +55,7 @@ pub struct Client {
     /// The parts of each answer that the session has sent.
     pub sent: Vec<Vec<Bytes>>,
     pub closed: Option<CloseReason>,
+    pub frame_bytes_max: Option<u32>,
 }
 
 pub const TOPIC: TopicId = TopicId(0xabcd);
@@ -101,7 +104,7 @@ impl Client {
         let mut cx =
             Cx { now: Instant::ZERO, shard: ShardId(0), conn: ConnId(1), view: &view, acts: &mut acts };
         let session = kafka.open(&mut cx, "127.0.0.1:5000".parse().unwrap());
-        Self {
+        let mut client = Self {
             kafka,
             session,
             view,
@@ -111,7 +114,10 @@ impl Client {
             timers: BTreeMap::new(),
             sent: Vec::new(),
             closed: None,
-        }
+            frame_bytes_max: None,
+        };
+        client.call(|_, cx, _| cx.acts.extend(acts));
+        client
     }
 
     fn call(&mut self, f: impl FnOnce(&mut Kafka, &mut Cx<'_, Kafka>, &mut Session)) {
@@ -135,6 +141,7 @@ impl Client {
                 Act::CancelTimer { token } => {
                     self.timers.remove(&token).expect("a timer that is cancelled was set");
                 }
+                Act::LimitFrames { bytes_max } => self.frame_bytes_max = bytes_max,
                 Act::Close { reason } => {
                     assert!(self.closed.is_none(), "a connection is closed once");
                     self.closed = Some(reason);

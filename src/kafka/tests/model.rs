@@ -186,6 +186,8 @@ fn reply(request: Request) -> Reply {
             Reply::ElectLeaders(Ok(all.into_iter().map(|partition| (partition, Err(refusal()))).collect()))
         }
         Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
+        Request::Security(changes) => Reply::Security(changes.iter().map(|_| Ok(Vec::new())).collect()),
+        Request::Login(_) => panic!("the listener has no SASL"),
         Request::NewProducerId => Reply::NewProducerId(Ok((ProducerId(1), ProducerEpoch(0)))),
         Request::ChangeNode { .. } | Request::SetFeatureLevel { .. } | Request::Store(_) => {
             panic!("Kafka's protocol has nothing that asks for this")

@@ -7,6 +7,7 @@ mod isr;
 mod nodes;
 mod partitions;
 mod reassign;
+mod security;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use super::election::{Target, settle};
 use super::groups::GroupChange;
 use super::image::{FeatureLevel, Image, PartitionState, Staged, Topic};
 use super::key_values::StoreOp;
+use super::security::acl::Acl;
 use super::topic_config::{self, InvalidSetting, Settings, TopicDefaults};
 use super::topic_name;
 use crate::request::{CreatedTopic, DeletedTopic, Refusal, Why};
@@ -76,6 +78,8 @@ pub enum Outcome {
     GroupsChanged(Vec<Result<(), Refusal>>),
     /// Result of [`Command::Store`].
     Stored(Result<(), Refusal>),
+    /// Result of [`Command::Security`], with the ACLs that it deleted.
+    Secured(Result<Vec<Acl>, Refusal>),
 }
 
 impl Image {
@@ -161,6 +165,7 @@ impl Image {
             Command::ChangeGroups { node, changes } => Outcome::GroupsChanged(
                 changes.iter().map(|change| self.change_group(*node, change, delta)).collect(),
             ),
+            Command::Security(change) => Outcome::Secured(self.change_security(change, delta)),
             Command::Store(op) => Outcome::Stored(self.use_store(op, delta)),
             Command::ReserveProducerIds { node, count } => {
                 Outcome::ProducerIds(self.reserve_producer_ids(*node, *count))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::consumer::{Assignor, ConsumerMember, Partitions};
+use crate::security::authorizer::Subject;
 
 /// A request about groups. Each variant is answered by the [`GroupReply`] of the same name.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -157,6 +158,8 @@ pub struct ConsumerHeartbeat {
     pub assignor: Option<Assignor>,
     /// The partitions that the member currently owns; `None` if unchanged.
     pub owned: Option<Partitions>,
+    /// The sender, if ACLs apply to it. Its pattern matches only the topics that it may describe.
+    pub subject: Option<Arc<Subject>>,
 }
 
 /// The epoch with which a member leaves its group.
@@ -443,6 +446,12 @@ pub enum GroupError {
     /// A consumer-protocol member sent an OffsetCommit older than version 9, which has no member epoch.
     #[error("this version of the request cannot name the epoch of a member")]
     UnsupportedVersion,
+    /// The ACLs of the group do not allow the request.
+    #[error("not authorized for the group")]
+    GroupDenied,
+    /// The client may not describe one of the topics.
+    #[error("not authorized for a topic of the group")]
+    TopicDenied,
 }
 
 impl GroupError {

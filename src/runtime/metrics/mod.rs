@@ -115,13 +115,15 @@ const CONTROL: [Family<ControlStats>; 17] = [
     }),
 ];
 
-const IMAGE: [Family<Image>; 6] = [
+const IMAGE: [Family<Image>; 8] = [
     gauge("metadata_revision", "The last applied entry of the metadata log.", |i| i.revision.0),
     gauge("nodes", "Nodes of the cluster.", |i| i.nodes.len() as u64),
     gauge("nodes_fenced", "Nodes that are starting, or are taken for dead.", |i| {
         i.nodes.values().filter(|node| node.fenced).count() as u64
     }),
     gauge("partitions_without_leader", "Partitions that nobody leads.", |i| i.leaderless_count() as u64),
+    gauge("users", "Users that have a password.", |i| i.security.users.len() as u64),
+    gauge("acls", "ACLs of the cluster.", |i| i.security.acls.len() as u64),
     gauge("topics", "Topics of the cluster.", |i| i.topic_count() as u64),
     gauge("partitions", "Partitions of the cluster.", |i| i.partition_count() as u64),
 ];
@@ -433,6 +435,19 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     for (shard, stats) in &up {
         for (reason, count) in &stats.connections_closed {
             out.sample(name, &[("shard", shard), ("reason", reason)], count);
+        }
+    }
+    let name = "highwater_logins_total";
+    out.family(name, Kind::Counter, "Logins of clients, by mechanism and result.");
+    for (shard, stats) in &up {
+        for logins in &stats.logins {
+            for (result, count) in [("accepted", logins.accepted), ("failed", logins.failed)] {
+                out.sample(
+                    name,
+                    &[("shard", shard), ("mechanism", &logins.mechanism), ("result", &result)],
+                    count,
+                );
+            }
         }
     }
     let name = "highwater_reactor_events_total";

@@ -99,7 +99,7 @@ impl Checkers {
                     }
                 }
             }
-            (_, Reply::CreateTopics(_) | Reply::Group(_)) => {}
+            (_, Reply::CreateTopics(_) | Reply::Group(_) | Reply::Security(_) | Reply::Login(_)) => {}
             (
                 _,
                 Reply::CreatePartitions(results) | Reply::AlterConfigs(results) | Reply::Reassign(results),

@@ -181,6 +181,7 @@ impl Toy {
                 self.outputs.push_back(Output::Send { conn, parts });
             }
             Act::SetTimer { token, at } => self.timers.set((conn, token), at),
+            Act::LimitFrames { .. } => unreachable!("simulated clients do not log in"),
             Act::CancelTimer { token } => self.timers.cancel((conn, token)),
             Act::Close { reason } => {
                 self.outputs.push_back(Output::Close { conn, flush: true, reason });

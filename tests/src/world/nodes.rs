@@ -263,6 +263,7 @@ impl<B: Builder> World<B> {
                 }
                 &mut Place::Peer(link, side) => self.link_send(link, side, parts),
             },
+            Output::LimitFrames { .. } => unreachable!("simulated clients do not log in"),
             Output::Receive { conn, on } => match self.place(conn) {
                 Place::Client(_) => self.receive(conn, on),
                 &mut Place::Peer(link, side) => self.link_receive(link, side, on),

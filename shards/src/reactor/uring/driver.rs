@@ -248,6 +248,9 @@ impl<M: Machine> Driver<M> {
             Output::Send { conn, parts } => self.links.send(conn, parts),
             Output::Disk(op) => self.files.start(&mut self.ring, op),
             Output::Mail { to, mail } => self.post.send_to_shard(to, mail),
+            Output::LimitFrames { conn, bytes_max } => {
+                self.links.limit_frames(&mut self.ring, conn, bytes_max)
+            }
             Output::Receive { conn, on } => self.links.receive(&mut self.ring, conn, on),
             Output::Close { conn, flush, reason } => self.links.close(&mut self.ring, conn, flush, reason),
             Output::Control(mut message) => {

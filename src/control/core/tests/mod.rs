@@ -289,6 +289,8 @@ fn refusals(reply: &Reply) -> Vec<Option<Why>> {
     }
     match reply {
         Reply::CreateTopics(slots) => all(slots),
+        Reply::Security(slots) => all(slots),
+        Reply::Login(verdict) => panic!("{verdict:?}"),
         Reply::DeleteTopics(slots) => all(slots),
         Reply::CreatePartitions(slots) | Reply::AlterConfigs(slots) | Reply::Reassign(slots) => all(slots),
         Reply::ElectLeaders(slots) => match slots {

@@ -353,6 +353,16 @@ impl Links {
         self.mark(slot);
     }
 
+    pub fn limit_frames(&mut self, ring: &mut Ring, id: ConnId, bytes_max: Option<u32>) {
+        let limit = bytes_max.unwrap_or(u32::MAX).min(self.config.frame_bytes_max);
+        let Some((slot, conn)) = self.find(id) else { return };
+        conn.frames.set_limit(limit);
+        // A longer frame may have begun before the session was opened.
+        if conn.frames.missing().max(conn.reserved) > limit as usize {
+            self.begin_close(ring, slot, Closing { reason: CloseReason::FrameTooLarge, flush: false });
+        }
+    }
+
     /// Opens the embedding program's session, which has no socket.
     pub fn open_inside(&mut self) {
         self.events.push(Event::Client(ClientInput::Opened { conn: ConnId::INSIDE, peer: NO_ADDRESS }));

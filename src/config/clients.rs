@@ -1,0 +1,129 @@
+//! The settings under `security` that say how Kafka clients log in and what they may do.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::forming::Contradictions;
+use crate::kafka::security::principal::MappingRules;
+use crate::kafka::security::{Mechanism, SecurityConfig};
+
+/// Authentication and authorization of Kafka clients.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct ClientSecurity {
+    /// The names of the users to whom ACLs do not apply, without `User:`.
+    pub superusers: BTreeSet<String>,
+    /// A file with one line `NAME:PASSWORD`. The user is created if the cluster has none.
+    pub first_user_file: Option<PathBuf>,
+    /// Maps the subjects of client certificates to users.
+    pub mapping_rules: MappingRules,
+    /// The SASL mechanisms on offer. `None` means all that are configured.
+    pub mechanisms: Option<Vec<Mechanism>>,
+    /// How long a SASL login is valid. `None` means as long as the connection or the token.
+    pub reauthenticate_after: Option<Duration>,
+    /// Whether ACLs are enforced.
+    pub acls: bool,
+    /// Whether everybody may use a resource that no ACL covers.
+    pub allow_if_no_acl: bool,
+    /// The tokens that OAUTHBEARER accepts.
+    pub oauth: OAuth,
+}
+
+/// The `security.oauth` section.
+#[derive(Debug, Clone, PartialEq)]
+pub struct OAuth {
+    /// The URL of the issuer's public keys. At most one of `jwks_url` and `jwks_file` is set.
+    pub jwks_url: Option<String>,
+    /// A file with the issuer's public keys.
+    pub jwks_file: Option<PathBuf>,
+    /// The CAs that `jwks_url` is verified with. `None` means those of the system.
+    pub ca_file: Option<PathBuf>,
+    /// The required `iss` claim.
+    pub issuer: Option<String>,
+    /// A value that the `aud` claim must contain.
+    pub audience: Option<String>,
+    /// The claim that names the user.
+    pub user_claim: String,
+    /// How far the issuer's clock may differ from this node's.
+    pub clock_skew: Duration,
+    /// How often the keys are loaded.
+    pub refresh_interval: Duration,
+}
+
+impl Default for OAuth {
+    fn default() -> Self {
+        Self {
+            jwks_url: None,
+            jwks_file: None,
+            ca_file: None,
+            issuer: None,
+            audience: None,
+            user_claim: "sub".to_owned(),
+            clock_skew: Duration::from_secs(30),
+            refresh_interval: Duration::from_secs(300),
+        }
+    }
+}
+
+impl ClientSecurity {
+    /// Whether ACLs do not apply to this user.
+    pub fn is_superuser(&self, user: &str) -> bool {
+        self.superusers.contains(user)
+    }
+
+    fn has_jwks(&self) -> bool {
+        self.oauth.jwks_url.is_some() || self.oauth.jwks_file.is_some()
+    }
+
+    /// Returns the settings for the shards. `seed` must come from the operating system's entropy.
+    pub fn of_sessions(&self, seed: [u8; 32]) -> SecurityConfig {
+        let configured =
+            Mechanism::ALL.into_iter().filter(|m| *m != Mechanism::OAuthBearer || self.has_jwks());
+        SecurityConfig {
+            mechanisms: self.mechanisms.clone().unwrap_or_else(|| configured.collect()),
+            reauthenticate_after: self.reauthenticate_after,
+            mapping_rules: self.mapping_rules.clone(),
+            acls: self.acls,
+            allow_if_no_acl: self.allow_if_no_acl,
+            superusers: self.superusers.clone(),
+            seed,
+        }
+    }
+
+    pub(super) fn contradictions(&self, out: &mut Contradictions) {
+        const JWKS: &[&str] = &["security.oauth.jwks_url", "security.oauth.jwks_file"];
+        let oauth = &self.oauth;
+        let mut refuse = |keys: &'static [&'static str], why: &str| out.push((keys, why.to_owned()));
+        if self.acls && !self.allow_if_no_acl && self.superusers.is_empty() {
+            refuse(
+                &["security.acl.enabled"],
+                "nobody could create an ACL: name a user in `security.superusers`",
+            );
+        }
+        if oauth.jwks_url.is_some() && oauth.jwks_file.is_some() {
+            refuse(JWKS, "set only one of `security.oauth.jwks_url` and `security.oauth.jwks_file`");
+        }
+        if oauth
+            .jwks_url
+            .as_ref()
+            .is_some_and(|url| !url.starts_with("https://") && !url.starts_with("http://"))
+        {
+            refuse(JWKS, "`security.oauth.jwks_url` must begin with https:// or http://");
+        }
+        if self.has_jwks() && (oauth.issuer.is_none() || oauth.audience.is_none()) {
+            refuse(
+                JWKS,
+                "set `security.oauth.issuer` and `security.oauth.audience`, so that tokens for other services are refused",
+            );
+        }
+        if self.has_jwks() && cfg!(not(feature = "tls")) {
+            refuse(JWKS, "OAUTHBEARER needs a program that was built with the feature `tls`");
+        }
+        if !self.has_jwks() && self.mechanisms.iter().flatten().any(|m| *m == Mechanism::OAuthBearer) {
+            refuse(
+                &["security.sasl.mechanisms"],
+                "OAUTHBEARER needs `security.oauth.jwks_url` or `security.oauth.jwks_file`",
+            );
+        }
+    }
+}

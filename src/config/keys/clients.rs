@@ -1,0 +1,182 @@
+//! The keys for the authentication and authorization of Kafka clients.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::kafka::security::Mechanism;
+use crate::kafka::security::principal::MappingRules;
+
+/// The keys that are directly in the section `security`.
+pub(super) const USERS: &[Key] = &[
+    key!(
+        "security.superusers",
+        UserNames,
+        |c| c.security.clients.superusers,
+        ["Users to whom ACLs do not apply, and who may use the admin port. The same on all nodes."]
+    ),
+    key!(
+        "security.first_user_file",
+        Or("none", FilePath),
+        |c| c.security.clients.first_user_file,
+        ["A file with one line NAME:PASSWORD. The user is created at start if the cluster has no users."]
+    ),
+    key!(
+        "security.principal_mapping_rules",
+        Rules,
+        |c| c.security.clients.mapping_rules,
+        [
+            "Maps the subject of a client's certificate to a user, as Kafka's ssl.principal.mapping.rules does.",
+            "`DEFAULT` is the whole subject; `RULE:^CN=([^,]+).*$/$1/` is its common name."
+        ]
+    ),
+];
+
+pub(super) const KEYS: &[Key] = &[
+    key!(
+        "security.sasl.mechanisms",
+        Or("auto", Mechanisms),
+        |c| c.security.clients.mechanisms,
+        [
+            "`auto`: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN, and OAUTHBEARER if it has a JWKS. PLAIN works only over TLS."
+        ]
+    ),
+    key!(
+        "security.sasl.reauthenticate_after_ms",
+        Or("never", ms(1000, 30 * 86_400_000)),
+        |c| c.security.clients.reauthenticate_after,
+        ["How long a login is valid. Clients renew it on the same connection, which a deleted user cannot."]
+    ),
+    key!(
+        "security.acl.enabled",
+        Flag,
+        |c| c.security.clients.acls,
+        ["Whether clients other than superusers need ACLs. The same on all nodes."]
+    ),
+    key!(
+        "security.acl.allow_if_no_acl",
+        Flag,
+        |c| c.security.clients.allow_if_no_acl,
+        ["Whether everybody may use a resource that no ACL covers. The cluster is such a resource, too."]
+    ),
+    key!(
+        "security.oauth.jwks_url",
+        Or("none", Text { what: "a URL", len_max: 2048 }),
+        |c| c.security.clients.oauth.jwks_url,
+        ["Where the issuer publishes its keys."]
+    ),
+    key!(
+        "security.oauth.jwks_file",
+        Or("none", FilePath),
+        |c| c.security.clients.oauth.jwks_file,
+        ["A file with the issuer's keys, in place of jwks_url."]
+    ),
+    key!(
+        "security.oauth.ca_file",
+        Or("none", FilePath),
+        |c| c.security.clients.oauth.ca_file,
+        ["The CAs that jwks_url is verified with. `none`: those of the system."]
+    ),
+    key!(
+        "security.oauth.issuer",
+        Or("none", Text { what: "a text", len_max: 2048 }),
+        |c| c.security.clients.oauth.issuer,
+        ["The `iss` claim that tokens must have."]
+    ),
+    key!(
+        "security.oauth.audience",
+        Or("none", Text { what: "a text", len_max: 2048 }),
+        |c| c.security.clients.oauth.audience,
+        ["A value that the `aud` claim of tokens must contain."]
+    ),
+    key!(
+        "security.oauth.user_claim",
+        Text { what: "a name", len_max: 255 },
+        |c| c.security.clients.oauth.user_claim,
+        ["The claim that names the user."]
+    ),
+    key!(
+        "security.oauth.clock_skew_ms",
+        ms(0, 3_600_000),
+        |c| c.security.clients.oauth.clock_skew,
+        ["How far the issuer's clock may differ from this node's."]
+    ),
+    key!(
+        "security.oauth.refresh_interval_ms",
+        ms(1000, 86_400_000),
+        |c| c.security.clients.oauth.refresh_interval,
+        ["How often the keys are loaded. A token with an unknown key loads them at once."]
+    ),
+];
+
+/// A list of users, or a text in the form of Kafka's `super.users`.
+struct UserNames;
+
+impl Shape for UserNames {
+    type Value = BTreeSet<String>;
+
+    fn expected(&self) -> String {
+        r#"a list of users such as [admin, "CN=ops,O=Example"], or `User:admin;User:CN=ops,O=Example`"#.into()
+    }
+
+    fn read(&self, raw: &Raw) -> Option<Self::Value> {
+        let names = match raw {
+            // The commas of a distinguished name do not separate users.
+            Raw::Text(text) if text.contains([';', '=']) => {
+                (!text.starts_with('[')).then(|| text.split(';').map(str::trim).collect())?
+            }
+            _ => raw.items()?,
+        };
+        let user = |name: &str| {
+            Some(name.strip_prefix("User:").unwrap_or(name).to_owned()).filter(|name| !name.is_empty())
+        };
+        names.into_iter().map(user).collect()
+    }
+
+    fn show(&self, value: &Self::Value) -> String {
+        format!(
+            "[{}]",
+            value.iter().map(|name| quote(&format!("User:{name}"))).collect::<Vec<_>>().join(", ")
+        )
+    }
+}
+
+struct Mechanisms;
+
+impl Shape for Mechanisms {
+    type Value = Vec<Mechanism>;
+
+    fn expected(&self) -> String {
+        format!("a list of one or more of {}", Mechanism::ALL.map(Mechanism::name).join(", "))
+    }
+
+    fn read(&self, raw: &Raw) -> Option<Self::Value> {
+        let named =
+            |name: &str| Mechanism::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(name));
+        raw.items().filter(|names| !names.is_empty())?.into_iter().map(named).collect()
+    }
+
+    fn show(&self, value: &Self::Value) -> String {
+        format!("[{}]", value.iter().map(|mechanism| mechanism.name()).collect::<Vec<_>>().join(", "))
+    }
+}
+
+struct Rules;
+
+impl Shape for Rules {
+    type Value = MappingRules;
+
+    fn expected(&self) -> String {
+        "rules of the form RULE:pattern/replacement/[L|U] or DEFAULT, with commas between them".into()
+    }
+
+    fn read(&self, raw: &Raw) -> Option<MappingRules> {
+        match raw {
+            Raw::List(rules) => rules.join(",").parse().ok(),
+            _ => raw.text()?.parse().ok(),
+        }
+    }
+
+    fn show(&self, value: &MappingRules) -> String {
+        quote(&value.to_string())
+    }
+}

@@ -1,0 +1,150 @@
+//! The authorization checks that API handlers call. Pure. Without ACLs, a check reads one flag.
+
+use std::sync::Arc;
+
+use highwater_shards::ids::ConnId;
+
+use super::{Operation, Resource};
+use crate::errors::ErrorCode;
+use crate::request::{Header, Kafka};
+use crate::route::TopicKey;
+use highwater_metadata::image::{Image, Topic};
+use highwater_metadata::request::{Refusal, Why};
+use highwater_metadata::security::acl::ResourceType;
+use highwater_metadata::security::authorizer::Subject;
+
+/// The ACLs do not allow an operation. The resource's name is left out, because the client may know only its id.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("not authorized: this needs an ACL that allows `{}` on the {}", .operation.name(), .resource_type.name())]
+pub(crate) struct Denied {
+    operation: Operation,
+    resource_type: ResourceType,
+}
+
+impl From<Denied> for ErrorCode {
+    fn from(denied: Denied) -> Self {
+        Why::Denied(denied.resource_type).into()
+    }
+}
+
+impl From<Denied> for Refusal {
+    fn from(denied: Denied) -> Self {
+        Self::new(Why::Denied(denied.resource_type), denied.to_string())
+    }
+}
+
+impl Kafka {
+    /// Returns the name of a connection's user.
+    pub(crate) fn user(&self, conn: ConnId) -> &Arc<str> {
+        &self.clients.of(conn).user
+    }
+
+    /// Returns the sender of a request, or `None` if no ACLs apply to it.
+    #[inline]
+    pub(crate) fn subject(&self, header: &Header) -> Option<&Arc<Subject>> {
+        if self.config.security.acls { self.clients.of(header.conn).subject.as_ref() } else { None }
+    }
+
+    /// Whether the sender may do `operation`. A refusal is not logged, so this is the check for filtering lists.
+    pub(crate) fn allows(
+        &self,
+        image: &Image,
+        header: &Header,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> bool {
+        self.subject(header).is_none_or(|subject| image.security.acls.allows(subject, operation, resource))
+    }
+
+    /// Checks that the sender may do `operation`, and logs a refusal.
+    #[inline]
+    pub(crate) fn authorize(
+        &self,
+        image: &Image,
+        header: &Header,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> Result<(), Denied> {
+        match self.subject(header) {
+            Some(subject) if !image.security.acls.allows(subject, operation, resource) => {
+                Err(self.deny(subject, header, operation, resource))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    #[cold]
+    fn deny(
+        &self,
+        subject: &Subject,
+        header: &Header,
+        operation: Operation,
+        resource: Resource<'_>,
+    ) -> Denied {
+        let (api, name) = (header.api.name(), operation.name());
+        self.clients
+            .denials
+            .log(header.arrived, format_args!("{api}: ACLs deny `{name}` on {resource} to {subject}"));
+        Denied { operation, resource_type: resource.parts().0 }
+    }
+
+    /// Checks that the sender may create or delete a topic, by an ACL for the cluster or for the topic.
+    pub(crate) fn authorize_topic_change(
+        &self,
+        image: &Image,
+        header: &Header,
+        operation: Operation,
+        name: &str,
+    ) -> Result<(), Denied> {
+        if self.allows(image, header, operation, Resource::Cluster) {
+            return Ok(());
+        }
+        self.authorize(image, header, operation, Resource::Topic(name))
+    }
+
+    /// Passes on the result of a topic's lookup if the sender may do `operation`. Otherwise the sender does not learn
+    /// whether a topic has that name.
+    #[inline]
+    pub(crate) fn authorize_found<'i>(
+        &self,
+        image: &Image,
+        header: &Header,
+        operation: Operation,
+        key: &TopicKey,
+        found: Result<&'i Topic, ErrorCode>,
+    ) -> Result<&'i Topic, ErrorCode> {
+        let name = match key {
+            TopicKey::Name(name) => name,
+            TopicKey::Id(_) => &found?.name,
+        };
+        self.authorize(image, header, operation, Resource::Topic(name))?;
+        found
+    }
+
+    /// Checks that the sender may get the id of an idempotent producer. Any writable topic is enough (KIP-679).
+    pub(crate) fn authorize_idempotence(&self, image: &Image, header: &Header) -> Result<(), Denied> {
+        if self.subject(header).is_none_or(|subject| image.security.acls.allows_any_write(subject)) {
+            return Ok(());
+        }
+        self.authorize(image, header, Operation::IdempotentWrite, Resource::Cluster)
+    }
+
+    /// Returns the operations that the sender may do with `resource`, as a bit field (KIP-430).
+    pub(crate) fn operations(&self, image: &Image, header: &Header, resource: Resource<'_>) -> i32 {
+        let all = resource.operations();
+        let allowed =
+            self.subject(header).map_or(all, |subject| image.security.acls.allowed(subject, all, resource));
+        if allowed & Operation::Describe.bit() == 0 { 0 } else { allowed.into() }
+    }
+
+    /// Returns [`Self::operations`] if the request asks for them, and otherwise the value that stands for "omitted".
+    pub(crate) fn operations_if(
+        &self,
+        is_asked: bool,
+        image: &Image,
+        header: &Header,
+        resource: Resource<'_>,
+    ) -> i32 {
+        if is_asked { self.operations(image, header, resource) } else { i32::MIN }
+    }
+}

@@ -1,0 +1,158 @@
+//! DescribeAcls, CreateAcls and DeleteAcls. Pure.
+
+use std::collections::BTreeMap;
+
+use highwater_shards::front::Cx;
+
+use super::changes::Waiting;
+use crate::asking::Asking;
+use crate::errors::refused;
+use crate::messages::security::*;
+use crate::request::{Header, Kafka, Parts, Step};
+use crate::wire::{DecodeError, Reader, Wire as _};
+use highwater_metadata::image::Image;
+use highwater_metadata::request::{Refusal, Why};
+use highwater_metadata::security::SecurityChange;
+use highwater_metadata::security::acl::{
+    Acl, AclFilter, Operation, Pattern, PatternFilter, Permission, Resource, ResourceType,
+};
+
+/// The number in a filter that matches every resource type, pattern, operation or permission.
+pub const ANY: i8 = 1;
+/// The pattern type in a filter that selects all ACLs which apply to a name.
+pub const MATCH: i8 = 2;
+
+pub(crate) fn describe(
+    kafka: &mut Kafka,
+    image: &Image,
+    header: &Header,
+    r: &mut Reader<'_>,
+) -> Result<Parts, DecodeError> {
+    // The request has the same fields as one filter of DeleteAcls.
+    let request = DeleteAclsFilter::decode(r, header.v)?;
+    let mut response = DescribeAclsResponse::default();
+    match check_enabled(kafka).and_then(|()| filter(request).ok_or_else(unknown_number)) {
+        Ok(filter) => response.resources = by_resource(image.security.acls.matching(&filter)),
+        Err(refusal) => {
+            let (code, message) = refused(refusal);
+            kafka.stats.error(header.api, code);
+            (response.error_code, response.error_message) = (code.wire(), message);
+        }
+    }
+    Ok(header.answer(&response))
+}
+
+fn by_resource<'a>(acls: impl Iterator<Item = &'a Acl>) -> Vec<DescribeAclsResource> {
+    let mut resources: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for acl in acls {
+        resources.entry((acl.resource_type as i8, &acl.name, acl.pattern as i8)).or_default().push(
+            AclDescription {
+                principal: acl.principal.clone(),
+                host: acl.host.clone(),
+                operation: acl.operation as i8,
+                permission_type: acl.permission as i8,
+            },
+        );
+    }
+    let resources = resources.into_iter().map(|((resource_type, name, pattern_type), acls)| {
+        DescribeAclsResource { resource_type, resource_name: name.clone(), pattern_type, acls }
+    });
+    resources.collect()
+}
+
+pub(crate) fn create(
+    kafka: &mut Kafka,
+    cx: &mut Cx<'_, Kafka>,
+    header: &Header,
+    r: &mut Reader<'_>,
+) -> Result<Step<Waiting>, DecodeError> {
+    let request: CreateAclsRequest = header.body(r)?;
+    let permitted = check_may_alter(kafka, cx.view, header);
+    let (mut asking, mut changes) = (Asking::new(), Vec::new());
+    for creation in request.creations {
+        let acl = permitted.clone().and_then(|()| acl(creation).ok_or_else(unknown_number));
+        asking.put(
+            kafka,
+            header,
+            AclCreationResult::default(),
+            acl.map(SecurityChange::CreateAcl),
+            &mut changes,
+        );
+    }
+    Ok(Waiting::CreateAcls(asking).submit(kafka, cx, header, changes))
+}
+
+pub(crate) fn delete(
+    kafka: &mut Kafka,
+    cx: &mut Cx<'_, Kafka>,
+    header: &Header,
+    r: &mut Reader<'_>,
+) -> Result<Step<Waiting>, DecodeError> {
+    let request: DeleteAclsRequest = header.body(r)?;
+    let permitted = check_may_alter(kafka, cx.view, header);
+    let (mut asking, mut changes) = (Asking::new(), Vec::new());
+    for asked in request.filters {
+        let filter = permitted.clone().and_then(|()| filter(asked).ok_or_else(unknown_number));
+        asking.put(
+            kafka,
+            header,
+            DeleteAclsFilterResult::default(),
+            filter.map(SecurityChange::DeleteAcls),
+            &mut changes,
+        );
+    }
+    Ok(Waiting::DeleteAcls(asking).submit(kafka, cx, header, changes))
+}
+
+fn check_enabled(kafka: &Kafka) -> Result<(), Refusal> {
+    if kafka.config.security.acls {
+        return Ok(());
+    }
+    Err(Refusal::new(
+        Why::SecurityDisabled,
+        "ACLs are switched off: set `security.acl.enabled: true` on every node",
+    ))
+}
+
+fn check_may_alter(kafka: &Kafka, image: &Image, header: &Header) -> Result<(), Refusal> {
+    check_enabled(kafka)?;
+    Ok(kafka.authorize(image, header, Operation::Alter, Resource::Cluster)?)
+}
+
+fn unknown_number() -> Refusal {
+    Refusal::new(
+        Why::InvalidRequest,
+        "the resource type, pattern type, operation or permission is not valid here",
+    )
+}
+
+fn acl(creation: AclCreation) -> Option<Acl> {
+    Some(Acl {
+        principal: creation.principal,
+        resource_type: ResourceType::from_wire(creation.resource_type)?,
+        name: creation.resource_name,
+        pattern: Pattern::from_wire(creation.resource_pattern_type)?,
+        host: creation.host,
+        operation: Operation::from_wire(creation.operation)?,
+        permission: Permission::from_wire(creation.permission_type)?,
+    })
+}
+
+fn filter(asked: DeleteAclsFilter) -> Option<AclFilter> {
+    fn any_or<T>(number: i8, from_wire: fn(i8) -> Option<T>) -> Option<Option<T>> {
+        if number == ANY { Some(None) } else { from_wire(number).map(Some) }
+    }
+    Some(AclFilter {
+        principal: asked.principal_filter,
+        resource_type: any_or(asked.resource_type_filter, ResourceType::from_wire)?,
+        name: asked.resource_name_filter,
+        pattern: match asked.pattern_type_filter {
+            ANY => PatternFilter::Any,
+            MATCH => PatternFilter::Match,
+            number => PatternFilter::Only(Pattern::from_wire(number)?),
+        },
+        host: asked.host_filter,
+        operation: any_or(asked.operation, Operation::from_wire)?,
+        permission: any_or(asked.permission_type, Permission::from_wire)?,
+    })
+}

@@ -1,0 +1,68 @@
+//! Requests that change users or ACLs, from their submission to the control core to their responses. Pure.
+
+use highwater_shards::front::Cx;
+
+use crate::asking::Asking;
+use crate::messages::security::*;
+use crate::request::{Header, Kafka, Parts, Step};
+use highwater_metadata::request::{Reply, Request};
+use highwater_metadata::security::SecurityChange;
+use highwater_metadata::security::acl::Acl;
+
+/// A request that waits for the control core, with its partial response.
+#[derive(Debug)]
+pub(crate) enum Waiting {
+    CreateAcls(Asking<AclCreationResult>),
+    DeleteAcls(Asking<DeleteAclsFilterResult>),
+    AlterUsers(Asking<AlterUserScramCredentialsResult>),
+}
+
+impl Waiting {
+    /// Sends the valid changes to the control core, or answers at once if there are none.
+    pub(super) fn submit(
+        self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        changes: Vec<SecurityChange>,
+    ) -> Step<Self> {
+        if changes.is_empty() {
+            return Step::Answer(self.on_reply(kafka, header, Reply::Security(Vec::new())));
+        }
+        cx.ask(header.whole(), Request::Security(changes));
+        Step::Wait(self)
+    }
+
+    pub fn on_reply(self, kafka: &mut Kafka, header: &Header, reply: Reply) -> Parts {
+        let Reply::Security(results) = reply else { unreachable!("the reply is that of the request's name") };
+        match self {
+            Self::CreateAcls(asking) => {
+                let results = asking.fill(kafka, header, results, |_, _, _| {});
+                header.answer(&CreateAclsResponse { results, ..Default::default() })
+            }
+            Self::DeleteAcls(asking) => {
+                let filter_results = asking.fill(kafka, header, results, |_, result, acls| {
+                    result.matching_acls = acls.into_iter().map(deleted).collect();
+                });
+                header.answer(&DeleteAclsResponse { filter_results, ..Default::default() })
+            }
+            Self::AlterUsers(asking) => {
+                let results = asking.fill(kafka, header, results, |_, _, _| {});
+                header.answer(&AlterUserScramCredentialsResponse { results, ..Default::default() })
+            }
+        }
+    }
+}
+
+fn deleted(acl: Acl) -> DeleteAclsMatchingAcl {
+    DeleteAclsMatchingAcl {
+        resource_type: acl.resource_type as i8,
+        resource_name: acl.name,
+        pattern_type: acl.pattern as i8,
+        principal: acl.principal,
+        host: acl.host,
+        operation: acl.operation as i8,
+        permission_type: acl.permission as i8,
+        ..Default::default()
+    }
+}

@@ -1,0 +1,87 @@
+//! The user of each connection of one shard, and the counters and log of logins and refusals. Pure.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_shards::ids::{ConnId, Map};
+use highwater_shards::stats::LoginStats;
+use highwater_shards::time::Instant;
+
+use super::SecurityConfig;
+use highwater_metadata::security::authorizer::Subject;
+
+/// The user of a client that has neither logged in nor shown a certificate.
+pub const ANONYMOUS: &str = "ANONYMOUS";
+/// Maximum number of warnings of one kind per shard and minute. Further lines have the level `debug`.
+const WARNINGS_MAX: u32 = 20;
+
+#[derive(Debug)]
+pub struct Identity {
+    pub user: Arc<str>,
+    /// Whether the client is a superuser or another node.
+    pub is_super: bool,
+    /// `None` if no ACLs apply to the client.
+    pub subject: Option<Arc<Subject>>,
+}
+
+#[derive(Debug, Default)]
+pub struct Clients {
+    identities: Map<ConnId, Identity>,
+    logins: BTreeMap<&'static str, LoginStats>,
+    /// Number of SASL exchanges so far, which makes each nonce unique.
+    pub exchanges: u64,
+    pub failed_logins: Warnings,
+    pub denials: Warnings,
+}
+
+impl Clients {
+    /// Sets or replaces the user of a connection.
+    pub fn identify(&mut self, config: &SecurityConfig, conn: ConnId, user: &str, host: IpAddr) {
+        let is_super = conn.listener() == ConnId::NODES || config.superusers.contains(user);
+        let subject =
+            (config.acls && !is_super).then(|| Arc::new(Subject::new(user, host, config.allow_if_no_acl)));
+        self.identities.insert(conn, Identity { user: user.into(), is_super, subject });
+    }
+
+    pub fn forget(&mut self, conn: ConnId) {
+        self.identities.remove(&conn);
+    }
+
+    pub fn of(&self, conn: ConnId) -> &Identity {
+        self.identities.get(&conn).expect("a connection has a user from its opening to its end")
+    }
+
+    /// Returns the counters of one way to log in.
+    pub fn logins_by(&mut self, mechanism: &'static str) -> &mut LoginStats {
+        self.logins.entry(mechanism).or_insert(LoginStats { mechanism, accepted: 0, failed: 0 })
+    }
+
+    pub fn logins(&self) -> Vec<LoginStats> {
+        self.logins.values().copied().collect()
+    }
+}
+
+/// A rate limit for warnings that clients can cause.
+#[derive(Debug, Default)]
+pub struct Warnings {
+    minute_end: Cell<Instant>,
+    left: Cell<u32>,
+}
+
+impl Warnings {
+    pub fn log(&self, now: Instant, line: fmt::Arguments<'_>) {
+        if now >= self.minute_end.get() {
+            self.minute_end.set(now + Duration::from_secs(60));
+            self.left.set(WARNINGS_MAX);
+        }
+        if self.left.replace(self.left.get().saturating_sub(1)) > 0 {
+            tracing::warn!("{line}");
+        } else {
+            tracing::debug!("{line}");
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The server's side of one SASL exchange, for every mechanism. Pure, and independent of Kafka's framing.
+
+use std::time::Duration;
+
+use super::scram::{ClientFirst, ScramError, ScramServer, split_gs2};
+use super::{Mechanism, Scram, WRONG_PASSWORD};
+use highwater_metadata::security::Security;
+use highwater_metadata::security::login::{LoginCheck, Verdict};
+
+/// The challenge that tells an OAUTHBEARER client that its token is refused (RFC 7628).
+const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
+const ANOTHER_USER: &str = "acting as another user is not supported";
+
+/// What the session has to do next.
+pub(super) enum Next {
+    /// Send this message, and pass the client's answer to [`Exchange::on_message`].
+    Challenge(String),
+    /// Ask the node, and pass the result to [`Exchange::on_verdict`].
+    Check(LoginCheck),
+    /// The client has logged in. `last` is the server's final message.
+    Accept { user: String, last: String, valid_for: Option<Duration> },
+    /// Tell the client why it is refused. Most clients then give up.
+    Reject(String),
+    /// Close the connection without an answer, so that the client tries again. The reason is logged.
+    Drop(String),
+}
+
+pub(super) struct Exchange {
+    pub mechanism: Mechanism,
+    /// The user whom the client claims to be; empty until it names one.
+    pub claimed: String,
+    nonce: String,
+    state: State,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Start,
+    /// The image lacks the user, and is catching up.
+    UnknownUser(Scram, ClientFirst),
+    Challenged(ScramServer),
+    /// The proof does not fit the image's credential, and the image is catching up.
+    WrongProof(ScramServer),
+    /// The node verifies a password or a token.
+    Checking,
+    /// The client has to acknowledge [`INVALID_TOKEN`] before it is rejected for this reason.
+    InvalidToken(String),
+}
+
+impl Exchange {
+    /// Begins an exchange. `nonce` must be unpredictable and have no comma.
+    pub fn new(mechanism: Mechanism, nonce: String) -> Self {
+        Self { mechanism, claimed: String::new(), nonce, state: State::Start }
+    }
+
+    pub fn on_message(&mut self, security: &Security, message: &[u8]) -> Next {
+        let Ok(message) = str::from_utf8(message) else { return self.malformed() };
+        match (std::mem::take(&mut self.state), self.mechanism) {
+            (State::Start, Mechanism::Scram(scram)) => match ClientFirst::parse(message) {
+                Ok(client) => {
+                    self.challenge(security, scram, client).unwrap_or(Next::Check(LoginCheck::CatchUp))
+                }
+                Err(error) => Next::Reject(error.to_string()),
+            },
+            (State::Start, Mechanism::Plain) => self.plain(message),
+            (State::Start, Mechanism::OAuthBearer) => {
+                self.bearer(message).unwrap_or_else(|| self.malformed())
+            }
+            (State::Challenged(server), _) => match server.finish(message) {
+                _ if is_outdated(&server, security) => password_changed(),
+                Ok(last) => Next::Accept { user: server.client.user, last, valid_for: None },
+                Err(ScramError::ClientProof) => {
+                    self.state = State::WrongProof(server);
+                    Next::Check(LoginCheck::CatchUp)
+                }
+                Err(error) => Next::Reject(error.to_string()),
+            },
+            (State::InvalidToken(why), _) => Next::Reject(why),
+            (State::UnknownUser(..) | State::WrongProof(_) | State::Checking, _) => {
+                unreachable!("no request starts during a check")
+            }
+        }
+    }
+
+    pub fn on_verdict(&mut self, security: &Security, verdict: Verdict) -> Next {
+        let wrong_password = || Next::Reject(WRONG_PASSWORD.to_owned());
+        match (std::mem::take(&mut self.state), verdict) {
+            (_, Verdict::Unavailable(why)) => Next::Drop(why),
+            (State::UnknownUser(scram, client), _) => {
+                self.challenge(security, scram, client).unwrap_or_else(wrong_password)
+            }
+            (State::WrongProof(server), _) if is_outdated(&server, security) => password_changed(),
+            (State::WrongProof(_), _) => wrong_password(),
+            (State::Checking, Verdict::Accepted { user, valid_for }) => {
+                if self.claimed.is_empty() || self.claimed == user {
+                    Next::Accept { user, last: String::new(), valid_for }
+                } else {
+                    Next::Reject(ANOTHER_USER.to_owned())
+                }
+            }
+            (State::Checking, Verdict::Rejected(why)) if self.mechanism == Mechanism::OAuthBearer => {
+                self.state = State::InvalidToken(why);
+                Next::Challenge(INVALID_TOKEN.to_owned())
+            }
+            (State::Checking, Verdict::Rejected(why)) => Next::Reject(why),
+            (_, verdict) => unreachable!("{verdict:?} answers no check of this exchange"),
+        }
+    }
+
+    /// Returns why the token was refused, while the client has not acknowledged that.
+    pub fn refusal(&self) -> Option<&str> {
+        if let State::InvalidToken(why) = &self.state { Some(why) } else { None }
+    }
+
+    /// Answers the first message of SCRAM. Returns `None` if the user has no credential.
+    fn challenge(&mut self, security: &Security, scram: Scram, client: ClientFirst) -> Option<Next> {
+        self.claimed.clone_from(&client.user);
+        let Some(credential) = security.credential(&client.user, scram).cloned() else {
+            self.state = State::UnknownUser(scram, client);
+            return None;
+        };
+        let server = ScramServer { scram, client, credential, nonce: self.nonce.clone() };
+        let first = server.first();
+        self.state = State::Challenged(server);
+        Some(Next::Challenge(first))
+    }
+
+    fn plain(&mut self, message: &str) -> Next {
+        let [acts_as, user, password] = message.splitn(4, '\0').collect::<Vec<_>>()[..] else {
+            return self.malformed();
+        };
+        user.clone_into(&mut self.claimed);
+        if !acts_as.is_empty() && acts_as != user {
+            return Next::Reject(ANOTHER_USER.to_owned());
+        }
+        self.state = State::Checking;
+        Next::Check(LoginCheck::Password { user: user.to_owned(), password: password.to_owned() })
+    }
+
+    fn bearer(&mut self, message: &str) -> Option<Next> {
+        let (acts_as, pairs) = split_gs2(message)?;
+        let (scheme, token) =
+            pairs.split('\x01').find_map(|pair| pair.strip_prefix("auth="))?.split_once(' ')?;
+        (self.claimed, self.state) = (acts_as, State::Checking);
+        scheme.eq_ignore_ascii_case("bearer").then(|| Next::Check(LoginCheck::Token(token.trim().to_owned())))
+    }
+
+    fn malformed(&self) -> Next {
+        Next::Reject(format!("the message is not one of {}", self.mechanism.name()))
+    }
+}
+
+fn is_outdated(server: &ScramServer, security: &Security) -> bool {
+    security.credential(&server.client.user, server.scram) != Some(&server.credential)
+}
+
+/// The client has been sent the old salt, so only a new exchange can tell whether its password is right.
+fn password_changed() -> Next {
+    Next::Drop("the password was changed during the login".to_owned())
+}

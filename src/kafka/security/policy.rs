@@ -1,0 +1,72 @@
+//! Decides for every API how it is authorized, so that an API without a decision does not compile. Pure.
+//!
+//! `tests/rights.rs` checks each decision, and `README.md` lists them.
+
+use super::{Operation, Resource};
+use crate::api::ApiKey;
+use crate::errors::ErrorCode;
+use crate::messages::{replicas, security};
+use crate::request::{Header, Kafka, Parts};
+use highwater_metadata::image::Image;
+
+/// Returns the response that refuses a request as a whole, or `None` if the request may go to its handler.
+pub(crate) fn refusal(kafka: &mut Kafka, image: &Image, header: &Header) -> Option<Parts> {
+    kafka.subject(header)?;
+    /// Requires an operation on the cluster, for an API whose response has one error code for the whole request.
+    macro_rules! cluster {
+        ($operation:ident, $response:ty) => {{
+            type Response = $response;
+            let code = ErrorCode::from(
+                kafka.authorize(image, header, Operation::$operation, Resource::Cluster).err()?,
+            );
+            kafka.stats.error(header.api, code);
+            Some(header.answer(&Response { error_code: code.wire(), ..Response::default() }))
+        }};
+    }
+    match header.api {
+        // Every client may use these.
+        ApiKey::ApiVersions | ApiKey::SaslHandshake | ApiKey::SaslAuthenticate | ApiKey::DescribeCluster => {
+            None
+        }
+
+        ApiKey::AlterPartitionReassignments => cluster!(Alter, replicas::AlterPartitionReassignmentsResponse),
+        ApiKey::ListPartitionReassignments => {
+            cluster!(Describe, replicas::ListPartitionReassignmentsResponse)
+        }
+        ApiKey::DescribeAcls => cluster!(Describe, security::DescribeAclsResponse),
+        ApiKey::DescribeUserScramCredentials => {
+            cluster!(Describe, security::DescribeUserScramCredentialsResponse)
+        }
+
+        // The handlers of these call `Kafka::authorize` for each item.
+        ApiKey::Produce
+        | ApiKey::Fetch
+        | ApiKey::ListOffsets
+        | ApiKey::Metadata
+        | ApiKey::OffsetForLeaderEpoch
+        | ApiKey::DeleteRecords
+        | ApiKey::InitProducerId
+        | ApiKey::CreateTopics
+        | ApiKey::DeleteTopics
+        | ApiKey::CreatePartitions
+        | ApiKey::DescribeConfigs
+        | ApiKey::IncrementalAlterConfigs
+        | ApiKey::ElectLeaders
+        | ApiKey::CreateAcls
+        | ApiKey::DeleteAcls
+        | ApiKey::AlterUserScramCredentials
+        | ApiKey::FindCoordinator
+        | ApiKey::OffsetCommit
+        | ApiKey::OffsetFetch
+        | ApiKey::OffsetDelete
+        | ApiKey::JoinGroup
+        | ApiKey::SyncGroup
+        | ApiKey::Heartbeat
+        | ApiKey::LeaveGroup
+        | ApiKey::ListGroups
+        | ApiKey::DescribeGroups
+        | ApiKey::DeleteGroups
+        | ApiKey::ConsumerGroupHeartbeat
+        | ApiKey::ConsumerGroupDescribe => None,
+    }
+}

@@ -1,0 +1,220 @@
+//! One ACL, and the filters that select ACLs (KIP-11, KIP-290). Pure. These types are a file format.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The resource name or host that matches every other.
+pub const WILDCARD: &str = "*";
+/// The name of the only resource of the type [`ResourceType::Cluster`].
+pub const CLUSTER_NAME: &str = "kafka-cluster";
+
+macro_rules! numbered {
+    ($($(#[$doc:meta])* enum $type:ident { $($variant:ident = $number:literal $name:literal,)* })*) => {$(
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+        pub enum $type {
+            $(
+                #[doc = concat!("`", $name, "`, number ", $number, " in Kafka's protocol.")]
+                $variant = $number,
+            )*
+        }
+
+        impl $type {
+            /// All values, in ascending order.
+            pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
+
+            /// Returns the value with this number in Kafka's protocol.
+            pub fn from_wire(number: i8) -> Option<Self> {
+                Self::ALL.iter().copied().find(|value| *value as i8 == number)
+            }
+
+            /// Returns the name in logs and on the command line.
+            pub const fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+        }
+    )*};
+}
+
+numbered! {
+    /// The kind of thing that an ACL protects.
+    enum ResourceType {
+        Topic = 2 "topic",
+        Group = 3 "group",
+        Cluster = 4 "cluster",
+        TransactionalId = 5 "transactional-id",
+        DelegationToken = 6 "delegation-token",
+        User = 7 "user",
+    }
+
+    /// Whether an ACL has the whole name of a resource or its beginning.
+    enum Pattern {
+        Literal = 3 "literal",
+        Prefixed = 4 "prefixed",
+    }
+
+    /// What a client does with a resource.
+    enum Operation {
+        All = 2 "all",
+        Read = 3 "read",
+        Write = 4 "write",
+        Create = 5 "create",
+        Delete = 6 "delete",
+        Alter = 7 "alter",
+        Describe = 8 "describe",
+        ClusterAction = 9 "cluster-action",
+        DescribeConfigs = 10 "describe-configs",
+        AlterConfigs = 11 "alter-configs",
+        IdempotentWrite = 12 "idempotent-write",
+        CreateTokens = 13 "create-tokens",
+        DescribeTokens = 14 "describe-tokens",
+        TwoPhaseCommit = 15 "two-phase-commit",
+    }
+
+    /// Whether an ACL allows or denies its operation.
+    enum Permission {
+        Deny = 2 "deny",
+        Allow = 3 "allow",
+    }
+}
+
+impl Operation {
+    /// Returns the operation's bit in a set of operations (KIP-430).
+    pub const fn bit(self) -> u16 {
+        1 << self as u16
+    }
+}
+
+/// A resource that a request uses.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Resource<'a> {
+    /// The topic with this name, which need not exist.
+    Topic(&'a str),
+    /// The consumer group with this name.
+    Group(&'a str),
+    /// The cluster as a whole.
+    Cluster,
+    /// The transactions of the producer with this id.
+    TransactionalId(&'a str),
+}
+
+impl<'a> Resource<'a> {
+    /// Returns the type and the name by which ACLs refer to the resource.
+    pub fn parts(self) -> (ResourceType, &'a str) {
+        match self {
+            Self::Topic(name) => (ResourceType::Topic, name),
+            Self::Group(name) => (ResourceType::Group, name),
+            Self::Cluster => (ResourceType::Cluster, CLUSTER_NAME),
+            Self::TransactionalId(name) => (ResourceType::TransactionalId, name),
+        }
+    }
+
+    /// Returns the set of operations that apply to the resource.
+    pub fn operations(self) -> u16 {
+        use Operation::*;
+        let all: &[Operation] = match self {
+            Self::Topic(_) => &[Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs],
+            Self::Group(_) => &[Read, Delete, Describe, DescribeConfigs, AlterConfigs],
+            Self::Cluster => {
+                &[Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs, IdempotentWrite]
+            }
+            Self::TransactionalId(_) => &[Write, Describe, TwoPhaseCommit],
+        };
+        all.iter().map(|operation| operation.bit()).sum()
+    }
+}
+
+impl fmt::Display for Resource<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.parts() {
+            (ResourceType::Cluster, _) => f.write_str("the cluster"),
+            (kind, name) => write!(f, "{} {:?}", kind.name(), format!("{name:.255}")),
+        }
+    }
+}
+
+/// Allows or denies one operation on some resources to one principal. ACLs sort by their principals first.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Acl {
+    /// `User:NAME`, or `User:*` for every client.
+    pub principal: String,
+    /// The type of the resources.
+    pub resource_type: ResourceType,
+    /// The name or prefix of the resources. The literal name [`WILDCARD`] matches all.
+    pub name: String,
+    /// Whether `name` is a prefix.
+    pub pattern: Pattern,
+    /// The client's IP address, or [`WILDCARD`]. Anything else matches no client.
+    pub host: String,
+    /// The operation that is allowed or denied.
+    pub operation: Operation,
+    /// Whether the operation is allowed or denied.
+    pub permission: Permission,
+}
+
+impl Acl {
+    /// Whether the ACL applies to all resources of its type.
+    pub fn is_wildcard(&self) -> bool {
+        self.pattern == Pattern::Literal && self.name == WILDCARD
+    }
+
+    /// Whether the ACL applies to the resource of its type that has this name.
+    pub fn covers(&self, name: &str) -> bool {
+        match self.pattern {
+            Pattern::Literal => self.name == name || self.is_wildcard(),
+            Pattern::Prefixed => name.starts_with(&self.name),
+        }
+    }
+}
+
+/// Selects ACLs. A field that is `None` matches every value, so the default selects all.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct AclFilter {
+    /// The exact principal.
+    pub principal: Option<String>,
+    /// The type of the resources.
+    pub resource_type: Option<ResourceType>,
+    /// The name, which is compared as `pattern` says.
+    pub name: Option<String>,
+    /// How `name` is compared.
+    pub pattern: PatternFilter,
+    /// The exact host.
+    pub host: Option<String>,
+    /// The exact operation.
+    pub operation: Option<Operation>,
+    /// The permission.
+    pub permission: Option<Permission>,
+}
+
+/// How an [`AclFilter`] compares names.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum PatternFilter {
+    /// Selects literal and prefixed ACLs with exactly the filter's name.
+    #[default]
+    Any,
+    /// Selects all ACLs that apply to a resource with the filter's name.
+    Match,
+    /// Selects the ACLs of this pattern with exactly the filter's name.
+    Only(Pattern),
+}
+
+impl AclFilter {
+    /// Whether the filter selects `acl`.
+    pub fn matches(&self, acl: &Acl) -> bool {
+        fn fits<T: PartialEq>(wanted: &Option<T>, found: &T) -> bool {
+            wanted.as_ref().is_none_or(|wanted| wanted == found)
+        }
+        let name_fits = match self.pattern {
+            PatternFilter::Any => fits(&self.name, &acl.name),
+            PatternFilter::Match => self.name.as_ref().is_none_or(|name| acl.covers(name)),
+            PatternFilter::Only(pattern) => pattern == acl.pattern && fits(&self.name, &acl.name),
+        };
+        name_fits
+            && fits(&self.principal, &acl.principal)
+            && fits(&self.resource_type, &acl.resource_type)
+            && fits(&self.host, &acl.host)
+            && fits(&self.operation, &acl.operation)
+            && fits(&self.permission, &acl.permission)
+    }
+}

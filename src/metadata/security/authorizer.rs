@@ -1,0 +1,246 @@
+//! All ACLs of a cluster, and the decision whether a client may do something. Pure.
+//!
+//! The rules are those of Kafka's StandardAuthorizer (KIP-801): a matching DENY refuses, otherwise a matching ALLOW
+//! permits, and the default applies only to a resource that no ACL covers. A decision walks the resource's name once,
+//! and allocates nothing.
+
+use std::fmt;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use imbl::OrdSet;
+
+use super::acl::{Acl, AclFilter, Operation, Pattern, Permission, Resource, ResourceType, WILDCARD};
+use super::trie::Trie;
+
+/// The principal that matches every client.
+const EVERYONE: &str = "User:*";
+/// The key of [`EVERYONE`] and of no other principal. It sorts first.
+const EVERYONE_KEY: u64 = 0;
+
+/// A client to which ACLs apply.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Subject {
+    principal: String,
+    key: u64,
+    host: IpAddr,
+    allow_if_no_acl: bool,
+}
+
+impl Subject {
+    /// Describes `user` at `host`. With `allow_if_no_acl`, the client may use the resources that no ACL covers.
+    pub fn new(user: &str, host: IpAddr, allow_if_no_acl: bool) -> Self {
+        let principal = format!("User:{user}");
+        Self { key: key_of(&principal), principal, host: host.to_canonical(), allow_if_no_acl }
+    }
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} at {}", self.principal, self.host)
+    }
+}
+
+/// Hashes a principal for searching. Two principals may have the same key.
+fn key_of(principal: &str) -> u64 {
+    if principal == EVERYONE {
+        return EVERYONE_KEY;
+    }
+    let mut hasher = DefaultHasher::new();
+    hasher.write(principal.as_bytes());
+    hasher.finish() | 1
+}
+
+/// An ACL, prepared for decisions.
+#[derive(Clone, PartialEq)]
+struct Rule {
+    key: u64,
+    /// `None` matches every host.
+    host: Option<IpAddr>,
+    /// The set of operations that the ACL decides, with those that it implies.
+    operations: u16,
+    acl: Arc<Acl>,
+}
+
+impl Rule {
+    fn new(acl: Arc<Acl>) -> Self {
+        use Operation::*;
+        let host = acl.host.parse().ok().map(|host: IpAddr| host.to_canonical());
+        let operations = match (acl.permission, acl.operation) {
+            _ if host.is_none() && acl.host != WILDCARD => 0,
+            (_, All) => u16::MAX,
+            (Permission::Allow, Read | Write | Delete | Alter) => acl.operation.bit() | Describe.bit(),
+            (Permission::Allow, AlterConfigs) => AlterConfigs.bit() | DescribeConfigs.bit(),
+            (_, operation) => operation.bit(),
+        };
+        Self { key: key_of(&acl.principal), host, operations, acl }
+    }
+}
+
+/// The rules that have one name. Both lists are sorted by key.
+#[derive(Clone, PartialEq, Default)]
+struct Rules {
+    literal: Vec<Rule>,
+    prefixed: Vec<Rule>,
+}
+
+/// A decision in progress. The numbers are sets of operations.
+struct Decision<'a> {
+    subject: &'a Subject,
+    wanted: u16,
+    allowed: u16,
+    denied: u16,
+    is_covered: bool,
+}
+
+impl Decision<'_> {
+    #[inline]
+    fn consider(&mut self, rules: &[Rule]) {
+        if rules.is_empty() {
+            return;
+        }
+        self.is_covered = true;
+        let Subject { principal, key, host, .. } = self.subject;
+        let own = &rules[rules.partition_point(|rule| rule.key < *key)..];
+        for (rules, key) in [(rules, EVERYONE_KEY), (own, *key)] {
+            for rule in rules.iter().take_while(|rule| rule.key == key) {
+                if rule.operations & self.wanted != 0
+                    && rule.host.is_none_or(|only| only == *host)
+                    && (key == EVERYONE_KEY || rule.acl.principal == *principal)
+                {
+                    match rule.acl.permission {
+                        Permission::Allow => self.allowed |= rule.operations,
+                        Permission::Deny => self.denied |= rule.operations,
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// A set of ACLs. Clones share their memory.
+#[derive(Clone, Default)]
+pub struct Acls {
+    all: OrdSet<Arc<Acl>>,
+    /// The rules by resource type and name. A wildcard is stored as the empty prefix.
+    index: Arc<[Trie<Rules>; ResourceType::ALL.len()]>,
+}
+
+impl Acls {
+    /// Returns the number of ACLs.
+    pub fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    /// Whether there are no ACLs.
+    pub fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// Whether `subject` may do `operation` with `resource`.
+    pub fn allows(&self, subject: &Subject, operation: Operation, resource: Resource<'_>) -> bool {
+        self.allowed(subject, operation.bit(), resource) != 0
+    }
+
+    /// Returns those operations of the set `wanted` that `subject` may do with `resource`.
+    pub fn allowed(&self, subject: &Subject, wanted: u16, resource: Resource<'_>) -> u16 {
+        let (resource_type, name) = resource.parts();
+        let mut decision = Decision { subject, wanted, allowed: 0, denied: 0, is_covered: false };
+        self.index[slot_of(resource_type)].walk(name.as_bytes(), |rules, is_whole| {
+            decision.consider(&rules.prefixed);
+            if is_whole {
+                decision.consider(&rules.literal);
+            }
+        });
+        if subject.allow_if_no_acl && !decision.is_covered {
+            return wanted;
+        }
+        wanted & decision.allowed & !decision.denied
+    }
+
+    /// Whether `subject` may write to at least one topic, which need not exist (KIP-679).
+    pub fn allows_any_write(&self, subject: &Subject) -> bool {
+        let allows = |name: &str| self.allows(subject, Operation::Write, Resource::Topic(name));
+        // No topic has a NUL in its name, so this name stands for those that no longer prefix covers.
+        let allows_below = |prefix: &str| allows(&format!("{prefix}\0"));
+        let own = self.of(Some(&subject.principal)).chain(self.of(Some(EVERYONE)));
+        allows_below("")
+            || own.filter(|acl| acl.resource_type == ResourceType::Topic).any(|acl| match acl.pattern {
+                Pattern::Literal => allows(&acl.name),
+                Pattern::Prefixed => allows_below(&acl.name),
+            })
+    }
+
+    /// Returns the ACLs that `filter` selects, in ascending order.
+    pub fn matching<'a>(&'a self, filter: &'a AclFilter) -> impl Iterator<Item = &'a Acl> {
+        self.of(filter.principal.as_deref()).filter(|acl| filter.matches(acl))
+    }
+
+    /// Returns the ACLs of one principal, or all of them.
+    fn of<'a>(&'a self, principal: Option<&'a str>) -> impl Iterator<Item = &'a Acl> {
+        let first = Arc::new(Acl {
+            principal: principal.unwrap_or_default().to_owned(),
+            resource_type: ResourceType::ALL[0],
+            name: String::new(),
+            pattern: Pattern::ALL[0],
+            host: String::new(),
+            operation: Operation::ALL[0],
+            permission: Permission::ALL[0],
+        });
+        let from_first = self.all.range(first..).map(Arc::as_ref);
+        from_first.take_while(move |acl| principal.is_none_or(|principal| acl.principal == principal))
+    }
+
+    /// Adds an ACL, unless it is in the set.
+    pub fn insert(&mut self, acl: Acl) {
+        let acl = Arc::new(acl);
+        if self.all.insert(acl.clone()).is_none() {
+            let new = Rule::new(acl.clone());
+            self.update(&acl, |rules| rules.insert(rules.partition_point(|rule| rule.key < new.key), new));
+        }
+    }
+
+    /// Removes an ACL, if it is in the set.
+    pub fn remove(&mut self, acl: &Acl) {
+        if self.all.remove(acl).is_some() {
+            let key = key_of(&acl.principal);
+            self.update(acl, |rules| rules.retain(|rule| rule.key != key || *rule.acl != *acl));
+        }
+    }
+
+    /// Changes the list of rules to which `acl` belongs.
+    fn update(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<Rule>)) {
+        let (name, pattern) =
+            if acl.is_wildcard() { ("", Pattern::Prefixed) } else { (&*acl.name, acl.pattern) };
+        let trie = &mut Arc::make_mut(&mut self.index)[slot_of(acl.resource_type)];
+        trie.update(name.as_bytes(), |rules| match pattern {
+            Pattern::Literal => change(&mut rules.literal),
+            Pattern::Prefixed => change(&mut rules.prefixed),
+        });
+    }
+}
+
+fn slot_of(resource_type: ResourceType) -> usize {
+    resource_type as usize - ResourceType::ALL[0] as usize
+}
+
+impl FromIterator<Acl> for Acls {
+    fn from_iter<I: IntoIterator<Item = Acl>>(all: I) -> Self {
+        let mut acls = Self::default();
+        all.into_iter().for_each(|acl| acls.insert(acl));
+        acls
+    }
+}
+
+impl PartialEq for Acls {
+    fn eq(&self, other: &Self) -> bool {
+        self.all == other.all
+    }
+}
+
+impl fmt::Debug for Acls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.all.fmt(f)
+    }
+}

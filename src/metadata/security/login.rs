@@ -1,0 +1,44 @@
+//! The parts of a login that are too slow for a shard, or that need a clock or the network. Plain types.
+
+use std::fmt;
+use std::time::Duration;
+
+/// A check that a session requests from the node.
+#[derive(Clone, PartialEq, Eq)]
+pub enum LoginCheck {
+    /// Waits until this node knows all users that the cluster has acknowledged.
+    CatchUp,
+    /// Verifies a password against the user's SCRAM credentials.
+    Password {
+        /// The user's name.
+        user: String,
+        /// The password as the client sent it.
+        password: String,
+    },
+    /// Verifies a JSON Web Token.
+    Token(String),
+}
+
+impl fmt::Debug for LoginCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LoginCheck(hidden)")
+    }
+}
+
+/// The result of a [`LoginCheck`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// The shard's image has all users that the cluster had acknowledged at the time of the request.
+    CaughtUp,
+    /// The password or token is valid.
+    Accepted {
+        /// The user to whom it belongs.
+        user: String,
+        /// The time until the token expires; `None` for a password.
+        valid_for: Option<Duration>,
+    },
+    /// The password or token is not valid. The reason is sent to the client.
+    Rejected(String),
+    /// The node cannot decide at the moment, for the given reason. The client should try again.
+    Unavailable(String),
+}

@@ -1,0 +1,94 @@
+//! Users and access control lists (ACLs), as the cluster stores them. Pure. The control core changes them, and every
+//! shard reads them from its image.
+//!
+//! - [`users`]: SCRAM credentials
+//! - [`acl`]: one ACL, and the filters that select ACLs
+//! - [`authorizer`]: all ACLs, and the decision whether a client may do something
+//! - [`login`]: the parts of a login that a shard leaves to other threads
+
+pub mod acl;
+pub mod authorizer;
+pub mod login;
+#[cfg(test)]
+mod tests;
+mod trie;
+pub mod users;
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use self::acl::{Acl, AclFilter};
+use self::authorizer::Acls;
+use self::users::{Credential, Scram, User};
+
+/// The users and ACLs of a cluster.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(from = "Stored", into = "Stored")]
+pub struct Security {
+    /// The users that have a password, by name. Each has at least one credential.
+    pub users: OrdMap<String, Arc<User>>,
+    /// All ACLs.
+    pub acls: Acls,
+}
+
+impl Security {
+    /// Returns a user's credential for one mechanism.
+    pub fn credential(&self, user: &str, scram: Scram) -> Option<&Credential> {
+        self.users.get(user)?.get(&scram)
+    }
+}
+
+/// The form of [`Security`] in a snapshot.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    users: Vec<(String, Arc<User>)>,
+    acls: Vec<Acl>,
+}
+
+impl From<Security> for Stored {
+    fn from(security: Security) -> Self {
+        let acls = security.acls.matching(&AclFilter::default()).cloned().collect();
+        Self { users: security.users.into_iter().collect(), acls }
+    }
+}
+
+impl From<Stored> for Security {
+    fn from(stored: Stored) -> Self {
+        Self { users: stored.users.into_iter().collect(), acls: stored.acls.into_iter().collect() }
+    }
+}
+
+/// A change of users or ACLs. This is a file format: variants are added only at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SecurityChange {
+    /// Changes nothing. A node that has applied it knows all changes that were acknowledged before it was proposed.
+    Barrier,
+    /// Adds an ACL, unless it exists.
+    CreateAcl(Acl),
+    /// Deletes all ACLs that match the filter.
+    DeleteAcls(AclFilter),
+    /// Sets or deletes credentials of a user: all of them, or none if one is refused.
+    AlterUser {
+        /// The user's name.
+        name: String,
+        /// The new credential for each mechanism that changes; `None` deletes it.
+        credentials: Vec<(Scram, Option<Credential>)>,
+    },
+    /// Creates a user if the cluster has none.
+    FirstUser {
+        /// The user's name.
+        name: String,
+        /// The user's credentials.
+        user: User,
+    },
+}
+
+impl SecurityChange {
+    /// Returns the encoded length, in bytes.
+    pub fn weight(&self) -> usize {
+        postcard::serialize_with_flavor(self, postcard::ser_flavors::Size::default())
+            .expect("counting cannot fail")
+    }
+}

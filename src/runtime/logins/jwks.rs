@@ -1,0 +1,167 @@
+//! Keeps the public keys of the token issuer up to date, from a file or a URL. Control core.
+//!
+//! The keys are loaded periodically, and whenever none of them has signed a token. If that fails, the old keys stay.
+
+use std::cell::RefCell;
+use std::error::Error;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::reactor::clock;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::header::{ACCEPT, HOST, USER_AGENT};
+use hyper::{Request, StatusCode, Uri};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use super::Helper;
+use super::jwt::{self, Invalid, Keys};
+use super::refresh::Refresh;
+use crate::client::Access;
+use crate::config::OAuth;
+use crate::metadata::security::login::Verdict;
+
+/// Minimum time between two loads, so that forged tokens cannot flood the issuer.
+const LOAD_GAP: Duration = Duration::from_secs(1);
+/// Maximum size of a key set, in bytes.
+const JWKS_BYTES_MAX: usize = 1 << 20;
+
+type Loaded = Result<Keys, Box<dyn Error + Send + Sync>>;
+
+#[derive(Clone)]
+enum Source {
+    File(PathBuf),
+    Url(Uri, Option<TlsConnector>),
+}
+
+pub(super) struct Issuer {
+    config: OAuth,
+    source: Source,
+    keys: RefCell<Arc<Keys>>,
+    refresh: Refresh,
+}
+
+impl Issuer {
+    /// Returns `None` if no key set is configured. A file must be readable now, while a URL may be down.
+    pub fn new(config: &OAuth) -> Result<Option<Self>, String> {
+        let (source, keys) = match (&config.jwks_file, &config.jwks_url) {
+            (Some(path), _) => {
+                (Source::File(path.clone()), read(path).map_err(|why| failed(path.display(), why))?)
+            }
+            (None, Some(url)) => (url_source(url, config.ca_file.as_deref())?, Keys::default()),
+            (None, None) => return Ok(None),
+        };
+        Ok(Some(Self {
+            config: config.clone(),
+            source,
+            keys: Arc::new(keys).into(),
+            refresh: Refresh::new(LOAD_GAP),
+        }))
+    }
+
+    /// Starts the periodic loads.
+    pub fn start(self) -> Rc<Self> {
+        let issuer = Rc::new(self);
+        let own = Rc::clone(&issuer);
+        tokio::task::spawn_local(async move {
+            loop {
+                if let Err(why) = own.load().await {
+                    tracing::warn!("{why}");
+                }
+                tokio::time::sleep(own.config.refresh_interval).await;
+            }
+        });
+        issuer
+    }
+
+    /// Verifies a token. An error means that the keys could not be loaded.
+    pub async fn check(&self, helper: &Helper, token: String) -> Result<Verdict, String> {
+        let verify = || {
+            let (keys, token) = (Arc::clone(&self.keys.borrow()), token.clone());
+            helper.run(move || keys.claims(&token))
+        };
+        let mut claims = verify().await?;
+        if claims == Err(Invalid::Signature) {
+            self.load().await?;
+            claims = verify().await?;
+        }
+        Ok(match claims.and_then(|claims| jwt::accept(&claims, &self.config, clock::wall_ms())) {
+            Ok((user, valid_for)) => Verdict::Accepted { user, valid_for: Some(valid_for) },
+            Err(invalid) => Verdict::Rejected(invalid.to_string()),
+        })
+    }
+
+    async fn load(&self) -> Result<(), String> {
+        let update = async {
+            let keys = match self.source.clone() {
+                Source::File(path) => {
+                    tokio::task::spawn_blocking(move || read(&path)).await.map_err(|e| e.to_string())?
+                }
+                Source::Url(url, tls) => Box::pin(fetch(&url, tls)).await,
+            };
+            self.keys.replace(Arc::new(keys.map_err(|why| why.to_string())?));
+            Ok(())
+        };
+        self.refresh.run(update).await.map_err(|why| match &self.source {
+            Source::File(path) => failed(path.display(), why),
+            Source::Url(url, _) => failed(url, why),
+        })
+    }
+}
+
+fn failed(source: impl std::fmt::Display, why: impl std::fmt::Display) -> String {
+    format!("cannot load the JWKS from {source}: {why}")
+}
+
+fn read(path: &Path) -> Loaded {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(JWKS_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+    Ok(Keys::parse(&bytes)?)
+}
+
+fn url_source(text: &str, ca_file: Option<&Path>) -> Result<Source, String> {
+    let url: Uri = text.parse().map_err(|why| failed(text, why))?;
+    if url.scheme_str() == Some("http") {
+        tracing::warn!(
+            "the JWKS at {url} is loaded without TLS: whoever can change it on its way can log in as anybody"
+        );
+        return Ok(Source::Url(url, None));
+    }
+    let config = Access { ca_file: ca_file.map(Path::to_owned), ..Access::default() }.config()?;
+    Ok(Source::Url(url, Some(Arc::new(config).into())))
+}
+
+async fn fetch(url: &Uri, tls: Option<TlsConnector>) -> Loaded {
+    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    let port = url.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
+    let stream = TcpStream::connect((host, port)).await?;
+    match tls {
+        Some(tls) => get(url, tls.connect(host.to_owned().try_into()?, stream).await?).await,
+        None => get(url, stream).await,
+    }
+}
+
+async fn get(url: &Uri, stream: impl AsyncRead + AsyncWrite + Unpin) -> Loaded {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let request = Request::get(url.path_and_query().map_or("/", |path| path.as_str()))
+        .header(HOST, url.authority().map_or("", |authority| authority.as_str()))
+        .header(ACCEPT, "application/json")
+        .header(USER_AGENT, "highwater")
+        .body(Empty::<Bytes>::new())?;
+    let exchange = async move {
+        let response = sender.send_request(request).await?;
+        if response.status() != StatusCode::OK {
+            return Loaded::Err(format!("the server answers {}", response.status()).into());
+        }
+        Ok(Keys::parse(&Limited::new(response.into_body(), JWKS_BYTES_MAX).collect().await?.to_bytes())?)
+    };
+    // The connection ends when the exchange has dropped its sender.
+    tokio::join!(exchange, connection).0
+}

@@ -1,0 +1,170 @@
+//! Verifies JSON Web Tokens (RFC 7519) that are signed with RS256 or ES256, against a key set (RFC 7517). Pure.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::signature::{
+    ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
+};
+use serde_json::Value;
+
+use crate::config::OAuth;
+
+/// The public keys of an issuer, each with its `kid`, which may be null.
+#[derive(Default)]
+pub(super) struct Keys(Vec<(Value, Key)>);
+
+enum Key {
+    Rsa(RsaPublicKeyComponents<Vec<u8>>),
+    P256(UnparsedPublicKey<Vec<u8>>),
+}
+
+/// Why a token is refused. The client is told.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum Invalid {
+    #[error("the token is not a signed JSON Web Token")]
+    Malformed,
+    #[error("the token must be signed with RS256 or ES256, without critical extensions")]
+    Algorithm,
+    #[error("no key of the issuer has signed the token")]
+    Signature,
+    #[error("the token has expired, or has no `exp` claim")]
+    Expired,
+    #[error("the token is not valid yet")]
+    Early,
+    #[error("the token's `iss` claim is not `security.oauth.issuer`")]
+    Issuer,
+    #[error("the token's `aud` claim lacks `security.oauth.audience`")]
+    Audience,
+    #[error("the token lacks the claim that `security.oauth.user_claim` names")]
+    User,
+}
+
+fn decode(text: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()
+}
+
+fn json(part: &str) -> Result<Value, Invalid> {
+    decode(part).and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or(Invalid::Malformed)
+}
+
+impl Key {
+    /// Returns `None` for a key of another type or purpose.
+    fn parse(jwk: &Value) -> Option<Self> {
+        let field = |name: &str| decode(jwk[name].as_str()?);
+        // Some issuers write a sign byte, which ring refuses.
+        let number = |name| Some(field(name)?.into_iter().skip_while(|byte| *byte == 0).collect());
+        match (jwk["kty"].as_str()?, jwk["alg"].as_str(), jwk["use"].as_str().unwrap_or("sig")) {
+            ("RSA", None | Some("RS256"), "sig") => {
+                Some(Self::Rsa(RsaPublicKeyComponents { n: number("n")?, e: number("e")? }))
+            }
+            ("EC", None | Some("ES256"), "sig") if jwk["crv"] == "P-256" => {
+                let uncompressed = [vec![4], field("x")?, field("y")?].concat();
+                Some(Self::P256(UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, uncompressed)))
+            }
+            _ => None,
+        }
+    }
+
+    fn has_signed(&self, algorithm: &str, text: &[u8], signature: &[u8]) -> bool {
+        match (self, algorithm) {
+            (Self::Rsa(key), "RS256") => key.verify(&RSA_PKCS1_2048_8192_SHA256, text, signature).is_ok(),
+            (Self::P256(key), "ES256") => key.verify(text, signature).is_ok(),
+            _ => false,
+        }
+    }
+}
+
+impl Keys {
+    pub fn parse(jwks: &[u8]) -> Result<Self, String> {
+        let jwks: Value = serde_json::from_slice(jwks).map_err(|error| format!("it is not JSON: {error}"))?;
+        let keys = jwks["keys"].as_array().ok_or("it has no list `keys`")?;
+        Ok(Self(keys.iter().filter_map(|jwk| Some((jwk["kid"].clone(), Key::parse(jwk)?))).collect()))
+    }
+
+    /// Verifies the token's signature, and returns its claims.
+    pub fn claims(&self, token: &str) -> Result<Value, Invalid> {
+        let (signed, signature) = token.rsplit_once('.').ok_or(Invalid::Malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or(Invalid::Malformed)?;
+        let (header, signature) = (json(header)?, decode(signature).ok_or(Invalid::Malformed)?);
+        let (Some(algorithm @ ("RS256" | "ES256")), Value::Null) = (header["alg"].as_str(), &header["crit"])
+        else {
+            return Err(Invalid::Algorithm);
+        };
+        let mut candidates = self.0.iter().filter(|(id, _)| header["kid"].is_null() || header["kid"] == *id);
+        if !candidates.any(|(_, key)| key.has_signed(algorithm, signed.as_bytes(), &signature)) {
+            return Err(Invalid::Signature);
+        }
+        json(claims)
+    }
+}
+
+/// Checks verified claims at `now_ms` since the Unix epoch. Returns the user, and how long the token remains valid.
+pub(super) fn accept(claims: &Value, expected: &OAuth, now_ms: i64) -> Result<(String, Duration), Invalid> {
+    let is = |claim: &Value, expected: &Option<String>| expected.as_ref().is_some_and(|text| claim == text);
+    let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);
+    let (now, skew) = (now_ms as f64 / 1000.0, expected.clock_skew.as_secs_f64());
+    if !is(&claims["iss"], &expected.issuer) {
+        return Err(Invalid::Issuer);
+    }
+    if !audiences.iter().any(|audience| is(audience, &expected.audience)) {
+        return Err(Invalid::Audience);
+    }
+    if claims.get("nbf").is_some_and(|from| from.as_f64().is_none_or(|from| from > now + skew)) {
+        return Err(Invalid::Early);
+    }
+    let left = claims["exp"]
+        .as_f64()
+        .map(|until| until + skew - now)
+        .filter(|left| *left > 0.0)
+        .ok_or(Invalid::Expired)?;
+    let user = claims[&expected.user_claim].as_str().filter(|user| !user.is_empty()).ok_or(Invalid::User)?;
+    Ok((user.to_owned(), Duration::try_from_secs_f64(left).unwrap_or(Duration::MAX)))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_claim_is_checked() {
+        let expected = OAuth { issuer: Some("i".into()), audience: Some("a".into()), ..OAuth::default() };
+        for (claim, value, result) in [
+            ("aud", json!(["b", "a"]), Ok(130)),
+            ("aud", json!(["b"]), Err(Invalid::Audience)),
+            ("aud", json!(null), Err(Invalid::Audience)),
+            ("iss", json!("j"), Err(Invalid::Issuer)),
+            ("exp", json!(971), Ok(1)),
+            ("exp", json!(970), Err(Invalid::Expired)),
+            ("exp", json!(null), Err(Invalid::Expired)),
+            ("exp", json!(1e300), Ok(u64::MAX)),
+            ("nbf", json!(1030), Ok(130)),
+            ("nbf", json!(1031), Err(Invalid::Early)),
+            ("sub", json!(""), Err(Invalid::User)),
+        ] {
+            let mut claims = json!({"iss": "i", "aud": "a", "sub": "ann", "exp": 1100});
+            claims[claim] = value;
+            assert_eq!(
+                accept(&claims, &expected, 1_000_000).map(|(_, left)| left.as_secs()),
+                result,
+                "{claims}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_token_cannot_choose_a_weaker_algorithm() {
+        for header in [
+            json!({"alg": "none"}),
+            json!({"alg": "HS256"}),
+            json!({"alg": "ES256", "crit": ["x"]}),
+            json!(7),
+        ] {
+            let token = format!("{}.e30.", URL_SAFE_NO_PAD.encode(header.to_string()));
+            assert_eq!(Keys::default().claims(&token), Err(Invalid::Algorithm), "{header}");
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Carries out the parts of a login that a shard cannot: PBKDF2, token signatures, and waiting for the latest metadata.
+//! It also creates the first user.
+//!
+//! Tasks on the control core. Cryptography runs on one helper thread at a time, so clients that have not logged in
+//! cannot take more than one core.
+
+#[cfg(feature = "tls")]
+mod jwks;
+#[cfg(feature = "tls")]
+mod jwt;
+mod refresh;
+
+use std::cell::Cell;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use highwater_shards::ids::{ConnId, ShardId};
+use highwater_shards::mail::Token;
+use highwater_shards::reactor::clock;
+use highwater_shards::time::LogLimit;
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::{JoinSet, spawn_blocking, spawn_local};
+
+use self::refresh::Refresh;
+use super::{Command, ask};
+use crate::config::{Config, Mode, read_password};
+use crate::entropy::entropy;
+use crate::kafka::security::{WRONG_PASSWORD, scram};
+use crate::metadata::image::Image;
+use crate::metadata::request::{Reply, Request};
+use crate::metadata::security::SecurityChange;
+use crate::metadata::security::login::{LoginCheck, Verdict};
+use crate::metadata::security::users::{ITERATIONS, Scram, User};
+
+/// Maximum number of checks in progress. The connections of further clients are closed, and they try again.
+const CHECKS_MAX: usize = 1024;
+/// Minimum time between two barriers in the metadata log. It also slows down a client that repeats a wrong password.
+const CATCH_UP_GAP: Duration = Duration::from_millis(250);
+/// Delay before the first user is proposed again.
+const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
+const STOPPING: &str = "the node is stopping";
+
+/// The settings of [`Logins`], with the files that they name already read.
+pub(super) struct LoginSetup {
+    is_alone: bool,
+    first_user: Option<SecurityChange>,
+    /// Weak, because a node stops when all its handles are dropped.
+    commands: mpsc::WeakSender<Command>,
+    #[cfg(feature = "tls")]
+    issuer: Option<jwks::Issuer>,
+}
+
+impl LoginSetup {
+    /// Reads the files. That of the first user is not needed once `image` has users.
+    pub fn read(config: &Config, image: &Image, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
+        let clients = &config.security.clients;
+        let file = clients.first_user_file.as_deref().filter(|_| image.security.users.is_empty());
+        Ok(Self {
+            is_alone: config.cluster.mode == Mode::Standalone,
+            commands,
+            first_user: file
+                .map(first_user)
+                .transpose()
+                .map_err(|why| format!("security.first_user_file: {why}"))?,
+            #[cfg(feature = "tls")]
+            issuer: jwks::Issuer::new(&clients.oauth).map_err(|why| format!("security.oauth: {why}"))?,
+        })
+    }
+}
+
+fn first_user(path: &Path) -> Result<SecurityChange, String> {
+    let line = read_password(path)?;
+    let Some((name, password)) = line.split_once(':').filter(|(_, password)| !password.is_empty()) else {
+        return Err(format!("{} must hold one line NAME:PASSWORD", path.display()));
+    };
+    let (mut user, iterations) = (User::new(), *ITERATIONS.start());
+    for mechanism in Scram::ALL {
+        let salt: [u8; 24] = entropy().map_err(|error| error.to_string())?;
+        let salted = scram::salt_password(mechanism, password.as_bytes(), &salt, iterations);
+        user.insert(mechanism, scram::credential(mechanism, &salted, &salt, iterations));
+    }
+    let change = SecurityChange::FirstUser { name: name.to_owned(), user };
+    change.check().map(|()| change).map_err(|refusal| refusal.message)
+}
+
+/// The session that waits for a verdict.
+pub(super) type Asker = (ShardId, ConnId, Token);
+
+/// The checks in progress.
+pub(super) struct Logins {
+    checker: Rc<Checker>,
+    checks: JoinSet<(Asker, Verdict)>,
+}
+
+impl Logins {
+    /// Starts the background tasks.
+    pub fn start(setup: LoginSetup, images: watch::Receiver<Arc<Image>>) -> Self {
+        let checker = Rc::new(Checker {
+            is_alone: setup.is_alone,
+            lacks_first_user: Cell::new(setup.first_user.is_some()),
+            commands: setup.commands,
+            images,
+            barrier: Refresh::new(CATCH_UP_GAP),
+            helper: Helper::default(),
+            #[cfg(feature = "tls")]
+            issuer: setup.issuer.map(jwks::Issuer::start),
+        });
+        if let Some(change) = setup.first_user {
+            spawn_local(Rc::clone(&checker).create_first_user(change));
+        }
+        Self { checker, checks: JoinSet::new() }
+    }
+
+    /// Begins a check. Returns a verdict only if there are too many; otherwise [`Self::next`] returns it.
+    pub fn begin(&mut self, asker: Asker, check: LoginCheck) -> Option<Verdict> {
+        if self.checks.len() >= CHECKS_MAX {
+            return Some(Verdict::Unavailable(format!("{CHECKS_MAX} logins are in progress already")));
+        }
+        let checker = Rc::clone(&self.checker);
+        self.checks.spawn_local(async move {
+            (asker, checker.check(check).await.unwrap_or_else(Verdict::Unavailable))
+        });
+        None
+    }
+
+    /// Waits for the next verdict. Returns `None` at once if no check is in progress.
+    pub async fn next(&mut self) -> Option<(Asker, Verdict)> {
+        Some(self.checks.join_next().await?.expect("a check neither panics nor is cancelled"))
+    }
+}
+
+/// Runs jobs outside the control core, one at a time and in order.
+#[derive(Default)]
+struct Helper(Mutex<()>);
+
+impl Helper {
+    async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
+        let _turn = self.0.lock().await;
+        spawn_blocking(job).await.map_err(|error| error.to_string())
+    }
+}
+
+struct Checker {
+    is_alone: bool,
+    lacks_first_user: Cell<bool>,
+    commands: mpsc::WeakSender<Command>,
+    images: watch::Receiver<Arc<Image>>,
+    barrier: Refresh,
+    helper: Helper,
+    #[cfg(feature = "tls")]
+    issuer: Option<Rc<jwks::Issuer>>,
+}
+
+impl Checker {
+    /// An error says why there is no verdict at the moment.
+    async fn check(&self, check: LoginCheck) -> Result<Verdict, String> {
+        match check {
+            LoginCheck::CatchUp => self.catch_up().await.map(|()| Verdict::CaughtUp),
+            LoginCheck::Password { user, password } => self.check_password(user, password).await,
+            #[cfg(feature = "tls")]
+            LoginCheck::Token(token) => {
+                self.issuer.as_ref().ok_or("no JWKS is configured")?.check(&self.helper, token).await
+            }
+            #[cfg(not(feature = "tls"))]
+            LoginCheck::Token(_) => Err(crate::pem::NO_TLS.to_owned()),
+        }
+    }
+
+    async fn check_password(&self, user: String, password: String) -> Result<Verdict, String> {
+        let stored = || self.images.borrow().security.users.get(&user).cloned();
+        let verify = || {
+            let (image, user, password) = (Arc::clone(&self.images.borrow()), user.clone(), password.clone());
+            self.helper.run(move || scram::verify_password(&image, &user, password.as_bytes()))
+        };
+        let before = stored();
+        if !verify().await? {
+            self.catch_up().await?;
+            if stored() == before || !verify().await? {
+                return Ok(Verdict::Rejected(WRONG_PASSWORD.to_owned()));
+            }
+        }
+        Ok(Verdict::Accepted { user, valid_for: None })
+    }
+
+    /// Waits until this node's shards have all changes that any node has acknowledged.
+    async fn catch_up(&self) -> Result<(), String> {
+        if self.lacks_first_user.get() {
+            return Err("the first user is not created yet".to_owned());
+        }
+        let barrier =
+            async { if self.is_alone { Ok(()) } else { self.propose(SecurityChange::Barrier).await } };
+        self.barrier
+            .run(barrier)
+            .await
+            .map_err(|why| format!("this node cannot tell whether it knows all users: {why}"))
+    }
+
+    async fn propose(&self, change: SecurityChange) -> Result<(), String> {
+        let (commands, request) = (self.commands.upgrade().ok_or(STOPPING)?, Request::Security(vec![change]));
+        match ask(&commands, |reply| Command::Request { request, reply }).await.ok_or(STOPPING)? {
+            Reply::Security(mut results) => results.remove(0).map(drop).map_err(|refusal| refusal.message),
+            other => unreachable!("the reply is that of the request's name, not {other:?}"),
+        }
+    }
+
+    async fn create_first_user(self: Rc<Self>, change: SecurityChange) {
+        let mut limit = LogLimit::default();
+        while let Err(why) = self.propose(change.clone()).await {
+            if limit.is_due(clock::now()) {
+                tracing::info!("waiting to create the first user: {why}");
+            }
+            tokio::time::sleep(FIRST_USER_RETRY).await;
+        }
+        self.lacks_first_user.set(false);
+    }
+}

@@ -1,0 +1,59 @@
+//! Lets many logins share one expensive update, and limits how often it runs. Control core.
+
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
+
+/// An update fails if it takes longer.
+const TIME_MAX: Duration = Duration::from_secs(10);
+
+pub(super) struct Refresh {
+    /// Minimum time between the beginnings of two updates.
+    gap: Duration,
+    /// When the last update began, and its result.
+    last: Mutex<Option<(Instant, Result<(), String>)>>,
+}
+
+impl Refresh {
+    pub fn new(gap: Duration) -> Self {
+        Self { gap, last: Mutex::default() }
+    }
+
+    /// Returns the result of an update that began after this call. It runs `update` unless another caller's will do.
+    pub async fn run(&self, update: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+        let called = Instant::now();
+        let mut last = self.last.lock().await;
+        match &*last {
+            Some((began, result)) if *began > called => return result.clone(),
+            Some((began, _)) => sleep_until(*began + self.gap).await,
+            None => {}
+        }
+        let began = Instant::now();
+        let result =
+            timeout(TIME_MAX, update).await.unwrap_or_else(|_| Err(format!("no answer within {TIME_MAX:?}")));
+        *last = Some((began, result.clone()));
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_that_arrive_during_an_update_share_the_next() {
+        let (refresh, start, began) =
+            (Refresh::new(Duration::from_secs(3)), Instant::now(), RefCell::new(Vec::new()));
+        let update = async || {
+            began.borrow_mut().push(start.elapsed().as_secs());
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Ok(())
+        };
+        futures_util::future::join_all((0..20).map(|_| refresh.run(update()))).await;
+        assert_eq!(*began.borrow(), [0, 3]);
+        assert!(refresh.run(std::future::pending()).await.is_err());
+    }
+}
