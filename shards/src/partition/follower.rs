@@ -155,6 +155,7 @@ impl Partition {
             self.producers.record(now, header, base, self.settled());
         }
         self.ends.log = base.plus(header.offsets());
+        self.bytes_written += u64::from(header.len);
     }
 
     /// Applies the leader's high watermark, capped at the local log end offset (R17). A new leader may send a lower

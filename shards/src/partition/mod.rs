@@ -51,6 +51,8 @@ pub struct Partition {
     log_start: Offset,
     ends: Ends,
     high_watermark: Offset,
+    /// Bytes appended as leader or as follower since the shard's start.
+    pub(crate) bytes_written: u64,
     /// The produce and fetch requests that wait for the high watermark to advance.
     pub waiters: Waiters,
     /// Follower subscriptions, for embedding programs that implement replication themselves. A shard leaves this empty.
@@ -127,6 +129,7 @@ impl Partition {
             log_start: Offset::ZERO,
             ends: Ends::default(),
             high_watermark: Offset::ZERO,
+            bytes_written: 0,
             waiters: Waiters::default(),
             audience: Audience::default(),
         }
@@ -336,6 +339,7 @@ impl Partition {
             self.producers.record(now, header, base, self.settled());
         }
         self.ends.log = base.plus(header.offsets());
+        self.bytes_written += u64::from(header.len);
         self.on_local_progress(now);
     }
 

@@ -2,6 +2,8 @@
 //! same monotonic clock. The age of a record is measured by the wall clock. The wall
 //! clock is read repeatedly, because people and NTP may set it while the node runs.
 
+use std::time::Duration;
+
 use crate::time::Instant;
 
 /// Reads CLOCK_MONOTONIC: nanoseconds since a point that is the same for all threads until the machine reboots.
@@ -17,4 +19,9 @@ pub fn now() -> Instant {
 pub fn wall_ms() -> i64 {
     let t = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     t.tv_sec.saturating_mul(1000).saturating_add(t.tv_nsec / 1_000_000)
+}
+
+/// Returns the processor time that the calling thread has used.
+pub(super) fn thread_time() -> Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }

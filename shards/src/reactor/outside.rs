@@ -15,6 +15,7 @@ use crossbeam_queue::SegQueue;
 use super::mailbox::Doorbell;
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, ReplyTo, ShardMail, Token};
+use crate::observation::Observation;
 
 /// The reserved shard id used as the sender of operations from non-shard threads.
 pub(super) const OUTSIDE: ShardId = ShardId(u16::MAX);
@@ -32,10 +33,14 @@ pub trait Answers: Send + Sync {
     fn on_end(&self);
 }
 
+/// Receives an observation on the shard's thread.
+pub(super) type OnObserved = Box<dyn FnOnce(Observation) + Send>;
+
 enum Message {
     Enter(ConnId, Arc<dyn Answers>),
     Op(ConnId, Token, PartitionId, Op),
     Leave(ConnId),
+    Observe(OnObserved),
     Knock,
     Cancel,
 }
@@ -43,6 +48,7 @@ enum Message {
 /// An input to the shard from another thread of the process.
 pub(super) enum FromOutside {
     Mail(ShardMail),
+    Observe(OnObserved),
     /// Asks the shard to call the embedding program's session.
     Knock,
     /// The shard has to end at once, as in a crash.
@@ -95,6 +101,13 @@ impl Gate {
     /// [`Front::has_inside`](crate::front::Front::has_inside).
     pub fn knock(&self) {
         self.0.messages.push(Message::Knock);
+        self.0.doorbell.ring();
+    }
+
+    /// Requests a detailed view of the shard, and makes it time a sample of its appends for the next seconds.
+    /// `reply` runs on the shard's thread, so it must not wait. It never runs if the shard has ended.
+    pub fn observe(&self, reply: impl FnOnce(Observation) + Send + 'static) {
+        self.0.messages.push(Message::Observe(Box::new(reply)));
         self.0.doorbell.ring();
     }
 
@@ -176,6 +189,7 @@ impl Visitors {
                 Message::Leave(conn) => {
                     self.inside.remove(&conn);
                 }
+                Message::Observe(reply) => return Some(FromOutside::Observe(reply)),
                 Message::Knock => return Some(FromOutside::Knock),
                 Message::Cancel => return Some(FromOutside::Cancel),
                 Message::Op(conn, token, partition, op) => {

@@ -1,8 +1,10 @@
-//! A read-only view of a shard's replicas, for tests and simulations.
+//! Views of a shard's replicas, for operators, tests and simulations.
 
 use super::Shard;
 use crate::front::Front;
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
+use crate::observation::{Observation, Replica};
+use crate::time::Instant;
 
 /// The state of one replica. `log_start <= high_watermark <= log_end` and `flushed_end <= log_end` always hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +35,38 @@ impl<F: Front> Shard<F> {
             log_end: ends.log,
             flushed_end: ends.flushed,
         })
+    }
+
+    pub(super) fn observation(&mut self, now: Instant) -> Observation {
+        let traces = self.replicas.tracer.observe(now);
+        let (replicas, stats) = (&self.replicas, &self.replicas.stats);
+        let replica = |slot| {
+            let partition = &replicas.partitions[slot];
+            let followers =
+                partition.in_sync().into_iter().flat_map(|isr| isr.followers(now, partition.log_end()));
+            Replica {
+                partition: partition.id,
+                is_leader: partition.is_leader(),
+                log_start: partition.log_start(),
+                high_watermark: partition.high_watermark(),
+                log_end: partition.log_end(),
+                size_bytes: replicas.storage.size_bytes(slot),
+                bytes_written: partition.bytes_written,
+                lags: followers.filter(|lag| lag.records > 0).map(|lag| (lag.node, lag.records)).collect(),
+            }
+        };
+        Observation {
+            at: now,
+            connections: self.clients.len() as u64,
+            records_appended: stats.records_appended,
+            bytes_appended: stats.bytes_appended,
+            bytes_read: stats.bytes_read,
+            damaged_batches: replicas.storage.stats().damaged_batches,
+            replicas: replicas.partitions.taken().map(replica).collect(),
+            streams: self.replication.observe(now, replicas),
+            traces,
+            ..Observation::default()
+        }
     }
 
     /// Returns the leader epoch that covers `offset`, or `None` if the shard has no such replica or epoch.

@@ -29,6 +29,7 @@ use crate::ids::{ConnId, NodeId, PartitionId, Revision, ShardId, TopicId};
 use crate::log::journal::{Cut, RecoveryReport};
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
+use crate::observation::Observation;
 use crate::stats::ShardStats;
 use crate::time::{Instant, TimerTable};
 
@@ -89,6 +90,11 @@ pub trait Machine {
     /// received or handled, see [`ShardMemory::requests_bytes_max`].
     fn requests_bytes_max(&self) -> usize {
         usize::MAX
+    }
+
+    /// Returns a detailed view for operators. The driver adds [`Observation::busy`].
+    fn observe(&mut self, now: Instant) -> Observation {
+        Observation { at: now, ..Observation::default() }
     }
 }
 
@@ -447,6 +453,10 @@ impl<F: Front> Machine for Shard<F> {
 
     fn requests_bytes_max(&self) -> usize {
         self.memory.requests_bytes_max
+    }
+
+    fn observe(&mut self, now: Instant) -> Observation {
+        self.observation(now)
     }
 }
 

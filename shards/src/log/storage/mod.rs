@@ -575,6 +575,11 @@ impl Storage {
         }
     }
 
+    /// Returns the size of a log's batches, in segments or only in the journal.
+    pub fn size_bytes(&self, slot: Slot) -> u64 {
+        self.log(slot).map_or(0, |log| log.segment_bytes + log.unmoved_bytes)
+    }
+
     fn is_running(&self) -> bool {
         matches!(self.phase, Phase::Running)
     }

@@ -225,6 +225,11 @@ impl<M: Machine> Driver<M> {
                     self.exit.get_or_insert(ShardExit::Fatal(FatalReason::Cancelled));
                     return;
                 }
+                Came::Observe(reply) => {
+                    let mut observation = self.machine.observe(now);
+                    observation.busy = clock::thread_time().saturating_sub(self.spinner.spun);
+                    return reply(observation);
+                }
                 Came::Knock => {
                     Input::Client(ClientInput::Frame { conn: ConnId::INSIDE, frame: Bytes::new() })
                 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use io_uring::opcode;
 use io_uring::types::Timespec;
 
-use super::ring::{KernelUse, Ring, Sleep, Tag, Wait};
+use super::ring::{Ring, Sleep, Tag, Wait};
 use super::thread::{Running, Start};
 use crate::reactor::clock;
 use crate::reactor::lifecycle::{ShardExit, StartError};
@@ -24,11 +24,6 @@ use crate::time::Instant;
 /// A busy shard's time slice. When it expires, the shard finishes its event loop iteration and returns
 /// control to the executor.
 const SLICE: Duration = Duration::from_micros(200);
-
-/// Fails if this host does not let the process use io_uring.
-pub(crate) fn check_host() -> Result<(), StartError> {
-    Ring::new(KernelUse::Oldest, Sleep::InExecutor).map(drop)
-}
 
 pub(crate) struct Guest<M: Machine> {
     /// `None` once the shard has ended.

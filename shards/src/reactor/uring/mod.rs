@@ -28,10 +28,10 @@ mod thread;
 mod tls;
 
 pub use links::LinkConfig;
-pub use ring::KernelUse;
+pub use ring::{KernelUse, check_host};
 pub use spin::Spin;
 
 #[cfg(feature = "glommio")]
-pub(super) use guest::{Guest, check_host};
+pub(super) use guest::Guest;
 pub(super) use post::Mailboxes;
 pub(super) use thread::{Start, run};

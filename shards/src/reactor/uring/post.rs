@@ -23,7 +23,7 @@ use crate::ids::ShardId;
 use crate::mail::{ShardMail, ToControl};
 use crate::reactor::handover::ToDriver;
 use crate::reactor::mailbox::{Doorbell, Full, Receiver, Sender};
-use crate::reactor::outside::{FromOutside, Gate, OUTSIDE, Visitors};
+use crate::reactor::outside::{FromOutside, Gate, OUTSIDE, OnObserved, Visitors};
 
 /// The largest number of messages to one core that may wait for room in its ring.
 const OVERFLOW_MAX: usize = 1 << 20;
@@ -91,6 +91,7 @@ pub(crate) struct Mailboxes<F: Front> {
 pub(super) enum Came<F: Front> {
     FromShard(ShardMail),
     FromControl(ToDriver<F>),
+    Observe(OnObserved),
     Knock,
     Cancel,
 }
@@ -161,6 +162,7 @@ impl<F: Front> Post<F> {
         }
         self.visitors.turn().for_each(|came| match came {
             FromOutside::Mail(mail) => each(Came::FromShard(mail)),
+            FromOutside::Observe(reply) => each(Came::Observe(reply)),
             FromOutside::Knock => each(Came::Knock),
             FromOutside::Cancel => each(Came::Cancel),
         });

@@ -163,6 +163,14 @@ pub(super) struct Ring {
     pub counters: RingCounters,
 }
 
+/// Checks that this host lets the process use io_uring.
+///
+/// # Errors
+/// When the kernel is too old, or it or a seccomp filter denies io_uring.
+pub fn check_host() -> Result<(), StartError> {
+    Ring::new(KernelUse::Oldest, Sleep::InRing).map(drop)
+}
+
 impl Ring {
     /// Sets up a ring for the calling thread, which alone may use it.
     ///

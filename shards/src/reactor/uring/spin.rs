@@ -53,6 +53,8 @@ pub(super) struct Spinner {
     paused_until: Instant,
     pub spins: u64,
     pub found: u64,
+    /// Total time spent spinning.
+    pub spun: Duration,
 }
 
 impl Spinner {
@@ -65,6 +67,7 @@ impl Spinner {
             paused_until: Instant::ZERO,
             spins: 0,
             found: 0,
+            spun: Duration::ZERO,
         }
     }
 
@@ -103,6 +106,7 @@ impl Spinner {
                 self.paused_until = now + PAUSE;
                 return false;
             }
+            self.spun += now - last;
             if now - start >= budget {
                 self.credit = 0;
                 self.price = (self.price * 2).min(PRICE_MAX);

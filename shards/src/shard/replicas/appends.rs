@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::tracer::Candidate;
 use super::{Replicas, Timer, refused};
 use crate::batch::{self, Limits};
 use crate::ids::{Offset, PartitionId};
@@ -42,6 +43,10 @@ impl Replicas {
     ) {
         match self.write(slot, terms.acks, records, timestamp_ahead_ms_max) {
             Ok((base_offset, end)) => {
+                if self.tracer.is_due(self.now) {
+                    let (partition, bytes) = (self.partitions[slot].id, records.len());
+                    self.tracer.begin(self.now, Candidate { to: terms.to, slot, partition, end, bytes });
+                }
                 self.acknowledge(slot, terms, base_offset, end);
                 self.settle(slot);
             }
@@ -179,6 +184,7 @@ impl Replicas {
     pub fn settle(&mut self, slot: Slot) {
         self.mark(slot);
         let Some(partition) = self.partitions.get_mut(slot) else { return };
+        self.tracer.on_progress(self.now, slot, partition);
         let high_watermark = partition.high_watermark();
         let enough = partition.has_quorum();
         let is_flushed = partition.durability() == Durability::Fsync;
@@ -221,6 +227,7 @@ impl Replicas {
 
     /// Fails the pending produce requests, because this replica no longer leads.
     pub fn refuse_waiters(&mut self, slot: Slot) {
+        self.tracer.abandon(slot);
         let Some(partition) = self.partitions.get_mut(slot) else { return };
         for waiter in partition.waiters.take_produces() {
             self.answer(waiter.reply_to, Answer::Appended(Err(PartitionError::NotLeader)));

@@ -11,6 +11,7 @@ mod queue;
 mod reads;
 mod search;
 mod table;
+mod tracer;
 
 use std::collections::VecDeque;
 
@@ -82,6 +83,7 @@ pub struct Replicas {
     /// Answers to sessions of other shards.
     pub mail: VecDeque<(ShardId, ShardMail)>,
     pub stats: ShardStats,
+    pub tracer: tracer::Tracer,
 }
 
 impl Replicas {
@@ -106,6 +108,7 @@ impl Replicas {
             progressed: Vec::new(),
             answers: VecDeque::new(),
             mail: VecDeque::new(),
+            tracer: tracer::Tracer::default(),
             stats: ShardStats {
                 append_latency: histogram(),
                 flush_latency: histogram(),

@@ -10,6 +10,7 @@ use super::appends::Terms;
 use super::{Replicas, Timer};
 use crate::ids::{LeaderEpoch, PartitionId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo};
+use crate::time::Instant;
 
 #[derive(Debug)]
 pub(super) struct AppendQueue {
@@ -25,6 +26,7 @@ struct Queued {
     epoch: LeaderEpoch,
     terms: Terms,
     records: Bytes,
+    arrived: Instant,
 }
 
 impl AppendQueue {
@@ -59,6 +61,7 @@ impl Replicas {
             epoch,
             terms: Terms { to, acks: *acks, deadline: *deadline },
             records: records.clone(),
+            arrived: self.now,
         });
         self.timers.set_at_latest(Timer::Queue, *deadline);
         None
@@ -71,8 +74,10 @@ impl Replicas {
             if !self.is_stopping && self.storage.is_overloaded(len) {
                 return None;
             }
-            let Queued { id, epoch, terms: Terms { to, acks, deadline }, records } = self.queue.pop()?;
+            let Queued { id, epoch, terms: Terms { to, acks, deadline }, records, arrived } =
+                self.queue.pop()?;
             if self.leading_epoch(id) == Some(epoch) {
+                self.tracer.on_dequeued(to, arrived);
                 return Some((to, id, Op::Append { acks, deadline, records }));
             }
             self.answer(to, Answer::Appended(Err(PartitionError::NotLeader)));

@@ -25,6 +25,7 @@ use crate::ids::{ConnId, LeaderEpoch, Map, Offset};
 use crate::log::Slot;
 use crate::log::storage::{Found, ReadFault, ReadRequest};
 use crate::mail::{Durability, ReadEnds};
+use crate::observation::{self, micros};
 pub(super) use crate::partition::Member as Subscriber;
 use crate::partition::Partition;
 use crate::partition::isr::Ends;
@@ -59,6 +60,8 @@ pub(super) struct Outflow {
     /// The pending sample of an in-sync follower's acknowledgement latency, as
     /// `(subscription, end offset of the records, send time)`. Only one send is timed at once.
     timed: Option<(Handle, Offset, Instant)>,
+    /// Record bytes sent since the stream was opened.
+    bytes_sent: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -308,6 +311,7 @@ impl Replication {
         let is_in_sync = partition.in_sync().is_some_and(|in_sync| in_sync.counts(node));
         let waits_for_flushes = partition.durability() == Durability::Fsync;
         let safe = if waits_for_flushes { ack.flushed_end } else { ack.log_end };
+        replicas.tracer.on_acked(self.now, sub.slot, node, safe);
         if let Some(out) = self.out(conn)
             && let Some((_, _, sent)) =
                 out.timed.take_if(|(timed, end, _)| *timed == ack.handle && *end <= safe)
@@ -463,6 +467,7 @@ impl Replication {
         sub.told = ends;
         sub.next = next;
         out.credit -= bytes as i64;
+        out.bytes_sent += bytes as u64;
         stats.bytes_out += bytes as u64;
         if catches_up {
             sub.under_way = (sub.under_way.0 + bytes, next);
@@ -477,8 +482,9 @@ impl Replication {
             }
         }
         let counts = partition.in_sync().is_some_and(|in_sync| in_sync.counts(stream.node));
-        if counts && out.timed.is_none() {
-            out.timed = Some((handle, next, self.now));
+        if counts {
+            out.timed.get_or_insert((handle, next, self.now));
+            replicas.tracer.on_sent(self.now, sub.slot, stream.node, next);
         }
         if next < partition.log_end() && !std::mem::replace(&mut sub.is_busy, true) {
             (if counts { &mut out.ready } else { &mut out.behind }).push_back(handle);
@@ -515,6 +521,35 @@ impl Replication {
                 self.refuse(conn, handle, Refusal::Unavailable);
             }
         }
+    }
+
+    /// Returns the flow control and the lag of each stream on which this shard leads partitions.
+    pub fn observe(&self, now: Instant, replicas: &Replicas) -> Vec<observation::Stream> {
+        let mut streams = Vec::new();
+        for stream in self.streams.values() {
+            let Side::Out(out) = &stream.side else { continue };
+            let mut seen = observation::Stream {
+                node: stream.node,
+                shard: stream.shard,
+                bytes_sent: out.bytes_sent,
+                credit_bytes: u64::try_from(out.credit).unwrap_or(0),
+                window_bytes: u64::try_from(out.window).unwrap_or(0),
+                ..observation::Stream::default()
+            };
+            let lag_of = |sub: &Sub| {
+                let partition = replicas.partitions.get(sub.slot)?;
+                partition.in_sync()?.followers(now, partition.log_end()).find(|lag| lag.node == stream.node)
+            };
+            for lag in out.subs.values().filter_map(lag_of) {
+                seen.partitions += 1;
+                seen.out_of_sync += u64::from(!lag.in_sync);
+                seen.lag_records += lag.records;
+                seen.lag_us = seen.lag_us.max(lag.time.filter(|_| lag.in_sync).map_or(0, micros));
+            }
+            streams.extend((seen.partitions > 0).then_some(seen));
+        }
+        streams.sort_unstable_by_key(|stream| (stream.node, stream.shard));
+        streams
     }
 
     /// Makes all streams check again whether followers outside the ISR may be sent more records.

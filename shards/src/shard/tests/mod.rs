@@ -6,6 +6,7 @@ mod cluster;
 mod elections;
 mod in_sync;
 mod lookups;
+mod observation;
 mod overload;
 mod random;
 mod streams;

@@ -1,0 +1,119 @@
+//! A detailed view of one shard for operators: every replica, every outgoing stream, and a sample of timed appends.
+//!
+//! Values only. Unlike [`crate::stats`], an observation grows with the number of partitions, so a shard makes one only
+//! while an operator is watching.
+
+use std::time::Duration;
+
+use crate::ids::{NodeId, Offset, PartitionId, ShardId};
+use crate::time::Instant;
+
+/// The state of one shard at one moment. Counters run since the shard's start.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Observation {
+    /// When the observation was made.
+    pub at: Instant,
+    /// Processor time of the shard's thread, without the time spent spinning for work.
+    pub busy: Duration,
+    /// Client connections that are open now.
+    pub connections: u64,
+    /// Records appended as leader.
+    pub records_appended: u64,
+    /// Bytes appended as leader.
+    pub bytes_appended: u64,
+    /// Bytes of record batches returned to consumers.
+    pub bytes_read: u64,
+    /// Batches that failed a check when they were read from a segment.
+    pub damaged_batches: u64,
+    /// All replicas of the shard.
+    pub replicas: Vec<Replica>,
+    /// The replication streams on which the shard is the leader.
+    pub streams: Vec<Stream>,
+    /// The appends that were timed in the last seconds, oldest first.
+    pub traces: Vec<Trace>,
+}
+
+/// One local replica. `log_start <= high_watermark <= log_end`.
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct Replica {
+    /// The partition to which the replica belongs.
+    pub partition: PartitionId,
+    /// Whether the replica leads its partition.
+    pub is_leader: bool,
+    /// The log start offset.
+    pub log_start: Offset,
+    /// The offset after the last record that the replica knows to be committed.
+    pub high_watermark: Offset,
+    /// The log end offset.
+    pub log_end: Offset,
+    /// Size of the log's batches, in segments or only in the journal.
+    pub size_bytes: u64,
+    /// Bytes appended to the log, as leader or as follower.
+    pub bytes_written: u64,
+    /// On a leader, each follower that lacks records, with the number of these records.
+    pub lags: Vec<(NodeId, u64)>,
+}
+
+/// A replication stream as its leader sees it.
+#[derive(Clone, Copy, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct Stream {
+    /// The follower's node.
+    pub node: NodeId,
+    /// The follower's shard.
+    pub shard: ShardId,
+    /// Number of partitions that the follower subscribes to.
+    pub partitions: u64,
+    /// How many of these replicas are outside the ISR.
+    pub out_of_sync: u64,
+    /// Record bytes sent since the stream was opened.
+    pub bytes_sent: u64,
+    /// Record bytes that may be sent before the follower has to grant more. `credit_bytes <= window_bytes`.
+    pub credit_bytes: u64,
+    /// The credit of a stream with nothing in flight.
+    pub window_bytes: u64,
+    /// Records that the follower lacks, summed over its partitions.
+    pub lag_records: u64,
+    /// Longest time since one of the follower's in-sync replicas was last caught up.
+    pub lag_us: u64,
+}
+
+/// The way of one append to the high watermark. Times count from its arrival at the shard that leads its partition.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct Trace {
+    /// The partition that the records went to.
+    pub partition: PartitionId,
+    /// Size of the append.
+    pub bytes: u64,
+    /// When the log took the records. This is zero unless they had to wait for room in the journal.
+    pub appended_us: u64,
+    /// When the leader had flushed the records, or `None` if the topic's durability does not wait for that.
+    pub flushed_us: Option<u64>,
+    /// The in-sync followers to which the records were sent.
+    pub followers: Vec<FollowerTrace>,
+    /// When the high watermark passed the records.
+    pub committed_us: u64,
+}
+
+/// One follower's part of a [`Trace`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub struct FollowerTrace {
+    /// The follower's node.
+    pub node: NodeId,
+    /// When the records were put on the stream. They wait for this while the stream has no credit.
+    pub sent_us: u64,
+    /// When the follower acknowledged the records, or `None` if it left the ISR instead.
+    pub acked_us: Option<u64>,
+}
+
+pub(crate) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}

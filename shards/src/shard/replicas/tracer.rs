@@ -1,0 +1,119 @@
+//! Times a sample of appends on their way to the high watermark, while an operator is watching.
+//!
+//! One append is timed at once, with the clock readings that the shard gets anyway. Every other append pays one
+//! comparison for each step.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::ids::{NodeId, Offset, PartitionId};
+use crate::log::Slot;
+use crate::mail::{Durability, ReplyTo};
+use crate::observation::{FollowerTrace, Trace, micros};
+use crate::partition::Partition;
+use crate::time::Instant;
+
+/// How long sampling continues after an observation, and how long a finished trace is reported.
+const WINDOW: Duration = Duration::from_secs(10);
+/// Minimum time between the starts of two traces.
+const INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub struct Tracer {
+    /// An append is timed if it comes in `from..until`.
+    from: Instant,
+    until: Instant,
+    /// The append that last left the queue for the journal, with its arrival time.
+    dequeued: Option<(ReplyTo, Instant)>,
+    running: Option<Running>,
+    /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.
+    finished: VecDeque<(Instant, Trace)>,
+}
+
+#[derive(Debug)]
+struct Running {
+    slot: Slot,
+    end: Offset,
+    arrived: Instant,
+    trace: Trace,
+}
+
+/// An append that the log has taken.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    pub to: ReplyTo,
+    pub slot: Slot,
+    pub partition: PartitionId,
+    pub end: Offset,
+    pub bytes: usize,
+}
+
+impl Tracer {
+    /// Returns the recent traces, and keeps sampling for another [`WINDOW`].
+    pub fn observe(&mut self, now: Instant) -> Vec<Trace> {
+        self.until = now + WINDOW;
+        // A partition whose high watermark stands still must not end the sampling of all others.
+        self.running.take_if(|running| now - running.arrived > WINDOW);
+        self.finished.retain(|(at, _)| now - *at <= WINDOW);
+        self.finished.iter().map(|(_, trace)| trace.clone()).collect()
+    }
+
+    /// Whether the next append should be timed.
+    pub fn is_due(&self, now: Instant) -> bool {
+        now < self.until && self.from <= now && self.running.is_none()
+    }
+
+    pub fn on_dequeued(&mut self, to: ReplyTo, arrived: Instant) {
+        self.dequeued = Some((to, arrived));
+    }
+
+    #[cold]
+    pub fn begin(&mut self, now: Instant, append: Candidate) {
+        let Candidate { to, slot, partition, end, bytes } = append;
+        let arrived = self.dequeued.take().filter(|(queued, _)| *queued == to).map_or(now, |(_, at)| at);
+        let trace =
+            Trace { partition, bytes: bytes as u64, appended_us: micros(now - arrived), ..Trace::default() };
+        self.from = now + INTERVAL;
+        self.running = Some(Running { slot, end, arrived, trace });
+    }
+
+    /// Returns the running trace if its records are in the log of `slot` before `end`.
+    fn reached(&mut self, slot: Slot, end: Offset) -> Option<&mut Running> {
+        self.running.as_mut().filter(|running| running.slot == slot && running.end <= end)
+    }
+
+    /// Notes that the in-sync follower `node` was sent the log up to `end`.
+    pub fn on_sent(&mut self, now: Instant, slot: Slot, node: NodeId, end: Offset) {
+        if let Some(Running { arrived, trace, .. }) = self.reached(slot, end)
+            && trace.followers.iter().all(|follower| follower.node != node)
+        {
+            trace.followers.push(FollowerTrace { node, sent_us: micros(now - *arrived), acked_us: None });
+        }
+    }
+
+    /// Notes that `node` has the log up to `end`, as durably as the topic requires.
+    pub fn on_acked(&mut self, now: Instant, slot: Slot, node: NodeId, end: Offset) {
+        if let Some(Running { arrived, trace, .. }) = self.reached(slot, end)
+            && let Some(follower) = trace.followers.iter_mut().find(|follower| follower.node == node)
+        {
+            follower.acked_us.get_or_insert(micros(now - *arrived));
+        }
+    }
+
+    /// Notes the leader's flush, and finishes the trace once the high watermark has passed its records.
+    pub fn on_progress(&mut self, now: Instant, slot: Slot, partition: &Partition) {
+        let Some(running) = self.running.as_mut().filter(|running| running.slot == slot) else { return };
+        let elapsed_us = micros(now - running.arrived);
+        if partition.durability() == Durability::Fsync && running.end <= partition.ends().flushed {
+            running.trace.flushed_us.get_or_insert(elapsed_us);
+        }
+        if let Some(running) = self.running.take_if(|running| running.end <= partition.high_watermark()) {
+            self.finished.push_back((now, Trace { committed_us: elapsed_us, ..running.trace }));
+        }
+    }
+
+    /// Drops the running trace if it is of this replica, which no longer leads.
+    pub fn abandon(&mut self, slot: Slot) {
+        self.running.take_if(|running| running.slot == slot);
+    }
+}
