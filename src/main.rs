@@ -48,6 +48,7 @@ fn main() -> ExitCode {
         Command::Man(args) => args.run(&mut std::io::stdout().lock()),
         Command::Version(args) => args.run(&mut std::io::stdout().lock()),
         Command::Dev(DevCommand::Cluster(args)) => args.run(),
+        Command::Tune(command) => command.run(&mut std::io::stdout().lock()),
         Command::Log(command) => command.run(&mut std::io::stdout().lock()),
     };
     match done {
@@ -147,6 +148,7 @@ fn greeting(addresses: &Addresses) -> String {
     }
     if let Some(admin) = addresses.admin {
         text += &format!("metrics and health on http://{admin}/metrics, /healthz, /readyz\n");
+        text += &format!("the cluster in a browser on http://{admin}/\n");
     }
     if let Some(clients) = addresses.clients {
         text += &format!(

@@ -1,8 +1,8 @@
 # Profile `latency`: dedicated cores, small batches, answers as soon as possible.
 #
-# For a host whose cores belong to the node (isolated cores, governor `performance`; see check-host.sh). An idle shard
-# then looks for work a while before it sleeps: waking a sleeping core costs about 50 us, finding the work at once
-# 0.1 us. The price is that a lightly loaded shard shows as a busy core.
+# For a host whose cores belong to the node (isolated cores, governor `performance`; see `highwater tune check`). An idle
+# shard then looks for work a while before it sleeps: waking a sleeping core costs about 50 us, finding the work at
+# once 0.1 us. The price is that a lightly loaded shard shows as a busy core.
 #
 # Use: `profile: latency` in the file, HIGHWATER_PROFILE=latency, or --set profile=latency.
 

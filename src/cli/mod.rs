@@ -25,6 +25,7 @@ mod supervisor;
 mod tests;
 mod top;
 pub mod topic;
+mod tune;
 pub mod user;
 mod values;
 
@@ -42,6 +43,7 @@ pub use self::serve::{Overrides, ServeArgs};
 pub use self::supervisor::{Stop, Supervisor};
 pub use self::top::TopArgs;
 pub use self::topic::args::*;
+pub use self::tune::TuneCommand;
 pub use self::values::{Before, Position, Target};
 use crate::error::ExitStatus;
 pub use crate::runtime::boot::plan_cores;
@@ -107,6 +109,9 @@ pub enum Command {
     /// Look into the files of the log
     #[command(subcommand)]
     Log(LogCommand),
+    /// Check this host, set its kernel up for a node, or measure its disk
+    #[command(subcommand, after_help = tune::HELP)]
+    Tune(TuneCommand),
     /// Tools for development on your own machine
     #[command(subcommand)]
     Dev(DevCommand),

@@ -1,0 +1,257 @@
+//! The checks of a host. Each finding carries the changes that `tune apply` makes, so the two commands cannot disagree.
+
+use std::path::Path;
+
+use self::Verdict::{Advice, Fine, Unknown, Wrong};
+use super::host::{Change, Host};
+
+const CPUS: &str = "sys/devices/system/cpu";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    Fine,
+    /// A node works, but something is worth changing.
+    Advice,
+    /// A node would not start.
+    Wrong,
+    Unknown,
+}
+
+impl Verdict {
+    pub fn word(self) -> &'static str {
+        match self {
+            Fine => "ok",
+            Advice => "advice",
+            Wrong => "wrong",
+            Unknown => "unknown",
+        }
+    }
+
+    fn because(self, text: impl Into<String>) -> Finding {
+        Finding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
+    }
+
+    /// Returns this verdict with the reason `why` if anything has to change, and `Fine` otherwise.
+    fn unless_set(self, now: &str, why: &str, changes: impl IntoIterator<Item = Change>) -> Finding {
+        let changes = Vec::from_iter(changes);
+        if changes.is_empty() {
+            return Fine.because(now);
+        }
+        Finding { changes, ..self.because(format!("{now}: {why}; `highwater tune apply` changes it")) }
+    }
+}
+
+#[derive(Debug)]
+pub struct Finding {
+    pub name: &'static str,
+    pub verdict: Verdict,
+    pub text: String,
+    pub changes: Vec<Change>,
+}
+
+/// Checks the host for a node whose data directory is in `folder`.
+pub fn all(host: &Host, folder: &Path) -> Vec<Finding> {
+    let disk = host.disk_under(folder);
+    let of_disk = |check: fn(&Host, &str) -> Option<Finding>| check(host, disk.as_ref()?);
+    let findings = [
+        ("kernel", kernel(host)),
+        ("io_uring", Some(io_uring())),
+        ("io_uring_disabled", Some(io_uring_switch(host))),
+        ("seccomp", seccomp(host)),
+        (
+            "memlock",
+            limit(host, "Max locked memory", 64 << 20, "the rings may not fit; set LimitMEMLOCK=infinity"),
+        ),
+        (
+            "nofile",
+            limit(host, "Max open files", 65_536, "each connection takes one; set LimitNOFILE=1048576"),
+        ),
+        ("cores", cores(host)),
+        ("governor", governor(host)),
+        (
+            "isolcpus",
+            Some(boot_option(host, "isolated", "isolcpus=<shard cores> keeps other threads off them")),
+        ),
+        (
+            "nohz_full",
+            Some(boot_option(host, "nohz_full", "nohz_full=<shard cores> spares them the timer interrupt")),
+        ),
+        ("huge_pages", huge_pages(host)),
+        ("dirty_ratio", dirty_ratio(host)),
+        ("swap", swap(host)),
+        ("somaxconn", somaxconn(host)),
+        ("interrupts", Some(interrupts(host))),
+        ("file_system", file_system(host, folder)),
+        ("disk", of_disk(rotation)),
+        ("scheduler", of_disk(scheduler)),
+        ("write_cache", of_disk(write_cache)),
+    ];
+    let hidden = || Unknown.because("not visible on this host");
+    findings.into_iter().map(|(name, finding)| Finding { name, ..finding.unwrap_or_else(hidden) }).collect()
+}
+
+fn kernel(host: &Host) -> Option<Finding> {
+    let release = host.value("proc/sys/kernel/osrelease")?;
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
+    Some(match (numbers.next()??, numbers.next()??) {
+        version if version < (5, 15) => Wrong.because(format!("{release}: a node needs 5.15 or newer")),
+        version if version < (6, 1) => {
+            Advice.because(format!("{release} works; from 6.1 on, completions cost fewer interrupts"))
+        }
+        _ => Fine.because(&release),
+    })
+}
+
+fn io_uring() -> Finding {
+    match highwater_shards::reactor::uring::check_host() {
+        Ok(()) => Fine.because("this process can set up a ring"),
+        Err(error) => Wrong.because(error.to_string()),
+    }
+}
+
+fn io_uring_switch(host: &Host) -> Finding {
+    let path = "proc/sys/kernel/io_uring_disabled";
+    let Some(now) = host.value(path) else { return Fine.because("this kernel has no such switch") };
+    Wrong.unless_set(&now, "ordinary processes may not use io_uring", host.change(path, "0"))
+}
+
+fn seccomp(host: &Host) -> Option<Finding> {
+    Some(match host.words("proc/self/status", "Seccomp:")? == ["0"] {
+        true => Fine.because("no filter on this process"),
+        false => {
+            Advice.because("a filter is active: it must allow io_uring, as Highwater's seccomp.json does")
+        }
+    })
+}
+
+fn limit(host: &Host, label: &str, wanted: u64, why: &str) -> Option<Finding> {
+    let [soft, _, unit] = <[String; 3]>::try_from(host.words("proc/self/limits", label)?).ok()?;
+    Some(match soft.parse::<u64>() {
+        Ok(limit) if limit < wanted => {
+            Advice.because(format!("{soft} {unit}: {why} in the unit, or use ulimit"))
+        }
+        _ => Fine.because(format!("{soft} {unit}")),
+    })
+}
+
+fn cores(host: &Host) -> Option<Finding> {
+    let allowed = host.words("proc/self/status", "Cpus_allowed_list:")?.concat();
+    Some(Fine.because(format!(
+        "online {}, this process may use {allowed}",
+        host.value(&format!("{CPUS}/online"))?
+    )))
+}
+
+fn governor(host: &Host) -> Option<Finding> {
+    let files: Vec<String> =
+        host.numbered(CPUS, "cpu").into_iter().map(|cpu| cpu + "/cpufreq/scaling_governor").collect();
+    let changes: Vec<Change> = files.iter().filter_map(|file| host.change(file, "performance")).collect();
+    let now = changes.first().map(|change| change.old.clone()).or_else(|| host.value(files.first()?))?;
+    Some(Advice.unless_set(&now, "a core that clocks down answers its first requests late", changes))
+}
+
+fn boot_option(host: &Host, file: &str, why: &str) -> Finding {
+    match host.value(&format!("{CPUS}/{file}")).filter(|cores| !matches!(&**cores, "" | "(null)")) {
+        Some(cores) => Fine.because(format!("{cores} (name them in cores.shards)")),
+        None => Advice.because(format!("none: on a dedicated host, the kernel option {why}")),
+    }
+}
+
+fn huge_pages(host: &Host) -> Option<Finding> {
+    let path = "sys/kernel/mm/transparent_hugepage/enabled";
+    let now = host.value(path)?;
+    let change = host.change(path, "madvise").filter(|_| now == "always");
+    Some(Advice.unless_set(&now, "memory compaction may stall a core for milliseconds", change))
+}
+
+fn dirty_ratio(host: &Host) -> Option<Finding> {
+    let paths = ["proc/sys/vm/dirty_background_ratio", "proc/sys/vm/dirty_ratio"];
+    let (background, limit) = (host.number(paths[0])?, host.number(paths[1])?);
+    let changes = [
+        host.change(paths[0], "5").filter(|_| background > 5),
+        host.change(paths[1], "20").filter(|_| limit > 20),
+    ];
+    let now = format!("background {background} %, limit {limit} %");
+    Some(Advice.unless_set(
+        &now,
+        "writes pile up in the page cache and then stall",
+        changes.into_iter().flatten(),
+    ))
+}
+
+fn swap(host: &Host) -> Option<Finding> {
+    let path = "proc/sys/vm/swappiness";
+    let now = host.number(path)?;
+    if host.words("proc/swaps", "/").is_none() {
+        return Some(Fine.because("off"));
+    }
+    Some(Advice.unless_set(
+        &format!("swappiness {now}"),
+        "a swapped-out page stalls its core",
+        host.change(path, "1").filter(|_| now > 10),
+    ))
+}
+
+fn somaxconn(host: &Host) -> Option<Finding> {
+    let path = "proc/sys/net/core/somaxconn";
+    let now = host.number(path)?;
+    let change = host.change(path, "4096").filter(|_| now < 4096);
+    Some(Advice.unless_set(&now.to_string(), "bursts of new connections overflow the accept queue", change))
+}
+
+fn interrupts(host: &Host) -> Finding {
+    let mut names =
+        host.numbered("proc", "").into_iter().filter_map(|process| host.value(&(process + "/comm")));
+    match names.any(|name| name == "irqbalance") {
+        true => Advice.because("irqbalance runs: keep it off the shard cores (IRQBALANCE_BANNED_CPULIST)"),
+        false => Fine.because(
+            "irqbalance does not run; on a dedicated host, steer the network card to the control core",
+        ),
+    }
+}
+
+fn file_system(host: &Host, folder: &Path) -> Option<Finding> {
+    let kind = host.mount_of(folder)?.kind;
+    let now = format!("{kind} at {}", folder.display());
+    let why = match &*kind {
+        "ext3" | "ext4" | "xfs" | "btrfs" => return Some(Fine.because(now)),
+        "tmpfs" | "ramfs" => "nothing survives a restart of the host",
+        _ if ["nfs", "cifs", "smb", "fuse"].iter().any(|remote| kind.starts_with(remote)) => {
+            "a flush may not make records durable; use a local disk"
+        }
+        _ => "not measured; ext4 and xfs are known to work",
+    };
+    Some(Advice.because(format!("{now}: {why}")))
+}
+
+fn rotates(host: &Host, disk: &str) -> Option<bool> {
+    Some(host.number(&format!("sys/block/{disk}/queue/rotational"))? == 1)
+}
+
+fn rotation(host: &Host, disk: &str) -> Option<Finding> {
+    Some(match rotates(host, disk)? {
+        true => Advice
+            .because(format!("{disk} reports that it rotates; `highwater tune disk` measures its flushes")),
+        false => Fine.because(format!("{disk}, no rotating parts")),
+    })
+}
+
+fn scheduler(host: &Host, disk: &str) -> Option<Finding> {
+    let path = format!("sys/block/{disk}/queue/scheduler");
+    let change = host.change(&path, "none").filter(|_| rotates(host, disk) == Some(false));
+    Some(Advice.unless_set(
+        &host.value(&path)?,
+        "the journal writes in order, so a scheduler only delays it",
+        change,
+    ))
+}
+
+fn write_cache(host: &Host, disk: &str) -> Option<Finding> {
+    match &*host.value(&format!("sys/block/{disk}/queue/write_cache"))? {
+        "write through" => {
+            Some(Fine.because("write through: a finished write is durable, and flushes are free"))
+        }
+        "write back" => Some(Fine.because("write back: each durable acknowledgement pays one flush")),
+        _ => None,
+    }
+}

@@ -1,0 +1,136 @@
+//! Kernel settings are changed only in a made-up tree of /proc and /sys.
+
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+
+use super::disk::{self, Measured, Settings};
+use super::*;
+
+/// Each file of an untuned host, with its text before and after `tune apply`.
+const FILES: [(&str, &str, &str); 13] = [
+    ("proc/sys/kernel/osrelease", "6.1.0-9-amd64", "6.1.0-9-amd64"),
+    ("proc/sys/kernel/io_uring_disabled", "2", "0"),
+    ("proc/sys/vm/dirty_background_ratio", "10", "5"),
+    ("proc/sys/vm/dirty_ratio", "0", "0"),
+    ("proc/sys/vm/swappiness", "60", "1"),
+    ("proc/swaps", "Filename\n/swapfile", "Filename\n/swapfile"),
+    ("proc/sys/net/core/somaxconn", "65535", "65535"),
+    ("sys/devices/system/cpu/cpu0/cpufreq/scaling_governor", "performance", "performance"),
+    ("sys/devices/system/cpu/cpu1/cpufreq/scaling_governor", "powersave", "performance"),
+    ("sys/kernel/mm/transparent_hugepage/enabled", "[always] madvise never", "madvise"),
+    ("sys/block/sdz/sdz1/partition", "1", "1"),
+    ("sys/block/sdz/queue/rotational", "0", "0"),
+    ("sys/block/sdz/queue/scheduler", "none [mq-deadline]", "none"),
+];
+
+const SETTINGS: Settings =
+    [("checkpoint_bytes", 128), ("journal_bytes_max", 512), ("compaction_bytes_per_second", 9)];
+
+struct Tree(PathBuf);
+
+impl Tree {
+    fn new(name: &str) -> Self {
+        let tree = Self(std::env::temp_dir().join(format!("highwater-tune-{name}-{}", std::process::id())));
+        for (path, text, _) in FILES {
+            tree.put(path, text);
+        }
+        let device = fs::metadata(&tree.0).unwrap().dev();
+        let link = format!("sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
+        fs::create_dir_all(tree.0.join("sys/dev/block")).unwrap();
+        symlink("../../block/sdz/sdz1", tree.0.join(link)).unwrap();
+        tree
+    }
+
+    fn put(&self, path: &str, text: &str) -> PathBuf {
+        let path = self.0.join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(&path, text).unwrap();
+        path
+    }
+
+    fn texts(&self) -> [String; 13] {
+        FILES.map(|(path, ..)| fs::read_to_string(self.0.join(path)).unwrap().trim().to_owned())
+    }
+
+    fn run(&self, command: fn(HostArgs) -> TuneCommand) -> (bool, String) {
+        let common = Common { data_dir: Some(self.0.join("not/yet")), config: None, json: false };
+        let mut out = Vec::new();
+        let is_ok = command(HostArgs { common, root: self.0.clone() }).run(&mut out).is_ok();
+        (is_ok, String::from_utf8(out).unwrap())
+    }
+}
+
+impl Drop for Tree {
+    fn drop(&mut self) {
+        fs::remove_dir_all(&self.0).unwrap();
+    }
+}
+
+fn apply(host: HostArgs) -> TuneCommand {
+    TuneCommand::Apply(ApplyArgs { host, dry_run: false })
+}
+
+#[test]
+fn apply_changes_exactly_what_check_advises_and_says_how_to_undo_it() {
+    let tree = Tree::new("apply");
+    let (is_ok, text) = tree.run(TuneCommand::Check);
+    assert!(!is_ok && text.contains("wrong    io_uring_disabled  2"), "{text}");
+    assert_eq!(text.matches("tune apply").count(), 6, "{text}");
+    let (_, text) = tree.run(|host| TuneCommand::Apply(ApplyArgs { host, dry_run: true }));
+    assert_eq!(text.matches("would: ").count(), 6, "{text}");
+    assert_eq!(tree.texts(), FILES.map(|(_, before, _)| before));
+
+    let (is_ok, text) = tree.run(apply);
+    assert!(is_ok && text.contains("scheduler to none; undo: echo mq-deadline > "), "{text}");
+    assert_eq!(tree.texts(), FILES.map(|(.., after)| after));
+    assert_eq!(tree.run(apply), (true, "Nothing was changed.\n".into()));
+    assert!(tree.run(TuneCommand::Check).0);
+    tree.put("proc/sys/kernel/osrelease", "5.4.0");
+    assert!(!tree.run(TuneCommand::Check).0);
+}
+
+#[test]
+fn a_value_that_is_not_taken_fails_after_the_other_changes() {
+    let tree = Tree::new("refused");
+    let switch = tree.0.join(FILES[1].0);
+    fs::remove_file(&switch).unwrap();
+    symlink("/dev/null", switch).unwrap();
+    let (is_ok, text) = tree.run(apply);
+    assert_eq!((is_ok, text.matches("set: ").count()), (false, 5), "{text}");
+}
+
+#[test]
+fn settings_follow_the_disk_and_are_always_valid() {
+    for (mib_per_second, disk_gib, checkpoint_mib) in
+        [(0, 0, 64), (100, 500, 128), (900, 500, 1024), (900, 10, 256), (90_000, 9000, 4096)]
+    {
+        let measured = Measured {
+            disk_bytes: disk_gib << 30,
+            bytes_per_second: mib_per_second << 20,
+            ..Measured::default()
+        };
+        let text =
+            disk::with_settings(&crate::config::render_reference(), &disk::settings(&measured, 64 << 20));
+        let loaded =
+            load_or_refuse(&Sources { file: Some(("f".into(), text)), ..Sources::default() }).unwrap();
+        assert_eq!(loaded.config.storage.checkpoint_bytes >> 20, checkpoint_mib);
+    }
+}
+
+#[test]
+fn a_configuration_keeps_its_comments_and_mode_or_stays_unchanged() {
+    let tree = Tree::new("write");
+    let write = |text: &str| {
+        let path = tree.put("node.yaml", text);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+        let is_ok =
+            disk::write(&path, with_file(Sources::default(), Some(&path)).unwrap(), &SETTINGS).is_ok();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o640);
+        (is_ok, fs::read_to_string(path).unwrap())
+    };
+    let old = "storage: # ours\n# why\n    journal_bytes_max: 8GiB  # large\n\nlog:\n  level: warn";
+    let new = "storage: # ours\n# why\n    journal_bytes_max: 512MiB  # large\n    checkpoint_bytes: 128MiB\n    \
+               compaction_bytes_per_second: 9MiB\n\nlog:\n  level: warn\n";
+    assert_eq!(write(old), (true, new.into()));
+    assert_eq!(write("storage: {data_dir: d}"), (false, "storage: {data_dir: d}".into()));
+}

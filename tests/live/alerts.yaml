@@ -1,0 +1,51 @@
+# A cluster is healthy for ten minutes, and then everything fails. Run with `promtool test rules`.
+rule_files: [../../tuning/monitoring/alerts.yaml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'up{job="other",instance="x"}', values: 0x70 }
+      - { series: 'up{job="c",instance="n"}', values: 1x10 0x60 }
+      - { series: 'highwater_build_info{job="c",instance="n"}', values: 1x10 }
+      - { series: 'highwater_nodes_fenced{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_ready{job="c",instance="n"}', values: 1x10 0x60 }
+      - { series: 'highwater_metadata_has_leader{job="c",instance="n"}', values: 1x10 0x60 }
+      - { series: 'highwater_shard_up{job="c",instance="n"}', values: 1x10 0x60 }
+      - { series: 'highwater_partitions_without_leader{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_partitions_under_min_isr{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_partitions_under_replicated{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_unclean_leader_elections_total{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_damaged_batches_total{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_disk_free_bytes{job="c",instance="n"}', values: 50x10 5x60 }
+      - { series: 'highwater_disk_bytes{job="c",instance="n"}', values: 100x70 }
+      - { series: 'highwater_appends_overloaded_total{job="c",instance="n"}', values: 0x10 9+9x60 }
+      - { series: 'highwater_flush_seconds_bucket{job="c",instance="n",le="1"}', values: 0+9x10 90x60 }
+      - { series: 'highwater_flush_seconds_bucket{job="c",instance="n",le="0.001"}', values: 0+9x10 90x60 }
+      - { series: 'highwater_flush_seconds_bucket{job="c",instance="n",le="+Inf"}', values: 0+9x70 }
+      - { series: 'highwater_follower_ack_seconds_bucket{job="c",instance="n",le="1"}', values: 0+9x10 90x60 }
+      - { series: 'highwater_follower_ack_seconds_bucket{job="c",instance="n",le="0.001"}', values: 0+9x10 90x60 }
+      - { series: 'highwater_follower_ack_seconds_bucket{job="c",instance="n",le="+Inf"}', values: 0+9x70 }
+      - { series: 'highwater_group_lag_records{job="c",instance="n"}', values: 0x10 20000+1000x60 }
+      - { series: 'highwater_tls_certificate_expiry_seconds{job="c",instance="n"}', values: 9000000x10 86400x60 }
+      - { series: 'highwater_tls_certificate_stale{job="c",instance="n"}', values: 0x10 1x60 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 10m, exp_samples: [] }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{alertname="HighwaterNodeDown"}', value: 1 }
+          - { labels: '{alertname="HighwaterNodeFenced"}', value: 1 }
+          - { labels: '{alertname="HighwaterNodeNotReady"}', value: 1 }
+          - { labels: '{alertname="HighwaterNoController"}', value: 1 }
+          - { labels: '{alertname="HighwaterCoreStuck"}', value: 1 }
+          - { labels: '{alertname="HighwaterPartitionsOffline"}', value: 1 }
+          - { labels: '{alertname="HighwaterBelowMinIsr"}', value: 1 }
+          - { labels: '{alertname="HighwaterUnderReplicated"}', value: 1 }
+          - { labels: '{alertname="HighwaterUncleanElection"}', value: 1 }
+          - { labels: '{alertname="HighwaterDamagedRecords"}', value: 1 }
+          - { labels: '{alertname="HighwaterDiskFilling"}', value: 1 }
+          - { labels: '{alertname="HighwaterDiskOverloaded"}', value: 1 }
+          - { labels: '{alertname="HighwaterSlowFlush"}', value: 1 }
+          - { labels: '{alertname="HighwaterSlowFollower"}', value: 1 }
+          - { labels: '{alertname="HighwaterGroupFallingBehind"}', value: 1 }
+          - { labels: '{alertname="HighwaterCertificateExpiring"}', value: 1 }
+          - { labels: '{alertname="HighwaterCertificateNotReloaded"}', value: 1 }

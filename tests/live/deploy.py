@@ -1,0 +1,159 @@
+#!/usr/bin/env python3
+"""Checks the files in tuning/ against the program: deploy.py BINARY.
+
+It installs nothing and changes no setting of the host. It needs promtool, systemd-analyze, dpkg-dev, libseccomp, and
+kubernetes-validate from PyPI.
+"""
+
+import contextlib
+import ctypes
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+import urllib.request
+from pathlib import Path
+
+import kubernetes_validate
+import yaml
+
+HERE = Path(__file__).resolve().parent
+TUNING = HERE.parent.parent / "tuning"
+BINARY = Path(sys.argv.pop(1)).resolve()
+ENV = {name: value for name, value in os.environ.items() if not name.startswith("HIGHWATER_")}
+ENV["PATH"] = f"{BINARY.parent}:{ENV['PATH']}"
+
+
+def run(*command, status=0, env=None, **options):
+    done = subprocess.run(command, env=ENV | (env or {}), capture_output=True, text=True, timeout=600, **options)
+    assert done.returncode == status, f"{command} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def free_address():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return "%s:%d" % server.getsockname()
+
+
+class Comparison(ctypes.Structure):
+    _fields_ = [("index", ctypes.c_uint), ("op", ctypes.c_int), ("mask", ctypes.c_uint64), ("value", ctypes.c_uint64)]
+
+
+def confine(without=None):
+    """Puts this process under the seccomp profile through libseccomp, as a container runtime does."""
+    errno, allow, operators = 0x50000, 0x7FFF0000, {"SCMP_CMP_MASKED_EQ": 7}
+    profile, library = json.loads((TUNING / "seccomp.json").read_text()), ctypes.CDLL("libseccomp.so.2")
+    library.seccomp_init.restype = ctypes.c_void_p
+    context = ctypes.c_void_p(library.seccomp_init(errno | profile["defaultErrnoRet"]))
+    for rule in profile["syscalls"]:
+        args = [(a["index"], operators[a["op"]], a["value"], a["valueTwo"]) for a in rule.get("args", [])]
+        for name in set(rule["names"]) - {without}:
+            if (call := library.seccomp_syscall_resolve_name(name.encode())) >= 0:
+                assert library.seccomp_rule_add_array(context, allow, call, len(args), (Comparison * len(args))(*args)) == 0
+    assert library.seccomp_load(context) == 0
+
+
+class Deploy(unittest.TestCase):
+    def setUp(self):
+        self.work = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    @contextlib.contextmanager
+    def confined_node(self):
+        """Runs the node of the Kubernetes configuration alone on loopback. Yields its Kafka address and a GET."""
+        kafka, peers, admin = free_address(), free_address(), free_address()
+        (self.work / "secret").write_text(os.urandom(16).hex())
+        keys = [f"cluster.cluster_addr={peers}", f"cluster.seeds={peers}", f"security.cluster_secret_file={self.work}/secret"]
+        command = [BINARY, "serve", "--config", TUNING / "kubernetes/node.yaml", "--profile", "dev", "--set=log.level=warn",
+                   "--data-dir", self.work / "data", "--listen", kafka, "--admin", admin, *(f"--set={key}" for key in keys)]
+
+        def get(path):
+            with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{admin}{path}", timeout=60) as answer:
+                return answer.read().decode()
+
+        with subprocess.Popen(command, env=ENV, stdout=subprocess.DEVNULL, preexec_fn=confine) as node:
+            try:
+                deadline = time.monotonic() + 300
+                while not get("/readyz"):
+                    self.assertTrue(node.poll() is None and time.monotonic() < deadline, "the node did not get ready")
+                    time.sleep(0.1)
+                yield kafka, get
+            finally:
+                node.terminate()
+        self.assertEqual(node.returncode, 0)
+
+    def test_a_node_serves_under_the_seccomp_profile(self):
+        with self.confined_node() as (kafka, get):
+            run(BINARY, "topic", "create", "t", "-p", "1", "-r", "1", "-b", kafka)
+            run(BINARY, "topic", "produce", "t", "-b", kafka, input="hello\n")
+            self.assertIn('"hello"', get("/api/messages?name=t"))
+        text = run(BINARY, "tune", "check", status=1, preexec_fn=lambda: confine(without="io_uring_setup"))
+        self.assertRegex(text, "wrong +io_uring ")
+
+    def test_alerts_and_dashboard_name_only_metrics_that_a_node_has(self):
+        with self.confined_node() as (_, get):
+            known = set(re.findall(r"# TYPE (\w+)", get("/metrics")))
+        # A node has these only with TLS.
+        known |= set(re.findall(r"highwater_tls_\w+", (TUNING.parent / "src/runtime/metrics/certificates.rs").read_text()))
+        for file in (TUNING / "monitoring").iterdir():
+            used = {name.removesuffix("_bucket") for name in re.findall(r"(?:highwater|process)_\w+", file.read_text())}
+            self.assertEqual(used - known, set(), file)
+
+    def test_each_alert_fires_and_each_panel_is_valid_promql(self):
+        run("promtool", "test", "rules", HERE / "alerts.yaml")
+        panels = json.loads((TUNING / "monitoring/dashboard.json").read_text())["panels"]
+        queries = [target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel.get("targets", [])]
+        rules = [{"record": f"panel{at}", "expr": query} for at, query in enumerate(queries)]
+        (self.work / "panels.yaml").write_text(yaml.dump({"groups": [{"name": "panels", "rules": rules}]}))
+        run("promtool", "check", "rules", TUNING / "monitoring/alerts.yaml", self.work / "panels.yaml")
+
+    def test_the_package_holds_a_program_that_accepts_its_configuration_and_a_valid_unit(self):
+        package = run(TUNING / "debian/build.sh", BINARY, self.work, env={"DPKG_DEB_COMPRESSOR_TYPE": "none"}).strip()
+        root = self.work / "root"
+        run("dpkg-deb", "--extract", package, root)
+        run(root / "usr/bin/highwater", "config", "check", root / "etc/highwater/node.yaml")
+        self.assertTrue((root / "usr/share/man/man1/highwater.1.gz").exists())
+        unit = self.work / "highwater.service"
+        unit.write_text((root / "lib/systemd/system/highwater.service").read_text().replace("=/usr/bin/", f"={root}/usr/bin/"))
+        run("systemd-analyze", "verify", "--man=no", "--recursive-errors=no", unit)
+        run("systemd-analyze", "security", "--offline=yes", "--threshold=20", unit)
+
+    def test_the_manifests_fit_the_schemas_of_kubernetes_and_configure_a_node(self):
+        folder = TUNING / "kubernetes"
+        files = yaml.safe_load((folder / "kustomization.yaml").read_text())["resources"]
+        resources = [resource for file in files for resource in yaml.safe_load_all((folder / file).read_text())]
+        for resource in resources:
+            kubernetes_validate.validate(resource, "1.34", strict=True)
+        pod = next(resource for resource in resources if resource["kind"] == "StatefulSet")["spec"]["template"]["spec"]
+        env = {"POD": "highwater-2", "NAMESPACE": "highwater"}
+        for variable in pod["containers"][0]["env"]:
+            if "value" in variable:
+                env[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: env[name[1]], variable["value"])
+        self.assertIn("node_id: 2", run(BINARY, "config", "check", "--any-host", folder / "node.yaml", env=env))
+
+    def test_the_container_starts_with_flags_that_the_program_takes(self):
+        _, *flags = json.loads(re.search("^CMD (.*)", (TUNING / "Containerfile").read_text(), re.M)[1])
+        run(BINARY, "config", "check", *flags, env={"HIGHWATER_CLUSTER_CLIENT_ADDR_ADVERTISED": "localhost:9092"})
+
+    def test_tune_disk_writes_settings_and_leaves_no_file(self):
+        config = self.work / "node.yaml"
+        config.write_text(f"storage:\n  data_dir: {self.work}/data\n")
+        found = json.loads(run(BINARY, "tune", "disk", "--config", config, "--write", "--seconds", "1", "--json"))
+        self.assertGreater(found["measured"]["bytes_per_second"], 0)
+        self.assertIn(f"  checkpoint_bytes: {found['storage']['checkpoint_bytes'] >> 20}MiB\n", config.read_text())
+        self.assertEqual(list(self.work.iterdir()), [config])
+
+    def test_the_scripts_call_the_program(self):
+        self.assertRegex(run(TUNING / "check-host.sh", self.work), "ok +io_uring ")
+        # A stand-in that prints its arguments keeps `apply` away from this host.
+        (self.work / "highwater").write_text('#!/bin/sh\n[ "$2" = --help ] && echo tune check || echo "$@"\n')
+        (self.work / "highwater").chmod(0o755)
+        text = run(TUNING / "set-host.sh", "--data-dir", "d", env={"PATH": f"{self.work}:{ENV['PATH']}"})
+        self.assertEqual(text, "tune apply --dry-run -- d\n")
+
+
+unittest.main()

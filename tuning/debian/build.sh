@@ -1,0 +1,51 @@
+#!/usr/bin/env bash
+# Packs a built program into a Debian package for this host's architecture, and prints the package's path.
+#
+#   tuning/debian/build.sh PROGRAM [FOLDER]
+#
+# Needs dpkg-dev, but not root. DEBFULLNAME and DEBEMAIL name the maintainer.
+set -euo pipefail
+umask 022
+program=$(realpath -e "${1:?usage: build.sh PROGRAM [FOLDER]}")
+out=$(realpath -e "${2:-.}")
+here=$(realpath "$(dirname "$0")")
+version=$("$program" --version | cut -d ' ' -f 2)
+architecture=$(dpkg --print-architecture)
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+root=$work/debian/highwater
+share=$root/usr/share
+
+install -D -s "$program" "$root/usr/bin/highwater"
+install -D -m 644 -t "$root/etc/highwater" "$here/node.yaml"
+install -D -m 644 -t "$root/lib/systemd/system" "$here/../highwater.service"
+install -D -m 644 -t "$share/highwater" "$here"/../monitoring/* "$here/../seccomp.json"
+install -D -m 644 "$here/../../LICENSE" "$share/doc/highwater/copyright"
+install -D -t "$root/DEBIAN" "$here/postinst" "$here/prerm"
+mkdir -p "$share"/{man/man1,bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
+"$program" man "$share/man/man1" > /dev/null
+gzip -9n "$share"/man/man1/*
+"$program" completion bash > "$share/bash-completion/completions/highwater"
+"$program" completion zsh > "$share/zsh/vendor-completions/_highwater"
+"$program" completion fish > "$share/fish/vendor_completions.d/highwater.fish"
+
+cd "$work"
+touch debian/control
+libraries=$(dpkg-shlibdeps -O "$root/usr/bin/highwater" | sed -n 's/^shlibs:Depends=/, /p')
+echo /etc/highwater/node.yaml > "$root/DEBIAN/conffiles"
+(cd "$root" && find lib usr -type f -exec md5sum {} + | sort -k 2 > DEBIAN/md5sums)
+cat > "$root/DEBIAN/control" <<CONTROL
+Package: highwater
+Version: $version
+Architecture: $architecture
+Maintainer: ${DEBFULLNAME:-Local build} <${DEBEMAIL:-root@localhost}>
+Installed-Size: $(du -sk "$root" | cut -f 1)
+Depends: adduser, procps$libraries
+Section: net
+Priority: optional
+Description: replicated log that speaks Kafka's protocol
+ A thread-per-core broker on io_uring. It needs Linux 5.15 or newer.
+CONTROL
+package=$out/highwater_${version}_$architecture.deb
+dpkg-deb --root-owner-group --build "$root" "$package" >&2
+echo "$package"

@@ -1,0 +1,121 @@
+# Alert rules for Prometheus. They assume one scrape job for each cluster.
+groups:
+  - name: highwater
+    rules:
+      - alert: HighwaterNodeDown
+        expr: up == 0 and on (job) last_over_time(highwater_build_info[1d])
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer."
+          description: "Start it. If its disk is lost, run `highwater cluster replace ID` on another node first."
+      - alert: HighwaterNodeFenced
+        expr: max by (job) (highwater_nodes_fenced) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} nodes are fenced and lead nothing."
+          description: "`highwater cluster status` names them."
+      - alert: HighwaterNodeNotReady
+        expr: highwater_ready == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} serves no clients."
+          description: "Its route /readyz says what it waits for."
+      - alert: HighwaterNoController
+        expr: max by (job) (highwater_metadata_has_leader) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No partition can change its leader."
+          description: "Start a majority of the voters. `highwater cluster status` lists them."
+      - alert: HighwaterCoreStuck
+        expr: highwater_shard_up == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "Core {{ $labels.shard }} of {{ $labels.instance }} does not answer."
+          description: "Run `highwater cluster drain ID`, then restart the node."
+      - alert: HighwaterPartitionsOffline
+        expr: max by (job) (highwater_partitions_without_leader) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} partitions can be neither read nor written."
+          description: "Start the nodes that hold them. The admin page names the topics."
+      - alert: HighwaterBelowMinIsr
+        expr: sum by (job) (highwater_partitions_under_min_isr) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} partitions refuse producers with acks=all."
+          description: "`highwater cluster lag` shows which nodes are behind."
+      - alert: HighwaterUnderReplicated
+        expr: sum by (job) (highwater_partitions_under_replicated) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} partitions have a replica outside the ISR."
+          description: "This is expected during a move. Otherwise `highwater cluster lag` shows which nodes are behind."
+      - alert: HighwaterUncleanElection
+        expr: max by (job) (increase(highwater_unclean_leader_elections_total[1h])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A replica outside the ISR became leader, so acknowledged records may be lost."
+          description: "Have producers send again what they sent before the election."
+      - alert: HighwaterDamagedRecords
+        expr: highwater_damaged_batches_total > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} read damaged records from its disk."
+          description: "Run `highwater cluster drain ID`, and `highwater log inspect DATA_DIR` on its host."
+      - alert: HighwaterDiskFilling
+        expr: highwater_disk_free_bytes / highwater_disk_bytes < 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} left."
+          description: "`highwater cluster disk` shows the largest topics. A full disk refuses producers."
+      - alert: HighwaterDiskOverloaded
+        expr: sum by (job, instance) (rate(highwater_appends_overloaded_total[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses records because its disk cannot keep up."
+          description: "Spread the load with `highwater cluster rebalance`, or add nodes."
+      - alert: HighwaterSlowFlush
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(highwater_flush_seconds_bucket[5m]))) > 0.25
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Flushes on {{ $labels.instance }} take {{ $value | humanizeDuration }} (p99)."
+          description: "Run `highwater tune check` on its host, and look for other users of the disk."
+      - alert: HighwaterSlowFollower
+        expr: histogram_quantile(0.99, sum by (job, node, le) (rate(highwater_follower_ack_seconds_bucket[5m]))) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Producers wait {{ $value | humanizeDuration }} (p99) for node {{ $labels.node }}."
+          description: "The view Record time of the admin page shows the slow step."
+      - alert: HighwaterGroupFallingBehind
+        expr: highwater_group_lag_records > 10000 and deriv(highwater_group_lag_records[10m]) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "Group {{ $labels.group }} reads {{ $labels.topic }} more slowly than it is written."
+          description: "`highwater group describe {{ $labels.group }}` shows the lag of each member."
+      - alert: HighwaterCertificateExpiring
+        expr: highwater_tls_certificate_expiry_seconds < 7 * 86400
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.listener }} on {{ $labels.instance }} has less than a week left."
+          description: "Replace its files. The node reloads them without a restart."
+      - alert: HighwaterCertificateNotReloaded
+        expr: highwater_tls_certificate_stale == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the new certificate of {{ $labels.listener }}."
+          description: "It still serves the old one. Its log has the reason."
