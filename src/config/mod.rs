@@ -363,6 +363,21 @@ pub enum Routing {
 pub struct Admin {
     /// Address of `/metrics`, `/healthz` and `/readyz` over HTTP. `None` switches them off.
     pub addr: Option<SocketAddr>,
+    /// Further host names under which browsers may open the page.
+    pub hosts: Vec<String>,
+    /// Where the page shows the contents of messages.
+    pub messages: AdminMessages,
+}
+
+/// Where the admin page shows the contents of messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AdminMessages {
+    /// The page shows no messages.
+    Nowhere,
+    /// Only browsers on the node's own host see messages.
+    Loopback,
+    /// Everybody who can open the page sees messages.
+    Anywhere,
 }
 
 /// The `log` section, which configures diagnostic logging and does not concern partition logs.
@@ -465,7 +480,7 @@ impl Default for Config {
                 connection_idle: Duration::from_secs(600),
                 unsent_bytes_max: 16 << 20,
             },
-            admin: Admin { addr: Some(local(9094)) },
+            admin: Admin { addr: Some(local(9094)), hosts: Vec::new(), messages: AdminMessages::Loopback },
             log: Log { format: LogFormat::Human, level: "info".into() },
         }
     }

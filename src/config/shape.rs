@@ -412,6 +412,27 @@ impl Shape for Advertised {
     }
 }
 
+/// Host names without ports, as a list or as comma-separated text. May be empty.
+pub struct HostNames;
+
+impl Shape for HostNames {
+    type Value = Vec<String>;
+
+    fn expected(&self) -> String {
+        "a list of host names without ports, such as [n1.example, n1]".into()
+    }
+
+    fn read(&self, raw: &Raw) -> Option<Vec<String>> {
+        let name =
+            |item: &str| Some(HostPort::parse(&format!("{item}:1")).filter(|_| !item.contains(':'))?.host);
+        raw.items()?.into_iter().map(name).collect()
+    }
+
+    fn show(&self, value: &Vec<String>) -> String {
+        format!("[{}]", value.iter().map(|name| quote(name)).collect::<Vec<_>>().join(", "))
+    }
+}
+
 /// Distinct `host:port` addresses, as a list or as comma-separated text. May be empty.
 pub struct HostPorts {
     pub what: &'static str,

@@ -19,6 +19,8 @@ use super::cluster::{GossipSetup, PeersSetup, Setup};
 use super::control_core::{self, ControlCore};
 use super::data_dir::DataDir;
 use super::logins::LoginSetup;
+#[cfg(feature = "metrics")]
+use super::page::{Local, Page};
 use super::reshard::reshard;
 use super::shards::{entropy, shard_setups};
 use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
@@ -210,12 +212,22 @@ pub fn boot_with(
         certificates,
         data_dir,
     };
+    #[cfg(feature = "metrics")]
+    let page = Page::new(config, Local::new(config, &plan.shards, &gates, &commands, images.clone()));
     let core_id = plan.control.map(|core| usize::from(core.0));
     let admin = admin.map(|listener| (listener, commands.clone()));
     let control = std::thread::Builder::new()
         .name("control".into())
         .spawn(move || {
-            let ended = control_core::run(core, cluster, logins, core_id, admin);
+            let ended = control_core::run(
+                core,
+                cluster,
+                logins,
+                core_id,
+                admin,
+                #[cfg(feature = "metrics")]
+                page,
+            );
             if let Err(NodeError::Raft(error @ RaftError::OlderCopy { .. })) = &ended {
                 DataDir::refuse(&path, &error.to_string());
             }

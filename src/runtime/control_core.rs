@@ -75,6 +75,7 @@ pub(super) fn run(
     logins: LoginSetup,
     pin_to: Option<usize>,
     admin: Option<(std::net::TcpListener, mpsc::Sender<Command>)>,
+    #[cfg(feature = "metrics")] (page, relay): (Arc<super::page::Page>, super::page::Relay),
 ) -> Result<(), NodeError> {
     let failed = |error: &dyn std::fmt::Display| NodeError::Resources(error.to_string());
     let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -91,11 +92,13 @@ pub(super) fn run(
     local.block_on(&runtime, async move {
         pin.hold()?;
         let cluster = Cluster::new(setup, pin)?;
+        #[cfg(feature = "metrics")]
+        let cluster = relay.start(cluster);
         core.certificates.start_reloading();
         #[cfg(feature = "metrics")]
         if let Some((listener, commands)) = admin {
             let listener = tokio::net::TcpListener::from_std(listener).map_err(|error| failed(&error))?;
-            tokio::spawn(super::http::serve(listener, commands));
+            tokio::spawn(super::http::serve(listener, commands, page));
         }
         #[cfg(not(feature = "metrics"))]
         assert!(admin.is_none(), "`boot` refuses an address that nobody would serve");

@@ -29,6 +29,8 @@ mod loop_stats;
 pub(crate) mod metrics;
 #[cfg(feature = "node")]
 mod node;
+#[cfg(feature = "metrics")]
+mod page;
 #[cfg(feature = "node")]
 mod reserve;
 #[cfg(feature = "node")]

@@ -12,8 +12,8 @@ use super::listeners::{ClientAuth, Listeners};
 use super::names::NodeNumber;
 use super::shape::*;
 use super::{
-    CleanupPolicy, Config, Durability, LogFormat, Mode, OnDamage, Profile, Roles, Routing, Runtime,
-    SECRET_BYTES_MAX, SECRET_BYTES_MIN, SHARDS_MAX, Secret,
+    AdminMessages, CleanupPolicy, Config, Durability, LogFormat, Mode, OnDamage, Profile, Roles, Routing,
+    Runtime, SECRET_BYTES_MAX, SECRET_BYTES_MIN, SHARDS_MAX, Secret,
 };
 use crate::metadata::placement::{Strategy, VIRTUAL_NODES_MAX};
 use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, SEGMENT_BYTES_MIN};
@@ -180,6 +180,11 @@ impl Words for Routing {
 
 impl Words for Runtime {
     const ALL: &'static [(&'static str, Self)] = &[("uring", Self::Uring), ("glommio", Self::Glommio)];
+}
+
+impl Words for AdminMessages {
+    const ALL: &'static [(&'static str, Self)] =
+        &[("loopback", Self::Loopback), ("anywhere", Self::Anywhere), ("nowhere", Self::Nowhere)];
 }
 
 impl Words for LogFormat {

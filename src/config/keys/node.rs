@@ -188,6 +188,22 @@ pub(super) const KEYS: &[Key] = &[
         |c| c.admin.addr,
         ["IP address and port of /metrics, /healthz and /readyz. `none` switches them off.",]
     ),
+    key!(
+        "admin.hosts",
+        HostNames,
+        |c| c.admin.hosts,
+        [
+            "Host names under which browsers may open the page, besides `localhost`, IP addresses and advertised names."
+        ]
+    ),
+    key!(
+        "admin.messages",
+        words::<AdminMessages>(),
+        |c| c.admin.messages,
+        [
+            "Where the page shows messages, whatever the ACLs say: `loopback` (on this host), `anywhere` or `nowhere`."
+        ]
+    ),
     key!("log.format", words::<LogFormat>(), |c| c.log.format, ["`human` or `json` (one object per line)."]),
     key!(
         "log.level",

@@ -11,7 +11,7 @@ use highwater_shards::time::Instant;
 
 use super::lease::on_asking;
 use super::orders::CALL_ORDER;
-use super::{Cluster, Effect, OnChanged, Running, State};
+use super::{CALL_QUERY, Cluster, Effect, OnChanged, Running, State};
 use crate::config::HostPort;
 use crate::control::forming::wire::{
     CALL_JOIN, CALL_JOIN_FORWARDED, CALL_WHO, JoinAnswer, Joining, decode_joining, encode_join_answer,
@@ -62,12 +62,21 @@ impl Cluster {
                     self.on_order(call);
                 } else if call.kind == CALL_LEASE {
                     return Ok(on_asking(running, call).map(Effect::Input).into_iter().collect());
+                } else if let (CALL_QUERY, Some(on_query)) = (call.kind, &self.on_query) {
+                    on_query(call);
                 } else {
                     running.raft.on_call(call);
                 }
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Passes the [`CALL_QUERY`] calls of this cluster's nodes to `on_query`. Returns the connections to these nodes.
+    #[cfg(feature = "metrics")]
+    pub fn serve_queries(&mut self, on_query: Box<dyn Fn(Incoming)>) -> Option<Peers> {
+        self.on_query = Some(on_query);
+        self.peers.clone()
     }
 
     fn on_joining(&mut self, call: Incoming, image: &Image) {

@@ -53,6 +53,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Capacity of the queue for the results of tasks. Tasks wait while it is full, but there are few of them.
 const TOLD_MAX: usize = 256;
 
+/// The type of the calls with which a node gathers figures for its admin page.
+pub(in crate::runtime) const CALL_QUERY: u16 = 0x0340;
+
 /// The settings for forming or joining a cluster.
 pub(in crate::runtime) struct Setup {
     /// This node, with its advertised address.
@@ -87,6 +90,8 @@ pub(in crate::runtime) struct Cluster {
     voters: Option<u32>,
     peers: Option<Peers>,
     calls: Option<mpsc::Receiver<Incoming>>,
+    /// Answers [`CALL_QUERY`]. `None` in a build without the admin page.
+    on_query: Option<Box<dyn Fn(Incoming)>>,
     /// Receives the streams that shards of other nodes open.
     streams: Option<mpsc::Receiver<Stream>>,
     /// Counts each shard's pending connection requests.
@@ -307,6 +312,7 @@ impl Cluster {
             voters,
             peers: handle,
             calls,
+            on_query: None,
             streams,
             dials: (0..shards).map(|_| Slots::default()).collect(),
             registered: Vec::new(),

@@ -7,6 +7,7 @@
 mod cluster;
 pub(super) mod members;
 mod operations;
+mod page;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -27,6 +28,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::metrics;
+use super::page::Page;
 use super::{Command, Snapshot, ask};
 use crate::raft::Status;
 
@@ -43,6 +45,7 @@ const CONNECTION_TIME_MAX: Duration = Duration::from_secs(300);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 const INDEX: &str = "Highwater\n\n\
+    /         in a browser: the cluster, its topics, groups and cores; /api/overview has it as JSON\n\
     /metrics  counters and latencies for Prometheus\n\
     /healthz  200 while the control core and every shard answer\n\
     /readyz   200 while clients can be served\n\
@@ -52,7 +55,7 @@ const INDEX: &str = "Highwater\n\n\
 type Answer = Response<Full<Bytes>>;
 
 /// Serves admin requests until the runtime ends.
-pub(super) async fn serve(listener: TcpListener, commands: mpsc::Sender<Command>) {
+pub(super) async fn serve(listener: TcpListener, commands: mpsc::Sender<Command>, page: Arc<Page>) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut failure = LogLimit::default();
     loop {
@@ -67,11 +70,11 @@ pub(super) async fn serve(listener: TcpListener, commands: mpsc::Sender<Command>
                 continue;
             }
         };
-        let commands = commands.clone();
+        let (commands, page) = (commands.clone(), Arc::clone(&page));
         tokio::spawn(async move {
             let service = service_fn(|request| {
-                let commands = commands.clone();
-                async move { Ok::<_, Infallible>(answer(request, client, &commands).await) }
+                let (commands, page) = (commands.clone(), Arc::clone(&page));
+                async move { Ok::<_, Infallible>(answer(request, client, &commands, &page).await) }
             });
             let connection = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())
@@ -86,7 +89,12 @@ pub(super) async fn serve(listener: TcpListener, commands: mpsc::Sender<Command>
     }
 }
 
-async fn answer(request: Request<Incoming>, client: SocketAddr, commands: &mpsc::Sender<Command>) -> Answer {
+async fn answer(
+    request: Request<Incoming>,
+    client: SocketAddr,
+    commands: &mpsc::Sender<Command>,
+    page: &Page,
+) -> Answer {
     if cluster::is_change(request.uri().path()) {
         if request.method() == Method::POST {
             return cluster::change(request, client, commands).await;
@@ -115,6 +123,9 @@ async fn answer(request: Request<Incoming>, client: SocketAddr, commands: &mpsc:
     if matches!(path, "/cluster/layout" | "/cluster/moving") {
         return operations::layout(path == "/cluster/moving", commands).await;
     }
+    if page::is_for_page(path, request.headers()) {
+        return page::answer(page, request.uri(), request.headers(), client).await;
+    }
     if path == "/" {
         return text(StatusCode::OK, INDEX);
     }
@@ -128,7 +139,8 @@ async fn answer(request: Request<Incoming>, client: SocketAddr, commands: &mpsc:
         "/metrics" => typed(
             StatusCode::OK,
             "text/plain; version=0.0.4; charset=utf-8",
-            metrics::scrape(&snapshot).await,
+            page.local.disk().await.map(metrics::disk).unwrap_or_default()
+                + &metrics::scrape(&snapshot).await,
         ),
         "/healthz" => health(&snapshot),
         "/readyz" => readiness(&snapshot),

@@ -14,7 +14,10 @@ async fn listen(snapshot: Option<Snapshot>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (commands, mut inbox) = mpsc::channel(8);
-    tokio::spawn(serve(listener, commands));
+    let (config, (_, images)) = (crate::Config::default(), tokio::sync::watch::channel(Arc::default()));
+    let (page, _) =
+        Page::new(&config, crate::runtime::page::Local::new(&config, &[], &[], &commands, images));
+    tokio::spawn(serve(listener, commands, page));
     tokio::spawn(async move {
         while let Some(Command::Snapshot { reply }) = inbox.recv().await {
             match snapshot.clone() {
@@ -71,6 +74,7 @@ async fn a_node_that_serves_is_healthy_and_ready() {
     let cluster: serde_json::Value = serde_json::from_str(&cluster).unwrap();
     assert!(status == 200 && cluster["ready"] == true && cluster["shards"] == 2);
     assert_eq!(get(address, "/").await.0, 200);
+    assert_eq!(get(address, "/api/topics").await.0, 403, "only the page checks the host name");
     assert_eq!(get(address, "/etc/passwd").await.0, 404);
 }
 

@@ -336,6 +336,17 @@ pub(super) async fn scrape(snapshot: &Snapshot) -> String {
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &high_watermarks)
 }
 
+/// Renders the size and the free bytes of the data directory's file system.
+pub(super) fn disk(space: (u64, u64)) -> String {
+    const DISK: [Family<(u64, u64)>; 2] = [
+        gauge("disk_bytes", "Size of the data directory's file system.", |space| space.0),
+        gauge("disk_free_bytes", "Bytes of it that the node can still use.", |space| space.1),
+    ];
+    let mut out = Exposition::default();
+    DISK.iter().for_each(|family| out.whole(family, &space));
+    out.text
+}
+
 fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
     let mut out = Exposition::default();
     out.family("highwater_build_info", Kind::Gauge, "The version of the node; always 1.");

@@ -1,0 +1,184 @@
+//! Answers queries about this node, for its own page and for the pages of other nodes.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use highwater_shards::ids::{PartitionId, PartitionIndex, TopicId};
+use highwater_shards::reactor::outside::Gate;
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
+
+use super::query::{Excerpt, GroupFigures, NodeFigures, Position, Query, SCHEMA, TopicFigures};
+use super::sampler::{Sample, Sampler};
+use super::{messages, off_core};
+use crate::config::{Config, CoreId};
+use crate::metadata::groups::request::{FetchOffsets, GroupReply, GroupRequest, ListFilter};
+use crate::metadata::image::Image;
+use crate::metadata::request::{Reply, Request};
+use crate::net::body::seal;
+use crate::runtime::{Command, ask};
+
+/// Maximum number of queries in progress. Further ones are refused.
+const QUERIES_MAX: usize = 64;
+/// Once an answer has this many committed offsets, further groups are listed without theirs.
+const OFFSETS_MAX: usize = 20_000;
+/// Maximum number of messages in one answer.
+const MESSAGES_MAX: u64 = 50;
+/// Maximum number of partitions that a query for the messages of a whole topic reads.
+const EXCERPTS_MAX: usize = 8;
+
+pub struct Local {
+    data_dir: PathBuf,
+    gates: Vec<Gate>,
+    /// This sender is weak, because a node stops when its last handle is dropped.
+    commands: mpsc::WeakSender<Command>,
+    images: watch::Receiver<Arc<Image>>,
+    sampler: Mutex<Sampler>,
+    queries: Semaphore,
+    /// Held while messages are read, so that one batch at a time is decompressed.
+    reading: Mutex<()>,
+}
+
+impl Local {
+    /// `cores` and `gates` have one entry for each shard.
+    pub fn new(
+        config: &Config,
+        cores: &[Option<CoreId>],
+        gates: &[Gate],
+        commands: &mpsc::Sender<Command>,
+        images: watch::Receiver<Arc<Image>>,
+    ) -> Self {
+        let cpus = cores.iter().map(|core| core.map(|core| core.0));
+        let data_dir = &config.storage.data_dir;
+        Self {
+            data_dir: std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
+            gates: gates.to_vec(),
+            commands: commands.downgrade(),
+            images,
+            sampler: Mutex::new(Sampler::new(gates.iter().cloned().zip(cpus))),
+            queries: Semaphore::new(QUERIES_MAX),
+            reading: Mutex::new(()),
+        }
+    }
+
+    pub fn image(&self) -> Arc<Image> {
+        Arc::clone(&self.images.borrow())
+    }
+
+    /// Sends a command to the control core. Returns `None` if the node has ended.
+    pub async fn command<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+        ask(&self.commands.upgrade()?, command).await
+    }
+
+    /// Returns the encoded answer, or the reason for a refusal.
+    pub async fn answer(self: Arc<Self>, query: Query) -> Result<Vec<u8>, String> {
+        let _permit = self.queries.try_acquire().map_err(|_| "too many queries at once")?;
+        let sample = self.sampler.lock().await.sample().await;
+        Ok(match query {
+            Query::Node => seal(SCHEMA, &self.node(&sample).await),
+            Query::Cores => seal(SCHEMA, &sample.cores),
+            Query::Topics => off_core(move || seal(SCHEMA, &topics(&sample))).await,
+            Query::Replicas(ids) => {
+                off_core(move || {
+                    seal(SCHEMA, &Vec::from_iter(ids.iter().filter_map(|id| sample.replicas.get(id))))
+                })
+                .await
+            }
+            Query::Groups(only) => seal(SCHEMA, &self.groups(only).await?),
+            Query::Messages { topic, partition, position } => {
+                seal(SCHEMA, &self.messages(&sample, topic, partition, position).await)
+            }
+        })
+    }
+
+    /// Returns the size and the free bytes of the data directory's file system.
+    pub async fn disk(&self) -> Option<(u64, u64)> {
+        let data_dir = self.data_dir.clone();
+        let disk = off_core(move || rustix::fs::statvfs(data_dir)).await.ok()?;
+        Some((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
+    }
+
+    async fn node(&self, sample: &Sample) -> NodeFigures {
+        let (disk_bytes, disk_free_bytes) = self.disk().await.unwrap_or_default();
+        NodeFigures {
+            version: env!("CARGO_PKG_VERSION").into(),
+            data_dir: self.data_dir.display().to_string(),
+            disk_bytes,
+            disk_free_bytes,
+            cores: sample.cores.iter().map(|core| core.figures.clone()).collect(),
+            streams: sample.streams.clone(),
+        }
+    }
+
+    async fn coordinator(&self, request: GroupRequest) -> Option<GroupReply> {
+        match self.command(|reply| Command::Request { request: Request::Group(request), reply }).await? {
+            Reply::Group(reply) => Some(reply),
+            _ => None,
+        }
+    }
+
+    async fn groups(&self, only: Option<String>) -> Result<Vec<GroupFigures>, String> {
+        let Some(GroupReply::List(listed)) =
+            self.coordinator(GroupRequest::List(ListFilter::default())).await
+        else {
+            return Err("the group coordinator is not running".into());
+        };
+        let (mut groups, mut count) = (Vec::new(), 0);
+        for listed in listed.map_err(|error| error.to_string())? {
+            if only.as_ref().is_none_or(|name| *name == listed.group) {
+                let offsets =
+                    if count < OFFSETS_MAX { self.offsets(listed.group.clone()).await } else { None };
+                count += 1 + offsets.as_ref().map_or(0, Vec::len);
+                groups.push(GroupFigures { name: listed.group, state: listed.state.into(), offsets });
+            }
+        }
+        Ok(groups)
+    }
+
+    async fn offsets(&self, group: String) -> Option<Vec<(PartitionId, u64)>> {
+        let request = GroupRequest::FetchOffsets(FetchOffsets { group, ..FetchOffsets::default() });
+        let GroupReply::FetchOffsets(Ok(topics)) = self.coordinator(request).await? else { return None };
+        let (image, mut offsets) = (self.image(), Vec::new());
+        for (name, partitions) in topics {
+            let Some(topic) = image.topic(&name) else { continue };
+            offsets.extend(partitions.into_iter().filter_map(|(index, committed)| {
+                let id = topic.partition_id(PartitionIndex(index.try_into().ok()?));
+                Some((id, u64::try_from(committed?.offset).ok()?))
+            }));
+        }
+        Some(offsets)
+    }
+
+    async fn messages(
+        &self,
+        sample: &Sample,
+        topic: TopicId,
+        partition: Option<PartitionIndex>,
+        position: Position,
+    ) -> Vec<Excerpt> {
+        let _reading = self.reading.lock().await;
+        let id = |index| PartitionId { topic, index: partition.unwrap_or(PartitionIndex(index)) };
+        let mut led: Vec<_> =
+            sample.replicas.range(id(0)..=id(u32::MAX)).map(|(_, replica)| replica).collect();
+        led.retain(|replica| {
+            replica.state.is_leader && (partition.is_some() || replica.state.size_bytes > 0)
+        });
+        led.sort_by(|a, b| b.bytes_in.total_cmp(&a.bytes_in));
+        led.truncate(EXCERPTS_MAX);
+        let mut excerpts = Vec::new();
+        for replica in &led {
+            let gate = &self.gates[usize::from(replica.shard.0)];
+            excerpts
+                .push(messages::read(gate, &replica.state, position, MESSAGES_MAX / led.len() as u64).await);
+        }
+        excerpts
+    }
+}
+
+fn topics(sample: &Sample) -> BTreeMap<TopicId, TopicFigures> {
+    let mut topics: BTreeMap<TopicId, TopicFigures> = BTreeMap::new();
+    for (id, replica) in &sample.replicas {
+        topics.entry(id.topic).or_default().include(TopicFigures::of(replica));
+    }
+    topics
+}

@@ -1,0 +1,202 @@
+//! The data of the admin page: figures of the whole cluster, gathered on demand by the node that serves the page.
+//!
+//! Nothing runs while nobody watches. Queries wait on the control core, and work that grows with the number of
+//! partitions runs on other threads. Read `query` first, then `sampler`, `messages` and `local`, which answer for one
+//! node. `overview`, `problems`, `topics`, `groups` and `cores` make the JSON of each view, and `assets/` draws it.
+
+mod cores;
+mod groups;
+mod local;
+mod messages;
+mod overview;
+mod problems;
+mod query;
+mod sampler;
+mod topics;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use highwater_shards::ids::{NodeId, PartitionId};
+use serde::de::DeserializeOwned;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::time::Instant;
+
+pub(super) use self::local::Local;
+pub(super) use self::query::Position;
+use self::query::{Query, ReplicaFigures, SCHEMA};
+use super::cluster::{CALL_QUERY, Cluster};
+use crate::config::{AdminMessages, Config};
+use crate::metadata::image::Image;
+use crate::metadata::topic_config::TopicDefaults;
+use crate::net::body::{open, seal};
+use crate::net::{CallError, Class, Incoming, Network as _};
+
+/// How long the overview waits for a node. It is short, so that the page soon names a node that has stopped answering.
+const OVERVIEW_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long other views wait for a node.
+const QUERY_TIME_MAX: Duration = Duration::from_secs(3);
+/// Capacity of the queue of calls to other nodes. Views wait while it is full.
+const CALLS_MAX: usize = 64;
+/// Number of rows on one page of a list of partitions.
+const ROWS_MAX: usize = 100;
+
+/// Makes the views of the page.
+pub(super) struct Page {
+    /// The host names under which the page is served, besides `localhost` and IP addresses.
+    pub hosts: Vec<String>,
+    pub messages: AdminMessages,
+    node: NodeId,
+    defaults: TopicDefaults,
+    addresses: problems::Addresses,
+    pub local: Arc<Local>,
+    calls: mpsc::Sender<Call>,
+    /// The last overview and its time. All viewers share it.
+    overview: Mutex<Option<(Instant, String)>>,
+}
+
+/// Carries a page's queries to and from the connections to other nodes, which cannot leave the control core's thread.
+pub(super) struct Relay {
+    local: Arc<Local>,
+    calls: mpsc::Receiver<Call>,
+}
+
+struct Call {
+    to: NodeId,
+    query: Query,
+    reply: oneshot::Sender<Result<Bytes, CallError>>,
+}
+
+/// The figures of replicas, by partition and node.
+#[derive(Default)]
+struct Replicas(BTreeMap<(PartitionId, NodeId), ReplicaFigures>);
+
+impl Replicas {
+    fn leader(&self, image: &Image, id: PartitionId) -> Option<&ReplicaFigures> {
+        self.0.get(&(id, image.partition(id)?.leader?)).filter(|replica| replica.state.is_leader)
+    }
+}
+
+/// The encoded answers of several nodes.
+struct Answers(Vec<(NodeId, Result<Bytes, CallError>)>);
+
+impl Answers {
+    /// Returns the answers by node, and the nodes without an answer.
+    fn decode<T: DeserializeOwned>(&self) -> (BTreeMap<NodeId, T>, Vec<NodeId>) {
+        let (mut answers, mut missing) = (BTreeMap::new(), Vec::new());
+        for (node, answer) in &self.0 {
+            match answer.as_ref().ok().and_then(|bytes| open(SCHEMA, bytes).ok()) {
+                Some(answer) => drop(answers.insert(*node, answer)),
+                None => missing.push(*node),
+            }
+        }
+        (answers, missing)
+    }
+
+    fn replicas(&self) -> Replicas {
+        let nodes = self.decode::<Vec<ReplicaFigures>>().0.into_iter();
+        Replicas(
+            nodes
+                .flat_map(|(node, all)| all.into_iter().map(move |one| ((one.state.partition, node), one)))
+                .collect(),
+        )
+    }
+}
+
+impl Page {
+    pub fn new(config: &Config, local: Local) -> (Arc<Self>, Relay) {
+        let (local, (calls, queued)) = (Arc::new(local), mpsc::channel(CALLS_MAX));
+        let mut hosts = config.admin.hosts.clone();
+        hosts.extend([config.cluster.advertised().host, config.cluster.cluster_advertised().host]);
+        let page = Self {
+            hosts,
+            messages: config.admin.messages,
+            node: config.cluster.node_id,
+            defaults: config.topic_defaults(),
+            addresses: problems::Addresses::of(config),
+            local: Arc::clone(&local),
+            calls,
+            overview: Mutex::new(None),
+        };
+        (Arc::new(page), Relay { local, calls: queued })
+    }
+
+    async fn ask_one(&self, to: NodeId, query: Query) -> Result<Bytes, CallError> {
+        let stopping = || CallError::Refused("the node is stopping".into());
+        if to == self.node {
+            // A task of its own finishes the query even if the viewer leaves, so that the limit on queries holds.
+            let answer = tokio::spawn(Arc::clone(&self.local).answer(query));
+            let answer =
+                tokio::time::timeout(QUERY_TIME_MAX, answer).await.map_err(|_| CallError::TimedOut)?;
+            return answer.map_err(|_| stopping())?.map(Bytes::from).map_err(CallError::Refused);
+        }
+        let (reply, answer) = oneshot::channel();
+        self.calls.send(Call { to, query, reply }).await.map_err(|_| stopping())?;
+        answer.await.map_err(|_| stopping())?
+    }
+
+    async fn ask(&self, queries: Vec<(NodeId, Query)>) -> Answers {
+        Answers(
+            join_all(
+                queries.into_iter().map(|(to, query)| async move { (to, self.ask_one(to, query).await) }),
+            )
+            .await,
+        )
+    }
+
+    /// Sends a query to all nodes that are not fenced.
+    async fn ask_all(&self, image: &Image, query: Query) -> Answers {
+        let queries =
+            image.nodes.values().filter(|node| !node.fenced).map(|node| (node.id, query.clone())).collect();
+        self.ask(queries).await
+    }
+}
+
+impl Relay {
+    /// Starts sending and answering queries. Call this within the control core's `LocalSet`.
+    pub fn start(self, mut cluster: Cluster) -> Cluster {
+        let Self { local, mut calls } = self;
+        let on_call = move |call| drop(tokio::task::spawn_local(answer(Arc::clone(&local), call)));
+        let Some(peers) = cluster.serve_queries(Box::new(on_call)) else { return cluster };
+        tokio::task::spawn_local(async move {
+            while let Some(Call { to, query, reply }) = calls.recv().await {
+                let peers = peers.clone();
+                let deadline = if matches!(query, Query::Node) { OVERVIEW_TIME_MAX } else { QUERY_TIME_MAX };
+                tokio::task::spawn_local(async move {
+                    let body = seal(SCHEMA, &query).into();
+                    // The viewer may be gone.
+                    let _ = reply.send(peers.call(to, Class::Bulk, CALL_QUERY, body, deadline).await);
+                });
+            }
+        });
+        cluster
+    }
+}
+
+async fn answer(local: Arc<Local>, call: Incoming) {
+    let answer = match open(SCHEMA, &call.body) {
+        Ok(query) => local.answer(query).await,
+        Err(error) => Err(error.to_string()),
+    };
+    match answer {
+        Ok(answer) => call.answer(answer.into()),
+        Err(why) => call.refuse(&why),
+    }
+}
+
+/// Runs `work` on another thread, so that it delays neither Raft nor the group coordinator.
+async fn off_core<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down, and is about to drop this task.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+fn topic_name(image: &Image, id: PartitionId) -> &str {
+    image.topic_by_id(id.topic).map_or("(deleted)", |topic| &topic.name)
+}

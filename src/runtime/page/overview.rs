@@ -1,0 +1,101 @@
+//! The overview: all nodes with their figures, and what is wrong with the cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use highwater_shards::ids::NodeId;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::problems::{Addresses, Facts, Node, State};
+use super::query::{NodeFigures, Query};
+use super::{Answers, Page, off_core};
+use crate::metadata::image::NodeInfo;
+use crate::net::CallError;
+use crate::runtime::{Command, Snapshot};
+
+/// How long an overview is served before a new one is made.
+const FRESH: Duration = Duration::from_millis(250);
+
+impl Page {
+    /// Returns `None` if the node is stopping.
+    pub async fn overview(&self) -> Option<String> {
+        let mut latest = self.overview.lock().await;
+        if let Some((_, json)) = latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+            return Some(json.clone());
+        }
+        let snapshot = self.local.command(|reply| Command::Snapshot { reply }).await?;
+        // Fenced nodes are asked too, to tell one that is starting from one that is down.
+        let queries = snapshot.image.nodes.keys().map(|node| (*node, Query::Node)).collect();
+        let (answers, this, addresses) = (self.ask(queries).await, self.node, self.addresses.clone());
+        let json = off_core(move || render(this, &snapshot, &answers, &addresses)).await;
+        *latest = Some((Instant::now(), json.clone()));
+        Some(json)
+    }
+}
+
+fn render(this: NodeId, snapshot: &Snapshot, answers: &Answers, addresses: &Addresses) -> String {
+    let (image, nodes) = (&*snapshot.image, nodes(snapshot, answers));
+    let waits_for = snapshot.forming.as_deref().or(snapshot.waits_for.as_deref()).filter(|_| !snapshot.ready);
+    let facts = Facts {
+        image,
+        nodes: &nodes,
+        has_controller: snapshot.control.leader.is_some(),
+        waits_for,
+        addresses,
+    };
+    let (health, problems) = facts.diagnose();
+    let view = json!({
+        "node": this,
+        "cluster_id": &*image.cluster_id,
+        "metadata_leader": snapshot.control.leader,
+        "topics": image.topic_count(),
+        "partitions": image.partition_count(),
+        "health": health,
+        "problems": problems,
+        "nodes": nodes,
+        "flags": addresses,
+    });
+    view.to_string()
+}
+
+fn nodes(snapshot: &Snapshot, answers: &Answers) -> Vec<Node> {
+    let (image, raft) = (&snapshot.image, snapshot.raft.as_ref().map(|(status, _)| status));
+    let (mut figures, _) = answers.decode::<NodeFigures>();
+    let mut leaders: BTreeMap<NodeId, usize> = BTreeMap::new();
+    for leader in image.topics().flat_map(|topic| &topic.partitions).filter_map(|state| state.leader) {
+        *leaders.entry(leader).or_default() += 1;
+    }
+    let loads: BTreeMap<_, _> = image.loads().collect();
+    let mut nodes = Vec::new();
+    for (id, answer) in &answers.0 {
+        let info = &image.nodes[id];
+        // A dead node that was removed stays in the image until other nodes have its replicas.
+        if info.fenced && raft.is_some_and(|raft| !raft.members.contains_key(id)) {
+            continue;
+        }
+        nodes.push(Node {
+            id: *id,
+            address: crate::control::forming::show(&info.client),
+            rack: info.rack.clone(),
+            // A node of another release refuses the query, and is alive all the same.
+            state: state(info, matches!(answer, Ok(_) | Err(CallError::Refused(_) | CallError::Full))),
+            voter: raft.is_some_and(|raft| raft.voters.contains(id)),
+            leaders: leaders.get(id).copied().unwrap_or(0),
+            replicas: loads.get(id).map_or(0, |load| load.replicas as usize),
+            figures: figures.remove(id),
+        });
+    }
+    nodes
+}
+
+fn state(info: &NodeInfo, is_alive: bool) -> State {
+    match is_alive {
+        false if info.is_active() => State::Unreachable,
+        false => State::Down,
+        true if info.stopping => State::Stopping,
+        true if info.fenced => State::Starting,
+        true if info.drained => State::Drained,
+        true => State::Up,
+    }
+}

@@ -1,0 +1,439 @@
+//! Says what is wrong with a cluster, in sentences, each with the commands that mend it. Pure.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use highwater_shards::ids::NodeId;
+use serde::Serialize;
+
+use super::query::{CoreFigures, NodeFigures};
+use super::topics::Health;
+use crate::config::Config;
+use crate::metadata::image::{Image, Topic};
+
+/// An in-sync follower that has lagged for this long is slow.
+const SLOW_US: u64 = 1_000_000;
+/// A core with this busy share is saturated.
+const SATURATED: f32 = 0.9;
+/// Shares of free disk space below which a disk is a warning, and critical.
+const DISK_LOW: f64 = 0.10;
+const DISK_CRITICAL: f64 = 0.03;
+const READ_LOG: &str = "journalctl -u highwater -n 100";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum State {
+    #[default]
+    Up,
+    Drained,
+    /// The node answers, but is fenced.
+    Starting,
+    Stopping,
+    /// The node does not answer, but is not fenced yet.
+    Unreachable,
+    Down,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct Node {
+    pub id: NodeId,
+    pub address: String,
+    pub rack: Option<String>,
+    pub state: State,
+    pub voter: bool,
+    pub leaders: usize,
+    pub replicas: usize,
+    pub figures: Option<NodeFigures>,
+}
+
+/// The flags with which commands reach this node, each with a leading space. They are empty for default addresses.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Addresses {
+    admin: String,
+    bootstrap: String,
+}
+
+impl Addresses {
+    pub fn of(config: &Config) -> Self {
+        let flag = |name: &str, mut at: SocketAddr, default_port: u16| {
+            if at.ip().is_unspecified() {
+                at.set_ip(Ipv4Addr::LOCALHOST.into());
+            }
+            if at == (Ipv4Addr::LOCALHOST, default_port).into() {
+                String::new()
+            } else {
+                format!(" {name} {at}")
+            }
+        };
+        Self {
+            admin: config.admin.addr.map(|at| flag("--admin", at, 9094)).unwrap_or_default(),
+            bootstrap: flag("-b", config.cluster.client_addr, 9092),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Severity {
+    Critical,
+    Warning,
+    Notice,
+}
+
+use Severity::{Critical, Notice, Warning};
+
+#[derive(Debug, Serialize)]
+pub struct Problem {
+    severity: Severity,
+    title: String,
+    detail: String,
+    remedies: Vec<Remedy>,
+}
+
+#[derive(Debug, Serialize)]
+struct Remedy {
+    when: &'static str,
+    command: String,
+}
+
+impl Problem {
+    fn new(severity: Severity, title: impl Into<String>, detail: impl Into<String>) -> Self {
+        Self { severity, title: title.into(), detail: detail.into(), remedies: Vec::new() }
+    }
+
+    fn remedy(mut self, when: &'static str, command: impl Into<String>) -> Self {
+        self.remedies.push(Remedy { when, command: command.into() });
+        self
+    }
+}
+
+pub struct Facts<'a> {
+    pub image: &'a Image,
+    pub nodes: &'a [Node],
+    pub has_controller: bool,
+    /// Why this node is not ready.
+    pub waits_for: Option<&'a str>,
+    pub addresses: &'a Addresses,
+}
+
+impl Facts<'_> {
+    /// Returns the health of all partitions, and the problems: the most severe first, and causes before their effects.
+    pub fn diagnose(&self) -> (Health, Vec<Problem>) {
+        let mut problems: Vec<Problem> = self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
+        problems.extend(self.of_controller());
+        for node in self.nodes {
+            let Some(figures) = &node.figures else { continue };
+            problems.extend(self.of_disk(node.id, figures));
+            problems.extend(self.of_cores(node.id, figures));
+            problems.extend(self.of_follower(node.id));
+        }
+        let health = self.of_partitions(&mut problems);
+        if problems.is_empty() {
+            problems.extend(self.of_balance().filter(|_| health.moving == 0));
+        }
+        problems.sort_by_key(|problem| problem.severity);
+        (health, problems)
+    }
+
+    fn by_admin(&self, words: &str) -> String {
+        format!("highwater {words}{}", self.addresses.admin)
+    }
+
+    fn by_kafka(&self, words: &str) -> String {
+        format!("highwater {words}{}", self.addresses.bootstrap)
+    }
+
+    fn of_controller(&self) -> Option<Problem> {
+        let problem = match self.waits_for {
+            Some(what) => {
+                Problem::new(Critical, "This node is not ready", format!("It serves no clients yet: {what}."))
+            }
+            None if self.has_controller => return None,
+            None => Problem::new(
+                Critical,
+                "There is no controller",
+                "No partition can change its leader until a majority of the voters run and reach each other.",
+            ),
+        };
+        Some(problem.remedy("See which nodes are missing, then start them", self.by_admin("cluster status")))
+    }
+
+    fn of_state(&self, node: &Node) -> Option<Problem> {
+        let Node { id, address, .. } = node;
+        let problem =
+            |severity, what: &str, detail: &str| Problem::new(severity, format!("Node {id} {what}"), detail);
+        let gone = |what, detail: String| {
+            problem(Critical, what, &detail)
+                .remedy("On its host, start it if it has stopped", "sudo systemctl start highwater")
+        };
+        Some(match node.state {
+            State::Up => return None,
+            State::Unreachable => {
+                let led = counted(node.leaders, "partition");
+                gone("does not answer", format!("It runs at {address} and leads {led}. Others take over once the controller has fenced it."))
+                    .remedy("On its host, read its log", READ_LOG)
+            }
+            State::Down => {
+                let held = counted(node.replicas, "replica");
+                gone(
+                    "is down",
+                    format!("It ran at {address} and holds {held}. It catches up by itself when it returns."),
+                )
+                .remedy(
+                    "If its disk is lost, let it return with an empty one",
+                    self.by_admin(&format!("cluster replace {id}")),
+                )
+                .remedy("If it is gone for good", self.by_admin(&format!("cluster remove {id} --force")))
+            }
+            State::Starting => problem(
+                Warning,
+                "is not serving yet",
+                "It is fenced until it has recovered its logs and reached the controller.",
+            )
+            .remedy("If this lasts, read the log on its host", READ_LOG),
+            State::Stopping => problem(Notice, "is stopping", "It is handing its partitions to other nodes."),
+            State::Drained => {
+                problem(Notice, "is drained", "Other nodes lead in its place, and it gets no new replicas.")
+                    .remedy("When the maintenance is over", self.by_admin(&format!("cluster undrain {id}")))
+            }
+        })
+    }
+
+    fn of_disk(&self, id: NodeId, figures: &NodeFigures) -> Option<Problem> {
+        let free = figures.disk_free_bytes as f64 / figures.disk_bytes as f64;
+        (figures.disk_bytes > 0 && free < DISK_LOW).then(|| {
+            let title = format!("The disk of node {id} is {:.0}% full", 100.0 * (1.0 - free));
+            let gib = figures.disk_free_bytes as f64 / f64::from(1 << 30);
+            let detail =
+                format!("{gib:.1} GiB are free under {}. A full disk refuses producers.", figures.data_dir);
+            Problem::new(if free < DISK_CRITICAL { Critical } else { Warning }, title, detail)
+                .remedy("Find the largest topics", self.by_admin("cluster disk"))
+                .remedy(
+                    "Delete a topic's records that are older than a day",
+                    self.by_kafka("topic alter TOPIC --set retention.ms=86400000"),
+                )
+        })
+    }
+
+    fn of_cores(&self, id: NodeId, figures: &NodeFigures) -> Vec<Problem> {
+        let first =
+            |is: fn(&CoreFigures) -> bool| figures.cores.iter().find(|core| is(core)).map(|core| core.shard);
+        let silent = first(|core| core.is_silent).map(|shard| {
+            Problem::new(
+                Critical,
+                format!("Core {shard} of node {id} does not answer"),
+                "Its thread is stuck or gets no processor time.",
+            )
+            .remedy("Let other nodes lead", self.by_admin(&format!("cluster drain {id}")))
+        });
+        let damaged = first(|core| core.damaged_batches > 0).map(|_| {
+            let folder = figures.data_dir.replace('\'', r"'\''");
+            Problem::new(
+                Critical,
+                format!("Node {id} has damaged records"),
+                "A batch failed its check when it was read from a segment.",
+            )
+            .remedy("Let other nodes serve its consumers", self.by_admin(&format!("cluster drain {id}")))
+            .remedy("On its host, find the damage", format!("highwater log inspect '{folder}'"))
+        });
+        let saturated = first(|core| core.busy >= SATURATED).map(|shard| {
+            Problem::new(
+                Warning,
+                format!("Core {shard} of node {id} is saturated"),
+                "Requests queue up there. The view Cores shows its busiest partitions.",
+            )
+            .remedy("Move one of them to other nodes", self.by_admin("partition move TOPIC:0 --to 1,2,3"))
+        });
+        [silent, damaged, saturated].into_iter().flatten().collect()
+    }
+
+    fn of_follower(&self, id: NodeId) -> Option<Problem> {
+        let streams = self.nodes.iter().flat_map(|node| &node.figures).flat_map(|figures| &figures.streams);
+        let lag_us = streams.filter(|stream| stream.to.node == id).map(|stream| stream.to.lag_us).max()?;
+        (lag_us >= SLOW_US).then(|| {
+            let seconds = lag_us as f64 / 1e6;
+            let detail = format!(
+                "It is {seconds:.1} s behind and still in the ISR, so producers with acks=all wait for it."
+            );
+            Problem::new(Warning, format!("Node {id} is a slow follower"), detail)
+                .remedy("On its host, check the disk and the kernel", "highwater tune check")
+                .remedy("Take load off it", self.by_admin(&format!("cluster drain {id}")))
+        })
+    }
+
+    fn of_partitions(&self, problems: &mut Vec<Problem>) -> Health {
+        let topics: Vec<(&Topic, Health)> = self
+            .image
+            .topics()
+            .map(|topic| (&**topic, Health::of(self.image, topic, &topic.partitions)))
+            .collect();
+        let total = |of: fn(&Health) -> usize| topics.iter().map(|(_, health)| of(health)).sum::<usize>();
+        // Returns the problem and its first topic, if any partition has it.
+        let find = |of: fn(&Health) -> usize, severity, what: &str, effect: &str| {
+            let affected: Vec<&Topic> =
+                topics.iter().filter(|(_, health)| of(health) > 0).map(|(topic, _)| *topic).collect();
+            let (first, count) = (*affected.first()?, total(of));
+            let title =
+                format!("{} {} {what}", counted(count, "partition"), if count == 1 { "is" } else { "are" });
+            Some((
+                Problem::new(severity, title, format!("{effect} This affects {}.", names(&affected))),
+                first,
+            ))
+        };
+        let effect = "They can be neither read nor written until a node with all their records returns.";
+        problems.extend(find(|health| health.offline, Critical, "offline", effect).map(
+            |(problem, topic)| {
+                let index = topic.partitions.iter().position(|state| state.leader.is_none()).unwrap_or(0);
+                problem
+                    .remedy(
+                        "See which nodes hold them, then start these",
+                        self.by_kafka(&format!("topic describe {}", topic.name)),
+                    )
+                    .remedy(
+                        "Last resort, which can lose acknowledged records",
+                        self.by_admin(&format!("partition elect {}:{index} --unclean", topic.name)),
+                    )
+            },
+        ));
+        let effect = "Producers with acks=all are refused until more replicas are in sync.";
+        problems.extend(find(|health| health.under_min_isr, Critical, "below min ISR", effect).map(
+            |(problem, topic)| {
+                let lower = self.by_kafka(&format!("topic alter {} --set min.insync.replicas=1", topic.name));
+                problem.remedy("If the nodes cannot return soon, accept records with a single copy", lower)
+            },
+        ));
+        let effect = "Clients are served, but records have fewer copies than they should.";
+        problems.extend(find(|health| health.under_replicated, Warning, "under-replicated", effect).map(
+            |(problem, _)| {
+                problem.remedy("See which node is behind, and how far", self.by_admin("cluster lag"))
+            },
+        ));
+        Health {
+            offline: total(|health| health.offline),
+            under_min_isr: total(|health| health.under_min_isr),
+            under_replicated: total(|health| health.under_replicated),
+            moving: total(|health| health.moving),
+        }
+    }
+
+    fn of_balance(&self) -> Option<Problem> {
+        let candidates = || self.nodes.iter().filter(|node| self.image.can_lead(node.id));
+        let (most, least) =
+            (candidates().max_by_key(|node| node.leaders)?, candidates().min_by_key(|node| node.leaders)?);
+        (most.leaders > 2 * least.leaders + 4).then(|| {
+            let detail = format!(
+                "Node {} leads {} partitions, and node {} leads {}.",
+                most.id, most.leaders, least.id, least.leaders
+            );
+            Problem::new(Notice, "Leadership is uneven", detail)
+                .remedy("Show a plan; --execute carries it out", self.by_admin("cluster rebalance"))
+        })
+    }
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn names(topics: &[&Topic]) -> String {
+    let shown: Vec<&str> = topics.iter().take(3).map(|topic| &*topic.name).collect();
+    match topics.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {}", shown.join(", "), counted(more, "other topic")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::super::query::StreamFigures;
+    use super::*;
+    use crate::metadata::image::{NodeInfo, PartitionState};
+
+    /// Returns an image with one partition on nodes 1 to 3 for each `(ISR, replicas being added)`.
+    fn image(partitions: &[(&[u32], &[u32])]) -> Image {
+        let ids = |ids: &[u32]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
+        let state = |&(isr, adding): &(&[u32], &[u32])| PartitionState {
+            leader: isr.first().copied().map(NodeId),
+            replicas: ids(&[1, 2, 3]),
+            isr: ids(isr),
+            adding: ids(adding),
+            ..PartitionState::default()
+        };
+        let config = Arc::new([("min.insync.replicas".to_owned(), "2".to_owned())].into());
+        let mut image = Image::default();
+        image.nodes.extend(
+            ids(&[1, 2, 3]).into_iter().map(|id| (id, Arc::new(NodeInfo { id, ..NodeInfo::default() }))),
+        );
+        image.put_topic(Topic {
+            id: Default::default(),
+            name: "t".into(),
+            partitions: partitions.iter().map(state).collect(),
+            config,
+        });
+        image
+    }
+
+    fn node(id: u32, state: State) -> Node {
+        Node { id: NodeId(id), state, figures: Some(NodeFigures::default()), ..Node::default() }
+    }
+
+    /// Returns the titles of the problems, after checking that the program accepts each of their commands.
+    fn titles(image: &Image, nodes: &[Node], has_controller: bool) -> Vec<String> {
+        let addresses = &Addresses { admin: " --admin h:1".into(), bootstrap: " -b h:2".into() };
+        let (_, problems) = Facts { image, nodes, has_controller, waits_for: None, addresses }.diagnose();
+        #[cfg(feature = "cli")]
+        for Remedy { command, .. } in problems.iter().flat_map(|problem| &problem.remedies) {
+            if command.starts_with("highwater ") {
+                <crate::cli::Cli as clap::Parser>::try_parse_from(command.split(' ')).expect(command);
+            }
+        }
+        problems.into_iter().map(|problem| problem.title).collect()
+    }
+
+    #[test]
+    fn a_move_is_no_problem_and_uneven_leadership_waits_for_its_end() {
+        let nodes = [Node { leaders: 9, ..node(1, State::Up) }, node(2, State::Up)];
+        assert!(titles(&image(&[(&[1, 2], &[3])]), &nodes, true).is_empty());
+        assert_eq!(titles(&image(&[(&[1, 2, 3], &[])]), &nodes, true), ["Leadership is uneven"]);
+    }
+
+    #[test]
+    fn causes_come_before_their_effects() {
+        let image = image(&[(&[], &[]), (&[1], &[]), (&[1, 2], &[]), (&[1, 2], &[])]);
+        let nodes = [node(1, State::Drained), node(2, State::Unreachable), node(3, State::Down)];
+        let expected = [
+            "Node 2 does not answer",
+            "Node 3 is down",
+            "There is no controller",
+            "1 partition is offline",
+            "1 partition is below min ISR",
+            "2 partitions are under-replicated",
+            "Node 1 is drained",
+        ];
+        assert_eq!(titles(&image, &nodes, false), expected);
+    }
+
+    #[test]
+    fn figures_name_the_disk_the_core_and_the_slow_follower() {
+        let mut stream = StreamFigures::default();
+        (stream.to.node, stream.to.lag_us) = (NodeId(2), SLOW_US);
+        let core = CoreFigures { busy: 0.95, damaged_batches: 1, is_silent: true, ..CoreFigures::default() };
+        let figures = NodeFigures {
+            disk_bytes: 100,
+            disk_free_bytes: 8,
+            cores: vec![core],
+            streams: vec![stream],
+            ..NodeFigures::default()
+        };
+        let nodes = [Node { figures: Some(figures), ..node(1, State::Up) }, node(2, State::Up)];
+        let expected = [
+            "Core 0 of node 1 does not answer",
+            "Node 1 has damaged records",
+            "The disk of node 1 is 92% full",
+            "Core 0 of node 1 is saturated",
+            "Node 2 is a slow follower",
+        ];
+        assert_eq!(titles(&image(&[]), &nodes, true), expected);
+    }
+}

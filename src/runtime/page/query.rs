@@ -1,0 +1,173 @@
+//! The queries that one node sends to another for its page, and their answers. All rates are per second.
+
+use highwater_shards::ids::{PartitionId, PartitionIndex, ShardId, TopicId};
+use highwater_shards::observation::{Replica, Stream, Trace};
+use serde::{Deserialize, Serialize};
+
+use crate::net::body::Schema;
+use crate::runtime::cluster::CALL_QUERY;
+
+/// The schema of queries and answers. It changes with any type in them; a node of another schema shows no figures.
+pub const SCHEMA: Schema = Schema { name: "page query", kind: CALL_QUERY, schema: 1 };
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Query {
+    /// Answered with [`NodeFigures`].
+    Node,
+    /// Answered with a [`CoreDetail`] for each shard.
+    Cores,
+    /// Answered with a map of [`TopicFigures`] by topic id.
+    Topics,
+    /// Answered with the [`ReplicaFigures`] of those of these partitions that the node has.
+    Replicas(Vec<PartitionId>),
+    /// Answered with the [`GroupFigures`] of all groups that the node coordinates, or only of the named one.
+    Groups(Option<String>),
+    /// Answered with an [`Excerpt`] of the partition if the node leads it, or without one, of its busiest partitions.
+    Messages { topic: TopicId, partition: Option<PartitionIndex>, position: Position },
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct NodeFigures {
+    pub version: String,
+    pub data_dir: String,
+    /// Size of the file system of `data_dir`, or 0 if it is unknown.
+    pub disk_bytes: u64,
+    pub disk_free_bytes: u64,
+    pub cores: Vec<CoreFigures>,
+    pub streams: Vec<StreamFigures>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct CoreFigures {
+    pub shard: ShardId,
+    /// The processor to which the shard is pinned.
+    pub cpu: Option<u16>,
+    /// Whether the shard did not answer in time. All figures are zero then.
+    pub is_silent: bool,
+    /// The share of the time in which the shard worked, from 0 to 1.
+    pub busy: f32,
+    pub connections: u64,
+    pub leaders: usize,
+    pub replicas: usize,
+    pub size_bytes: u64,
+    pub damaged_batches: u64,
+    /// Rate of records from producers.
+    pub records_in: f32,
+    /// Rate of bytes from producers.
+    pub bytes_in: f32,
+    /// Rate of bytes to consumers.
+    pub bytes_out: f32,
+    /// Rate of bytes into the logs, as leader and as follower.
+    pub bytes_written: f32,
+    /// Median time of the sampled appends from their arrival to the high watermark.
+    pub ack_us: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct StreamFigures {
+    /// The leader's shard.
+    pub shard: ShardId,
+    pub to: Stream,
+    /// Rate of record bytes to the follower.
+    pub bytes_out: f32,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CoreDetail {
+    pub figures: CoreFigures,
+    /// The replicas with the most traffic, in descending order.
+    pub busiest: Vec<ReplicaFigures>,
+    /// Number of sampled appends.
+    pub samples: usize,
+    /// The sampled appends with the median and with the longest time.
+    pub traces: Option<(Trace, Trace)>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ReplicaFigures {
+    pub shard: ShardId,
+    pub state: Replica,
+    /// Rates at which the log grows.
+    pub records_in: f32,
+    pub bytes_in: f32,
+}
+
+/// Sums over the leaders of a topic's partitions. Only `disk_bytes` includes the followers.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct TopicFigures {
+    pub records: u64,
+    pub size_bytes: u64,
+    pub disk_bytes: u64,
+    pub records_in: f32,
+    pub bytes_in: f32,
+}
+
+impl TopicFigures {
+    pub fn of(replica: &ReplicaFigures) -> Self {
+        let ReplicaFigures { ref state, records_in, bytes_in, .. } = *replica;
+        let disk_bytes = state.size_bytes;
+        if !state.is_leader {
+            return Self { disk_bytes, ..Self::default() };
+        }
+        let records = state.high_watermark.0.saturating_sub(state.log_start.0);
+        Self { records, size_bytes: disk_bytes, disk_bytes, records_in, bytes_in }
+    }
+
+    pub fn include(&mut self, other: Self) {
+        self.records += other.records;
+        self.size_bytes += other.size_bytes;
+        self.disk_bytes += other.disk_bytes;
+        self.records_in += other.records_in;
+        self.bytes_in += other.bytes_in;
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct GroupFigures {
+    pub name: String,
+    pub state: String,
+    /// The committed offsets, or `None` if they cannot be read now or the answer has too many already.
+    pub offsets: Option<Vec<(PartitionId, u64)>>,
+}
+
+/// Which records of a partition to read.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Position {
+    /// The last records before this offset, or before the high watermark if that is lower.
+    Before(u64),
+    /// The first records from this offset, or from the log start if that is higher.
+    From(u64),
+    /// The first records from this time, in ms since the epoch.
+    Time(i64),
+}
+
+/// The records of one partition in the offsets `from..next`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Excerpt {
+    pub partition: PartitionIndex,
+    pub from: u64,
+    pub next: u64,
+    pub messages: Vec<Message>,
+    /// Why some or all records could not be read.
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Message {
+    pub offset: u64,
+    pub timestamp_ms: i64,
+    pub key: Option<Preview>,
+    pub value: Option<Preview>,
+    pub headers: Vec<(Preview, Option<Preview>)>,
+}
+
+/// The beginning of a key, value or header.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Preview {
+    pub text: String,
+    /// Whether the bytes are not text, so that `text` has them in hexadecimal.
+    pub is_hex: bool,
+    pub is_cut: bool,
+    /// The whole length.
+    pub bytes: usize,
+}

@@ -1,0 +1,191 @@
+//! Observes this node's shards on demand, and turns their counters into rates.
+//!
+//! All viewers share one sample, so the shards' work does not grow with their number.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use highwater_shards::ids::{Map, PartitionId, ShardId};
+use highwater_shards::observation::{Observation, Replica, Stream};
+use highwater_shards::reactor::outside::Gate;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::off_core;
+use super::query::{CoreDetail, CoreFigures, ReplicaFigures, StreamFigures};
+
+/// How long a sample is used.
+const FRESH: Duration = Duration::from_millis(900);
+/// Rates are taken over this many samples.
+const HISTORY_MAX: usize = 4;
+/// Older observations are no base for a rate.
+const STALE: Duration = Duration::from_secs(10);
+/// Time between the two observations of a first sample.
+const FIRST_SPAN: Duration = Duration::from_millis(150);
+/// A shard that takes longer to answer is reported as silent.
+const SHARD_TIME_MAX: Duration = Duration::from_millis(600);
+/// Maximum number of replicas that are listed for one core.
+const BUSIEST_MAX: usize = 24;
+
+/// The figures of all shards at one moment.
+#[derive(Default)]
+pub struct Sample {
+    pub cores: Vec<CoreDetail>,
+    pub streams: Vec<StreamFigures>,
+    pub replicas: BTreeMap<PartitionId, ReplicaFigures>,
+}
+
+pub struct Sampler {
+    shards: Vec<Watched>,
+    latest: Option<(Instant, Arc<Sample>)>,
+}
+
+struct Watched {
+    gate: Gate,
+    cpu: Option<u16>,
+    /// The unanswered request. A stuck shard gets no second one.
+    pending: Option<oneshot::Receiver<Observation>>,
+    history: VecDeque<Arc<Observation>>,
+}
+
+impl Sampler {
+    /// Takes each shard's gate and the processor to which it is pinned.
+    pub fn new(shards: impl Iterator<Item = (Gate, Option<u16>)>) -> Self {
+        let watched = |(gate, cpu)| Watched { gate, cpu, pending: None, history: VecDeque::new() };
+        Self { shards: shards.map(watched).collect(), latest: None }
+    }
+
+    pub async fn sample(&mut self) -> Arc<Sample> {
+        if let Some((_, sample)) = self.latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+            return Arc::clone(sample);
+        }
+        let spans = join_all(self.shards.iter_mut().map(Watched::span)).await;
+        let cpus: Vec<_> = self.shards.iter().map(|shard| shard.cpu).collect();
+        let sample = off_core(move || {
+            let mut sample = Sample::default();
+            for ((shard, cpu), span) in (0..).map(ShardId).zip(cpus).zip(spans) {
+                let core = CoreFigures { shard, cpu, is_silent: span.is_none(), ..CoreFigures::default() };
+                let (old, new) = span.unwrap_or_default();
+                sample.add_core(core, &old, &new);
+            }
+            Arc::new(sample)
+        })
+        .await;
+        self.latest = Some((Instant::now(), Arc::clone(&sample)));
+        sample
+    }
+}
+
+impl Watched {
+    /// Returns an earlier observation and a new one, or `None` if the shard does not answer.
+    async fn span(&mut self) -> Option<(Arc<Observation>, Arc<Observation>)> {
+        self.observe().await?;
+        if self.history.len() == 1 {
+            tokio::time::sleep(FIRST_SPAN).await;
+            self.observe().await?;
+        }
+        self.history.front().cloned().zip(self.history.back().cloned())
+    }
+
+    async fn observe(&mut self) -> Option<()> {
+        // An answer that came too late for the last sample may be of any age.
+        self.pending.take_if(|pending| !pending.is_empty());
+        let pending = self.pending.get_or_insert_with(|| {
+            let (reply, pending) = oneshot::channel();
+            self.gate.observe(move |observation| drop(reply.send(observation)));
+            pending
+        });
+        let answer = tokio::time::timeout(SHARD_TIME_MAX, pending).await.ok()?;
+        self.pending = None;
+        let new = answer.ok()?;
+        self.history.retain(|old| new.at - old.at < STALE);
+        if self.history.len() == HISTORY_MAX {
+            self.history.pop_front();
+        }
+        self.history.push_back(Arc::new(new));
+        Some(())
+    }
+}
+
+impl Sample {
+    fn add_core(&mut self, core: CoreFigures, old: &Observation, new: &Observation) {
+        let (shard, seconds) = (core.shard, (new.at - old.at).as_secs_f32().max(1e-3));
+        let rate = |old: u64, new: u64| new.saturating_sub(old) as f32 / seconds;
+        let before: Map<PartitionId, &Replica> =
+            old.replicas.iter().map(|old| (old.partition, old)).collect();
+        let with_rates = |new: &Replica| {
+            let old = before.get(&new.partition).copied().unwrap_or(new);
+            ReplicaFigures {
+                shard,
+                state: new.clone(),
+                records_in: rate(old.log_end.0, new.log_end.0),
+                bytes_in: rate(old.bytes_written, new.bytes_written),
+            }
+        };
+        let mut replicas: Vec<ReplicaFigures> = new.replicas.iter().map(with_rates).collect();
+        replicas.sort_by(|a, b| b.bytes_in.total_cmp(&a.bytes_in));
+        let mut traces = new.traces.clone();
+        traces.sort_by_key(|trace| trace.committed_us);
+        let median = traces.get(traces.len() / 2);
+        let figures = CoreFigures {
+            busy: (new.busy.saturating_sub(old.busy).as_secs_f32() / seconds).min(1.0),
+            connections: new.connections,
+            leaders: new.replicas.iter().filter(|replica| replica.is_leader).count(),
+            replicas: new.replicas.len(),
+            size_bytes: new.replicas.iter().map(|replica| replica.size_bytes).sum(),
+            damaged_batches: new.damaged_batches,
+            records_in: rate(old.records_appended, new.records_appended),
+            bytes_in: rate(old.bytes_appended, new.bytes_appended),
+            bytes_out: rate(old.bytes_read, new.bytes_read),
+            bytes_written: replicas.iter().fold(0.0, |sum, replica| sum + replica.bytes_in),
+            ack_us: median.map(|trace| trace.committed_us),
+            ..core
+        };
+        let busiest =
+            replicas.iter().take(BUSIEST_MAX).filter(|replica| replica.bytes_in > 0.0).cloned().collect();
+        self.cores.push(CoreDetail {
+            figures,
+            busiest,
+            samples: traces.len(),
+            traces: median.cloned().zip(traces.last().cloned()),
+        });
+        self.replicas.extend(replicas.into_iter().map(|replica| (replica.state.partition, replica)));
+        for &to in &new.streams {
+            let is_same = |old: &&Stream| (old.node, old.shard) == (to.node, to.shard);
+            let sent = old.streams.iter().find(is_same).unwrap_or(&to).bytes_sent;
+            self.streams.push(StreamFigures { shard, to, bytes_out: rate(sent, to.bytes_sent) });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns an observation at `seconds` of a shard that was always a quarter busy.
+    fn observation(seconds: u64, bytes_written: &[(u32, u64)]) -> Observation {
+        let mut observation = Observation::default();
+        observation.at = observation.at + Duration::from_secs(seconds);
+        observation.busy = Duration::from_secs(seconds) / 4;
+        for &(index, bytes) in bytes_written {
+            let mut replica = Replica::default();
+            (replica.partition.index.0, replica.bytes_written) = (index, bytes);
+            observation.replicas.push(replica);
+        }
+        observation
+    }
+
+    #[test]
+    fn rates_follow_each_partition_and_a_new_or_recreated_replica_has_none() {
+        let old = observation(10, &[(0, 100), (1, 100), (2, 900)]);
+        let new = observation(12, &[(3, 5000), (2, 10), (0, 120), (1, 300)]);
+        let mut sample = Sample::default();
+        sample.add_core(CoreFigures::default(), &old, &new);
+        let CoreDetail { figures, busiest, .. } = &sample.cores[0];
+        let rates: Vec<_> = busiest.iter().map(|r| (r.state.partition.index.0, r.bytes_in)).collect();
+        assert_eq!(rates, [(1, 100.0), (0, 10.0)]);
+        assert_eq!((figures.busy, figures.bytes_written, figures.replicas), (0.25, 110.0, 4));
+    }
+}

@@ -1,0 +1,234 @@
+//! The views of topics, of one topic's partitions and messages, and of moving partitions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::query::{Excerpt, Position, Query, ReplicaFigures, TopicFigures};
+use super::{Answers, Page, ROWS_MAX, Replicas, off_core, topic_name};
+use crate::metadata::image::{Image, PartitionState, Topic};
+use crate::metadata::topic_config::{self, ConfigSource};
+
+/// Numbers of partitions that need attention. A partition counts only in the worst of the first three.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct Health {
+    pub offline: usize,
+    pub under_min_isr: usize,
+    pub under_replicated: usize,
+    pub moving: usize,
+}
+
+impl Health {
+    pub fn of<'a>(
+        image: &Image,
+        topic: &Topic,
+        partitions: impl IntoIterator<Item = &'a PartitionState>,
+    ) -> Self {
+        let (isr_min, mut health) = (topic_config::settings(&topic.config, image).isr_min, Self::default());
+        for state in partitions {
+            health.moving += usize::from(state.is_reassigned());
+            if state.leader.is_none() {
+                health.offline += 1;
+            } else if state.isr.len() < isr_min.min(state.replicas.len()) {
+                health.under_min_isr += 1;
+            } else if state.isr.len() < replication_factor(state) {
+                health.under_replicated += 1;
+            }
+        }
+        health
+    }
+}
+
+/// Returns the number of replicas without those that a move is still adding.
+fn replication_factor(state: &PartitionState) -> usize {
+    state.replicas.len() - state.adding.len()
+}
+
+#[derive(Serialize)]
+struct TopicRow<'a> {
+    name: &'a str,
+    partitions: usize,
+    replication_factor: usize,
+    health: Health,
+    #[serde(flatten)]
+    figures: TopicFigures,
+}
+
+/// The figures of all topics, summed over the nodes that answered.
+struct Sums {
+    topics: BTreeMap<TopicId, TopicFigures>,
+    missing: Vec<NodeId>,
+}
+
+impl Sums {
+    fn of(answers: &Answers) -> Self {
+        let (nodes, missing) = answers.decode::<BTreeMap<TopicId, TopicFigures>>();
+        let mut sums = Self { topics: BTreeMap::new(), missing };
+        for (id, figures) in nodes.into_values().flatten() {
+            sums.topics.entry(id).or_default().include(figures);
+        }
+        sums
+    }
+
+    fn row<'a>(&self, image: &Image, topic: &'a Topic) -> TopicRow<'a> {
+        TopicRow {
+            name: &topic.name,
+            partitions: topic.partitions.len(),
+            replication_factor: topic.partitions.front().map_or(0, replication_factor),
+            health: Health::of(image, topic, &topic.partitions),
+            figures: self.topics.get(&topic.id).copied().unwrap_or_default(),
+        }
+    }
+}
+
+impl Page {
+    pub async fn topics(&self) -> String {
+        let image = self.local.image();
+        let answers = self.ask_all(&image, Query::Topics).await;
+        off_core(move || {
+            let sums = Sums::of(&answers);
+            let topics: Vec<_> = image.topics().map(|topic| sums.row(&image, topic)).collect();
+            json!({ "topics": topics, "missing": sums.missing }).to_string()
+        })
+        .await
+    }
+
+    /// Returns a topic with its settings and one page of its partitions, or `None` if there is no such topic.
+    pub async fn topic(&self, name: &str, skip: usize, only_unhealthy: bool) -> Option<String> {
+        let image = self.local.image();
+        let topic = Arc::clone(image.topic(name)?);
+        let is_listed =
+            move |state: &PartitionState| !only_unhealthy || state.isr.len() < state.replicas.len();
+        let (total, ids) = select(vec![Arc::clone(&topic)], skip, is_listed).await;
+        let (sums, replicas) = tokio::join!(
+            self.ask_all(&image, Query::Topics),
+            self.ask_all(&image, Query::Replicas(ids.clone()))
+        );
+        let settings = topic_config::describe(&topic, &image, &self.defaults).into_iter().map(|entry| {
+            let source = match entry.source {
+                ConfigSource::Topic => "topic",
+                ConfigSource::Node => "node",
+                ConfigSource::Cluster => "cluster",
+                ConfigSource::File => "file",
+                ConfigSource::Default => "default",
+            };
+            json!({ "name": entry.name, "value": entry.value, "source": source, "doc": entry.doc })
+        });
+        let render = move || {
+            let (sums, replicas) = (Sums::of(&sums), replicas.replicas());
+            let rows = ids.into_iter().filter_map(|id| partition(&image, &topic, &replicas, id));
+            let view = json!({
+                "topic": sums.row(&image, &topic),
+                "settings": Value::from_iter(settings),
+                "total": total,
+                "partitions": Value::from_iter(rows),
+                "missing": sums.missing,
+            });
+            view.to_string()
+        };
+        Some(off_core(render).await)
+    }
+
+    /// Returns messages of one partition or of the busiest ones, or `None` if there is no such topic or partition.
+    pub async fn excerpts(
+        &self,
+        name: &str,
+        partition: Option<PartitionIndex>,
+        position: Position,
+    ) -> Option<String> {
+        let image = self.local.image();
+        let topic = image.topic(name)?;
+        let query = Query::Messages { topic: topic.id, partition, position };
+        let answers = match partition {
+            Some(index) => {
+                self.ask(Vec::from_iter(topic.partition(index)?.leader.map(|leader| (leader, query)))).await
+            }
+            None => self.ask_all(&image, query).await,
+        };
+        let render = move || {
+            let (nodes, missing) = answers.decode::<Vec<Excerpt>>();
+            json!({ "excerpts": Vec::from_iter(nodes.into_values().flatten()), "missing": missing })
+                .to_string()
+        };
+        Some(off_core(render).await)
+    }
+
+    /// Returns one page of the partitions whose replicas are being reassigned.
+    pub async fn moves(&self, skip: usize) -> String {
+        let image = self.local.image();
+        let topics = image.topics_from(TopicId(0)).cloned().collect();
+        let (total, ids) = select(topics, skip, PartitionState::is_reassigned).await;
+        let replicas = self.ask_all(&image, Query::Replicas(ids.clone())).await.replicas();
+        let moves = ids.into_iter().filter_map(|id| reassignment(&image, &replicas, id));
+        json!({ "total": total, "moves": Value::from_iter(moves) }).to_string()
+    }
+}
+
+/// Returns the number of partitions that are to be listed, and one page of them.
+async fn select(
+    topics: Vec<Arc<Topic>>,
+    skip: usize,
+    is_listed: impl Fn(&PartitionState) -> bool + Send + 'static,
+) -> (usize, Vec<PartitionId>) {
+    off_core(move || {
+        let mut ids = Vec::new();
+        for topic in topics {
+            let listed = (0..).zip(&topic.partitions).filter(|(_, state)| is_listed(state));
+            ids.extend(listed.map(|(index, _)| topic.partition_id(PartitionIndex(index))));
+        }
+        (ids.len(), ids.into_iter().skip(skip).take(ROWS_MAX).collect())
+    })
+    .await
+}
+
+/// Returns how many of the leader's records the replica on `node` lacks.
+fn lag(leader: &ReplicaFigures, node: NodeId) -> u64 {
+    let lag = leader.state.lags.iter().find(|(follower, _)| *follower == node).map_or(0, |(_, lag)| *lag);
+    lag.min(leader.state.log_end.0.saturating_sub(leader.state.log_start.0))
+}
+
+fn partition(image: &Image, topic: &Topic, replicas: &Replicas, id: PartitionId) -> Option<Value> {
+    let (state, leader) = (topic.partition(id.index)?, replicas.leader(image, id));
+    let replica = |node: &NodeId| json!({ "node": node, "in_sync": state.isr.contains(node), "lag": leader.map(|leader| lag(leader, *node)) });
+    Some(json!({
+        "partition": id.index,
+        "leader": state.leader,
+        "leader_epoch": state.leader_epoch,
+        "replicas": Value::from_iter(state.replicas.iter().map(replica)),
+        "health": Health::of(image, topic, [state]),
+        "shard": leader.map(|leader| leader.shard),
+        "log_start": leader.map(|leader| leader.state.log_start),
+        "high_watermark": leader.map(|leader| leader.state.high_watermark),
+        "size_bytes": leader.map(|leader| leader.state.size_bytes),
+        "bytes_in": leader.map(|leader| leader.bytes_in),
+    }))
+}
+
+fn reassignment(image: &Image, replicas: &Replicas, id: PartitionId) -> Option<Value> {
+    let (state, leader) = (image.partition(id)?, replicas.leader(image, id));
+    // A move is as far as its slowest new replica. One that has not reported yet has copied nothing.
+    let copies = state.adding.iter().map(|node| replicas.0.get(&(id, *node)));
+    let slowest = copies.min_by_key(|copy| copy.map(|copy| copy.state.log_end)).unwrap_or(leader);
+    let progress = leader.map(|ReplicaFigures { state: source, .. }| {
+        let copied = slowest.map_or(0, |copy| copy.state.log_end.0.saturating_sub(source.log_start.0));
+        (copied as f64 / source.log_end.0.saturating_sub(source.log_start.0).max(1) as f64).min(1.0)
+    });
+    let seconds_left = leader.zip(slowest).and_then(|(leader, copy)| {
+        let gain = copy.records_in - leader.records_in;
+        (gain > 0.0).then(|| leader.state.log_end.0.saturating_sub(copy.state.log_end.0) as f32 / gain)
+    });
+    Some(json!({
+        "topic": topic_name(image, id),
+        "partition": id.index,
+        "replicas": state.replicas,
+        "adding": state.adding,
+        "removing": state.removing,
+        "progress": progress,
+        "seconds_left": seconds_left,
+        "size_bytes": leader.map(|leader| leader.state.size_bytes),
+        "bytes_in": slowest.map(|copy| copy.bytes_in),
+    }))
+}
