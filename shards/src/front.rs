@@ -4,15 +4,20 @@
 //! session responds with actions, through [`Cx`]. It lives on the core on which its connection arrived. It never
 //! touches a partition itself, but submits operations to the shard that owns the partition.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use crate::ids::{ConnId, PartitionId, ShardId, TopicId};
+use crate::ids::{ConnId, NodeId, PartitionId, ShardId, TopicId};
 use crate::mail::{Answer, Op, Token};
 use crate::stats::{FrontStats, LoginStats};
 use crate::time::Instant;
+
+/// Replication throttles: for a partition and a follower outside its ISR, the bytes per second at which the leader's
+/// shard sends records. All such followers of one shard share that rate.
+pub type Throttles = BTreeMap<(PartitionId, NodeId), u64>;
 
 /// A protocol that clients speak with a shard.
 pub trait Front: Sized + 'static {
@@ -80,6 +85,12 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn timestamp_ahead_ms_max(&self, view: &Self::View, partition: PartitionId) -> i64 {
         i64::MAX
+    }
+
+    /// Returns the replication throttles of the partitions that this node leads. The default sets none.
+    #[expect(unused_variables, reason = "named for those who implement it")]
+    fn throttles(&self, view: &Self::View) -> Throttles {
+        Throttles::new()
     }
 
     /// Whether this listener carries a raw byte stream instead of frames with a 4-byte length prefix.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::batch::Intake;
 use crate::ids::{
     ConnId, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId, RegistrationEpoch, Revision, ShardId,
 };
@@ -159,6 +160,8 @@ pub struct Appended {
     pub log_start: Offset,
     /// How long the producer should pause, so that the disk can keep up. It is zero unless the disk falls behind.
     pub throttle: Duration,
+    /// The timestamp that the leader gave the records, if the topic has `message.timestamp.type=LogAppendTime`.
+    pub log_append_ms: Option<i64>,
 }
 
 /// The result of a successful [`Op::Read`].
@@ -264,6 +267,9 @@ pub enum PartitionError {
          (message.timestamp.after.max.ms): timestamps are milliseconds since 1970"
     )]
     InvalidTimestamp,
+    /// A record's timestamp is further behind the node's clock than `message.timestamp.before.max.ms` allows.
+    #[error("a record's timestamp is older than the topic allows (message.timestamp.before.max.ms)")]
+    TimestampTooOld,
     /// A batch's sequence number does not follow its producer's last one.
     #[error("the sequence number does not follow the producer's last one")]
     OutOfOrderSequence,
@@ -332,6 +338,8 @@ pub struct PartitionConfig {
     pub batch_bytes_max: u32,
     /// Segment, retention and compaction settings.
     pub log: LogConfig,
+    /// What the leader does with produced batches before it appends them.
+    pub intake: Intake,
 }
 
 impl Default for PartitionConfig {
@@ -341,6 +349,7 @@ impl Default for PartitionConfig {
             isr_min: 1,
             batch_bytes_max: 1024 * 1024 + 12,
             log: LogConfig::default(),
+            intake: Intake::default(),
         }
     }
 }
@@ -362,6 +371,8 @@ pub struct LogConfig {
     pub retention_bytes: Option<u64>,
     /// Age that records must have before they are compacted.
     pub compaction_lag_ms: i64,
+    /// Age at which a closed segment is compacted whatever `dirty_permille` is. `None` sets no limit.
+    pub compaction_lag_ms_max: Option<i64>,
     /// How long a compacted log keeps a tombstone, which is the record that deletes a key.
     pub tombstone_ms: i64,
     /// Share of the log that must be uncompacted before a compaction begins, in thousandths.
@@ -379,6 +390,7 @@ impl Default for LogConfig {
             retention_ms: Some(7 * 24 * HOUR_MS),
             retention_bytes: None,
             compaction_lag_ms: 0,
+            compaction_lag_ms_max: None,
             tombstone_ms: 24 * HOUR_MS,
             dirty_permille: 500,
         }

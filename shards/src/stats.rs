@@ -68,6 +68,8 @@ pub struct ShardStats {
     pub partitions: Vec<PartitionStats>,
     /// How many partitions the shard has, including those that are not listed in `partitions`.
     pub partitions_total: u64,
+    /// The size of each of the shard's logs, in bytes: its segments, and the records that are only in the journal.
+    pub log_bytes: Vec<(PartitionId, u64)>,
 }
 
 /// Largest number of partitions in [`ShardStats::partitions`].

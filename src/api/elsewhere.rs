@@ -144,6 +144,7 @@ impl Road {
                     base_offset: Offset::from_wire(told.base_offset).unwrap_or_default(),
                     log_start: Offset::from_wire(told.log_start_offset).unwrap_or_default(),
                     throttle: Duration::ZERO,
+                    log_append_ms: None,
                 })
             });
             self.inbox.on_answer(job.token, Answer::Appended(appended));

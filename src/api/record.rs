@@ -179,7 +179,7 @@ impl Records {
             records.filter(move |record| read(*record) >= self.from).map(move |record| Read {
                 partition: self.partition,
                 offset: read(record).0,
-                timestamp_ms: header.base_timestamp_ms.wrapping_add(record.timestamp_delta_ms),
+                timestamp_ms: header.timestamp_ms(record.timestamp_delta_ms),
                 record,
                 memory: plain,
             })

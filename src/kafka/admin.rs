@@ -45,7 +45,7 @@ fn invalid(why: Why, message: &str) -> Refusal {
 
 /// Counts how often each name is in a request. Kafka refuses a topic that is named more than
 /// once, because the order of topics has no meaning.
-fn counted<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<&'a str, usize> {
+pub(super) fn counted<K: Ord>(names: impl Iterator<Item = K>) -> BTreeMap<K, usize> {
     let mut counts = BTreeMap::new();
     for name in names {
         *counts.entry(name).or_default() += 1;
@@ -131,7 +131,11 @@ fn new_topic(brokers: Brokers<'_>, topic: &CreatableTopic) -> Result<NewTopic, R
         partitions,
         replication_factor,
         assignment,
-        config: topic.configs.iter().map(|c| (c.name.clone(), c.value.clone())).collect(),
+        config: topic
+            .configs
+            .iter()
+            .map(|c| (c.name.clone(), c.value.as_deref().map(topic_config::normalize)))
+            .collect(),
         automatic: false,
     })
 }

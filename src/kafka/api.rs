@@ -84,6 +84,9 @@ apis! {
     CreateAcls = 30, versions 1..=3, flexible from 2;
     DeleteAcls = 31, versions 1..=3, flexible from 2;
     DescribeConfigs = 32, versions 1..=4, flexible from 4;
+    AlterConfigs = 33, versions 0..=2, flexible from 2;
+    AlterReplicaLogDirs = 34, versions 1..=2, flexible from 2;
+    DescribeLogDirs = 35, versions 1..=4, flexible from 2;
     SaslAuthenticate = 36, versions 0..=2, flexible from 2;
     CreatePartitions = 37, versions 0..=3, flexible from 2;
     DeleteGroups = 42, versions 0..=2, flexible from 2;
@@ -95,9 +98,14 @@ apis! {
     OffsetDelete = 47, versions 0..=0, flexible from 1;
     DescribeUserScramCredentials = 50, versions 0..=0, flexible from 0;
     AlterUserScramCredentials = 51, versions 0..=0, flexible from 0;
+    DescribeQuorum = 55, versions 0..=2, flexible from 0;
+    UpdateFeatures = 57, versions 0..=2, flexible from 0;
     DescribeCluster = 60, versions 0..=2, flexible from 0;
+    UnregisterBroker = 64, versions 0..=0, flexible from 0;
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;
     ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0;
+    ListConfigResources = 74, versions 0..=1, flexible from 0;
+    DescribeTopicPartitions = 75, versions 0..=0, flexible from 0;
 }
 
 impl ApiKey {
@@ -118,13 +126,10 @@ const ABSENT: &[(i16, &str)] = &[
     (25, "AddOffsetsToTxn"),
     (26, "EndTxn"),
     (28, "TxnOffsetCommit"),
-    (33, "AlterConfigs"),
-    (35, "DescribeLogDirs"),
     (61, "DescribeProducers"),
     (65, "DescribeTransactions"),
     (66, "ListTransactions"),
     (71, "GetTelemetrySubscriptions"),
-    (75, "DescribeTopicPartitions"),
 ];
 
 /// Returns the name of an API, even if this node does not support it, or "unknown" for a key that no client uses.

@@ -3,7 +3,6 @@
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
-use super::errors::refused;
 use super::messages::admin::{CreatableTopicResult, CreatePartitionsTopicResult, DeletableTopicResult};
 use super::messages::cluster::AlterConfigsResourceResponse;
 use super::messages::security::{AclCreationResult, AlterUserScramCredentialsResult, DeleteAclsFilterResult};
@@ -98,8 +97,6 @@ impl<E: Element> Asking<E> {
 }
 
 fn refuse(kafka: &mut Kafka, header: &Header, element: &mut impl Element, refusal: Refusal) {
-    let (code, message) = refused(refusal);
-    kafka.stats.error(header.api, code);
     let (error_code, error_message) = element.error();
-    (*error_code, *error_message) = (code.wire(), message);
+    (*error_code, *error_message) = kafka.refuse(header, refusal);
 }

@@ -1,5 +1,8 @@
-//! DescribeConfigs, answered from the cluster metadata and the node's own settings, and IncrementalAlterConfigs, which
-//! the control core carries out.
+//! DescribeConfigs and ListConfigResources, answered from the cluster metadata and the node's own settings, and
+//! AlterConfigs and IncrementalAlterConfigs, which the control core carries out.
+//!
+//! The cluster's defaults are stored under the names of topic settings. Clients see them under the names of broker
+//! settings, and may use either name.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -8,28 +11,35 @@ use std::collections::BTreeSet;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::NodeId;
 
+use super::admin::counted;
+use super::api::ApiKey;
 use super::asking::Asking;
-use super::errors::{ErrorCode, refused};
+use super::errors::ErrorCode;
 use super::listener;
 use super::messages::cluster::{
-    AlterConfigsResource, AlterConfigsResourceResponse, DescribeConfigsRequest, DescribeConfigsResource,
-    DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult, DescribeConfigsSynonym,
-    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+    AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig, DescribeConfigsRequest,
+    DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse, DescribeConfigsResult,
+    DescribeConfigsSynonym, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
+};
+use super::messages::configs::{
+    self as messages, AlterConfigsRequest, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
-use highwater_metadata::image::Image;
-use highwater_metadata::node_config;
+use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, Refusal, Reply, Request, Why,
 };
-use highwater_metadata::topic_config::{self, ConfigEntry, ConfigKind, ConfigSource};
+use highwater_metadata::topic_config::{self, ConfigEntry, ConfigKind, ConfigSource, broker_name, normalize};
+use highwater_metadata::{node_config, topic_name};
 
 /// Kafka's numbers for the types of resources that have settings: topics and brokers.
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
+/// The types that have no settings here: loggers, client metrics and groups.
+const RESOURCES_ABSENT: [i8; 3] = [8, 16, 32];
 
 /// Kafka's number for the source of a value that was set on the topic itself.
 pub(super) const SOURCE_TOPIC: i8 = 1;
@@ -86,20 +96,17 @@ pub(super) fn describe(
             &resource.resource_name,
         );
         match permitted.and_then(|()| entries(kafka, image, resource)) {
-            Ok(entries) => {
+            Ok(mut entries) => {
                 let keys = resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
-                result.configs = entries
-                    .into_iter()
-                    .filter(|(entry, _)| keys.is_none_or(|keys| keys.iter().any(|key| key == entry.name)))
-                    .map(|(entry, read_only)| described(&request, entry, read_only))
-                    .collect();
+                entries.retain(|entry| keys.is_none_or(|keys| keys.contains(&entry.name)));
+                entries.sort_by(|a, b| a.name.cmp(&b.name));
+                for entry in &mut entries {
+                    entry.synonyms.retain(|_| request.include_synonyms);
+                    entry.documentation.take_if(|_| !request.include_documentation);
+                }
+                result.configs = entries;
             }
-            Err(refusal) => {
-                let (code, message) = refused(refusal);
-                kafka.stats.error(header.api, code);
-                result.error_code = code.wire();
-                result.error_message = message;
-            }
+            Err(refusal) => (result.error_code, result.error_message) = kafka.refuse(header, refusal),
         }
         response.results.push(result);
     }
@@ -118,50 +125,75 @@ fn authorize(
     Ok(kafka.authorize(image, header, operation, resource)?)
 }
 
-fn described(
-    request: &DescribeConfigsRequest,
-    entry: ConfigEntry,
-    read_only: bool,
-) -> DescribeConfigsResourceResult {
-    let source = source(entry.source);
-    let synonym =
-        || DescribeConfigsSynonym { name: entry.name.to_owned(), value: Some(entry.value.clone()), source };
+fn described(entry: ConfigEntry) -> DescribeConfigsResourceResult {
     DescribeConfigsResourceResult {
         name: entry.name.to_owned(),
-        synonyms: request.include_synonyms.then(synonym).into_iter().collect(),
+        synonyms: vec![synonym(entry.name, &entry.value, entry.source)],
         value: Some(entry.value),
-        read_only,
-        config_source: source,
+        read_only: false,
+        config_source: source(entry.source),
         is_sensitive: false,
         config_type: kind(entry.kind),
-        documentation: request.include_documentation.then(|| entry.doc.to_owned()),
+        documentation: Some(entry.doc.to_owned()),
     }
 }
 
-/// Returns all settings of a resource, each with a flag that is true if it is read-only.
+fn synonym(name: &str, value: &str, from: ConfigSource) -> DescribeConfigsSynonym {
+    DescribeConfigsSynonym { name: name.to_owned(), value: Some(value.to_owned()), source: source(from) }
+}
+
+/// Describes a setting of `topic`, or its cluster-wide default, with all the values that it overrides.
+fn with_synonyms(
+    kafka: &Kafka,
+    image: &Image,
+    topic: Option<&Topic>,
+    entry: ConfigEntry,
+) -> DescribeConfigsResourceResult {
+    let values = topic_config::synonyms(entry.name, topic, image, &kafka.config.topic_defaults);
+    let name = |from| if from == ConfigSource::Topic { Some(entry.name) } else { broker_name(entry.name) };
+    let synonyms = values.into_iter().filter_map(|(value, from)| Some(synonym(name(from)?, value, from)));
+    DescribeConfigsResourceResult { synonyms: synonyms.collect(), ..described(entry) }
+}
+
+/// Returns all settings of a resource.
 fn entries(
     kafka: &Kafka,
     image: &Image,
     resource: &DescribeConfigsResource,
-) -> Result<Vec<(ConfigEntry, bool)>, Refusal> {
-    let changeable = |entries: Vec<ConfigEntry>| entries.into_iter().map(|entry| (entry, false)).collect();
+) -> Result<Vec<DescribeConfigsResourceResult>, Refusal> {
     let defaults = &kafka.config.topic_defaults;
     let name = resource.resource_name.as_str();
     match resource.resource_type {
         RESOURCE_TOPIC => {
+            topic_name::check(name)?;
             let unknown = || Refusal::new(Why::UnknownTopic, "there is no topic of this name");
             let topic = image.topic(name).ok_or_else(unknown)?;
-            Ok(changeable(topic_config::describe(topic, image, defaults)))
+            let all = topic_config::describe(topic, image, defaults);
+            Ok(all.into_iter().map(|entry| with_synonyms(kafka, image, Some(topic), entry)).collect())
         }
-        RESOURCE_BROKER if name.is_empty() => Ok(changeable(topic_config::describe_cluster(image, defaults))),
         RESOURCE_BROKER => {
+            let mut entries = Vec::new();
+            for entry in topic_config::describe_cluster(image, defaults) {
+                let is_named = resource.configuration_keys.iter().flatten().any(|key| key == entry.name);
+                // As in Kafka, the cluster lists only the defaults that were set for it.
+                let is_listed = !name.is_empty() || entry.source == ConfigSource::Cluster;
+                let shown =
+                    if is_named { Some(entry.name) } else { broker_name(entry.name).filter(|_| is_listed) };
+                entries.extend(shown.map(|name| DescribeConfigsResourceResult {
+                    name: name.to_owned(),
+                    ..with_synonyms(kafka, image, None, entry)
+                }));
+            }
+            if name.is_empty() {
+                return Ok(entries);
+            }
             let this = kafka.config.node;
             if node(kafka, image, name)? == this {
                 let dynamic =
-                    image.nodes.get(&this).map(|info| node_config::describe(&info.config).collect());
-                let mut entries = changeable(dynamic.unwrap_or_default());
-                entries.extend(node_entries(kafka, image).into_iter().map(|entry| (entry, true)));
-                entries.sort_by_key(|(entry, _)| entry.name);
+                    image.nodes.get(&this).into_iter().flat_map(|info| node_config::describe(&info.config));
+                entries.extend(dynamic.map(described));
+                let read_only = |entry| DescribeConfigsResourceResult { read_only: true, ..described(entry) };
+                entries.extend(node_entries(kafka, image).into_iter().map(read_only));
                 return Ok(entries);
             }
             let words = format!("this is broker {this}: ask broker {name} itself for its settings");
@@ -201,6 +233,8 @@ fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
             ConfigKind::List,
             "Where clients reach this node, or each of its shards when it routes by core.",
         ),
+        entry("broker.id", config.node.to_string(), ConfigKind::Int, "The same as node.id."),
+        entry("delete.topic.enable", true.to_string(), ConfigKind::Boolean, "Whether topics can be deleted."),
         entry(
             "auto.create.topics.enable",
             config.auto_create_topics.to_string(),
@@ -235,15 +269,73 @@ fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
     ]
 }
 
+pub(super) fn list(
+    kafka: &mut Kafka,
+    image: &Image,
+    header: &Header,
+    r: &mut Reader<'_>,
+) -> Result<Parts, DecodeError> {
+    let ListConfigResourcesRequest { resource_types: types } = header.body(r)?;
+    let mut response = ListConfigResourcesResponse::default();
+    if !types
+        .iter()
+        .all(|kind| matches!(*kind, RESOURCE_TOPIC | RESOURCE_BROKER) || RESOURCES_ABSENT.contains(kind))
+    {
+        kafka.stats.error(header.api, ErrorCode::UnsupportedVersion);
+        response.error_code = ErrorCode::UnsupportedVersion.wire();
+        return Ok(header.answer(&response));
+    }
+    let brokers = Brokers { image, this: kafka.config.node };
+    let mut add = |resource_type, names: &mut dyn Iterator<Item = String>| {
+        // Version 0 lists only subscriptions to client metrics.
+        if header.v.number > 0 && (types.is_empty() || types.contains(&resource_type)) {
+            response
+                .config_resources
+                .extend(names.map(|resource_name| messages::ConfigResource { resource_name, resource_type }));
+        }
+    };
+    add(RESOURCE_BROKER, &mut image.nodes.keys().map(|&node| brokers.id(node).to_string()));
+    add(RESOURCE_TOPIC, &mut image.topics().map(|topic| topic.name.to_string()));
+    Ok(header.answer(&response))
+}
+
+/// Converts AlterConfigs into a request that sets each of its values. The responses of both APIs have the same fields.
+fn incremental(request: AlterConfigsRequest) -> IncrementalAlterConfigsRequest {
+    let set =
+        |messages::AlterableConfig { name, value }| AlterableConfig { name, config_operation: 0, value };
+    let resources = request.resources.into_iter().map(|resource| AlterConfigsResource {
+        resource_type: resource.resource_type,
+        resource_name: resource.resource_name,
+        configs: resource.configs.into_iter().map(set).collect(),
+    });
+    IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only }
+}
+
+/// Deletes every setting that `alter` does not name, because AlterConfigs replaces all settings of a resource.
+fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
+    let mut others: Vec<_> = match &alter.resource {
+        ConfigResource::Topic(name) if image.topic(name).is_none() => Vec::new(),
+        ConfigResource::Node(node) if !image.nodes.contains_key(node) => Vec::new(),
+        ConfigResource::Node(_) => node_config::names().collect(),
+        _ => topic_config::names().collect(),
+    };
+    others.retain(|name| alter.changes.iter().all(|change| change.key != *name));
+    alter
+        .changes
+        .extend(others.into_iter().map(|name| ConfigChange { key: name.to_owned(), op: ConfigOp::Delete }));
+    alter
+}
+
 pub(super) fn alter(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
     header: &Header,
     r: &mut Reader<'_>,
 ) -> Result<Step<Asking<AlterConfigsResourceResponse>>, DecodeError> {
-    let request: IncrementalAlterConfigsRequest = header.body(r)?;
+    let replaces = header.api == ApiKey::AlterConfigs;
+    let request = if replaces { incremental(header.body(r)?) } else { header.body(r)? };
     let (mut asking, mut resources) = (Asking::new(), Vec::new());
-    let mut seen = BTreeSet::new();
+    let counts = counted(request.resources.iter().map(|r| (r.resource_type, &r.resource_name)));
     for resource in &request.resources {
         let result = AlterConfigsResourceResponse {
             error_code: ErrorCode::None.wire(),
@@ -251,8 +343,7 @@ pub(super) fn alter(
             resource_type: resource.resource_type,
             resource_name: resource.resource_name.clone(),
         };
-        let first = seen.insert((resource.resource_type, resource.resource_name.as_str()));
-        let change = if first {
+        let change = if counts[&(resource.resource_type, &resource.resource_name)] == 1 {
             authorize(
                 kafka,
                 cx.view,
@@ -265,6 +356,7 @@ pub(super) fn alter(
         } else {
             Err(Refusal::new(Why::InvalidRequest, "the resource is in the request more than once"))
         };
+        let change = change.map(|alter| if replaces { delete_others(cx.view, alter) } else { alter });
         asking.put(kafka, header, result, change, &mut resources);
     }
     if resources.is_empty() {
@@ -287,7 +379,7 @@ fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Res
     };
     let mut changes = Vec::with_capacity(asked.configs.len());
     for change in &asked.configs {
-        let op = match (change.config_operation, change.value.clone()) {
+        let op = match (change.config_operation, change.value.as_deref().map(normalize)) {
             (0, Some(value)) => ConfigOp::Set(value),
             (1, _) => ConfigOp::Delete,
             (2, Some(value)) => ConfigOp::Append(value),
@@ -304,7 +396,15 @@ fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Res
                 return Err(Refusal::new(Why::InvalidRequest, words));
             }
         };
-        changes.push(ConfigChange { key: change.name.clone(), op });
+        let is_default_of = |name: &&str| broker_name(name) == Some(&change.name);
+        let of_topics =
+            (resource == ConfigResource::Cluster).then(|| topic_config::names().find(is_default_of));
+        changes.push(ConfigChange { key: of_topics.flatten().unwrap_or(&change.name).to_owned(), op });
+    }
+    if let Some((name, _)) =
+        counted(changes.iter().map(|change| &change.key)).into_iter().find(|&(_, count)| count > 1)
+    {
+        return Err(topic_config::InvalidSetting::Twice { name: name.clone() }.into());
     }
     Ok(AlterConfig { resource, changes })
 }

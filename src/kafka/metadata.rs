@@ -13,6 +13,7 @@ use highwater_shards::ids::{PartitionIndex, TopicId};
 use super::api::ApiKey;
 use super::errors::ErrorCode;
 use super::listener::Listener;
+use super::features;
 use super::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use super::messages::cluster::{DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse};
 use super::messages::metadata::{
@@ -31,10 +32,10 @@ use highwater_metadata::topic_name;
 /// How long a Metadata request waits for the topics that it creates.
 const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn api_versions(header: &Header, r: &mut Reader<'_>) -> Result<Parts, DecodeError> {
+pub(super) fn api_versions(image: &Image, header: &Header, r: &mut Reader<'_>) -> Result<Parts, DecodeError> {
     let _: ApiVersionsRequest = header.body(r)?;
     let api_keys = ApiKey::ALL.iter().copied().map(version_range).collect();
-    Ok(header.answer(&ApiVersionsResponse { api_keys, ..ApiVersionsResponse::default() }))
+    Ok(header.answer(&ApiVersionsResponse { api_keys, ..features::describe(image) }))
 }
 
 /// Answers an ApiVersions request whose version is too new. The response lists the

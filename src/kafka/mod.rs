@@ -16,15 +16,18 @@ mod configs;
 mod consumers;
 mod coordinator;
 pub mod errors;
+mod features;
 mod fetch;
 mod gather;
 mod groups;
 mod heartbeats;
 mod listed;
 mod listener;
+mod log_dirs;
 pub mod messages;
 mod metadata;
 mod offsets;
+mod operations;
 mod produce;
 mod producer_ids;
 mod replicas;
@@ -35,6 +38,8 @@ mod session;
 mod stats;
 #[cfg(test)]
 mod tests;
+mod throttles;
+mod topic_partitions;
 pub mod wire;
 
 pub use listener::{Listener, SecurityProtocol};

@@ -46,7 +46,7 @@ struct Partition {
 #[derive(Clone, Copy, Debug)]
 enum Outcome {
     Waiting,
-    Appended { base_offset: i64, log_start: i64 },
+    Appended { base_offset: i64, log_start: i64, log_append_ms: i64 },
     Refused { code: ErrorCode, words: Option<PartitionError> },
 }
 
@@ -132,7 +132,11 @@ impl Produce {
         partition.outcome = match result {
             Ok(done) => {
                 self.throttle = self.throttle.max(done.throttle.min(THROTTLE_MAX));
-                Outcome::Appended { base_offset: done.base_offset.wire(), log_start: done.log_start.wire() }
+                Outcome::Appended {
+                    base_offset: done.base_offset.wire(),
+                    log_start: done.log_start.wire(),
+                    log_append_ms: done.log_append_ms.unwrap_or(-1),
+                }
             }
             Err(error) => Outcome::Refused { code: error.into(), words: Some(error) },
         };
@@ -179,19 +183,18 @@ impl Produce {
             key.encode(&mut w, v);
             w.long_len(Some(*count), v);
             for partition in partitions.by_ref().take(*count) {
-                let (code, base_offset, log_start, words) = match partition.outcome {
-                    Outcome::Appended { base_offset, log_start } => {
-                        (ErrorCode::None, base_offset, log_start, None)
+                let (code, base_offset, log_start, log_append_ms, words) = match partition.outcome {
+                    Outcome::Appended { base_offset, log_start, log_append_ms } => {
+                        (ErrorCode::None, base_offset, log_start, log_append_ms, None)
                     }
-                    Outcome::Refused { code, words } => (code, -1, -1, words),
+                    Outcome::Refused { code, words } => (code, -1, -1, -1, words),
                     Outcome::Waiting => unreachable!("the request is done"),
                 };
                 w.i32(partition.index);
                 w.i16(code.wire());
                 w.i64(base_offset);
                 if v.number >= 2 {
-                    // There is no log append time, because records keep their producers' timestamps.
-                    w.i64(-1);
+                    w.i64(log_append_ms);
                 }
                 if v.number >= 5 {
                     w.i64(log_start);

@@ -10,6 +10,7 @@ use highwater_shards::mail::Token;
 use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
+use super::errors::refused;
 use super::heartbeats::Heartbeats;
 use super::listed::Listed;
 use super::listener::{self, Listener};
@@ -17,6 +18,7 @@ use super::security::SecurityConfig;
 use super::security::clients::Clients;
 use super::stats::Stats;
 use super::wire::{DecodeError, Reader, Version, Wire};
+use highwater_metadata::request::Refusal;
 use highwater_metadata::topic_config::TopicDefaults;
 
 /// Settings of the Kafka protocol of one node.
@@ -84,6 +86,13 @@ pub struct Kafka {
 }
 
 impl Kafka {
+    /// Counts a refusal, and returns its error code and message for the response.
+    pub(super) fn refuse(&mut self, header: &Header, refusal: Refusal) -> (i16, Option<String>) {
+        let (code, message) = refused(refusal);
+        self.stats.error(header.api, code);
+        (code.wire(), message)
+    }
+
     /// Creates the protocol state of one shard, with all counters at zero.
     pub fn new(config: KafkaConfig) -> Self {
         Self {

@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_shards::front::{ClientCertificate, CloseReason, Cx, Front};
+use highwater_shards::front::{ClientCertificate, CloseReason, Cx, Front, Throttles};
 use highwater_shards::ids::{PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
@@ -35,7 +35,9 @@ use super::route::Brokers;
 use super::security::login::Login;
 use super::security::{self, acls, policy, users};
 use super::wire::{DecodeError, Reader};
-use super::{admin, configs, groups, metadata, producer_ids, replicas};
+use super::{
+    admin, configs, groups, metadata, operations, producer_ids, replicas, throttles, topic_partitions,
+};
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::topic_config::timestamp_ahead_ms_max;
 
@@ -77,6 +79,7 @@ enum Other {
     Metadata(Box<metadata::Waiting>),
     Replicas(Box<replicas::Waiting>),
     Security(Box<security::changes::Waiting>),
+    Operation(Box<operations::Waiting>),
     ProducerId,
     Group(Box<groups::Waiting>),
 }
@@ -131,6 +134,10 @@ impl Front for Kafka {
 
     fn has_tls(&self, listener: u8) -> bool {
         self.config.listeners.get(usize::from(listener)).is_some_and(|listener| listener.protocol.has_tls())
+    }
+
+    fn throttles(&self, view: &Self::View) -> Throttles {
+        throttles::of(Brokers { image: view, this: self.config.node })
     }
 
     fn on_view(&mut self, now: Instant, view: &Self::View) {
@@ -206,6 +213,7 @@ impl Front for Kafka {
                 Other::Metadata(_)
                 | Other::Replicas(_)
                 | Other::Security(_)
+                | Other::Operation(_)
                 | Other::ProducerId
                 | Other::Group(_) => None,
             };
@@ -236,6 +244,9 @@ impl Front for Kafka {
             }
             Other::Security(waiting) => Step::Answer(waiting.on_reply(self, &header, reply)),
             Other::Replicas(waiting) => Step::Answer(replicas::on_reply(self, &header, *waiting, reply)),
+            Other::Operation(waiting) => {
+                Step::Answer(operations::on_reply(self, cx.view, &header, *waiting, reply))
+            }
             Other::ProducerId => Step::Answer(producer_ids::on_reply(self, &header, reply)),
             Other::Group(waiting) => groups::on_reply(self, cx.view, &header, part, *waiting, reply)
                 .map(|waiting| Other::Group(Box::new(waiting)).into()),
@@ -457,7 +468,7 @@ impl Kafka {
             ApiKey::CreateTopics => admin::create_topics(self, cx, &header, r)?.map(topics),
             ApiKey::DeleteTopics => admin::delete_topics(self, cx, &header, r)?.map(topics),
             ApiKey::CreatePartitions => admin::create_partitions(self, cx, &header, r)?.map(topics),
-            ApiKey::IncrementalAlterConfigs => configs::alter(self, cx, &header, r)?
+            ApiKey::AlterConfigs | ApiKey::IncrementalAlterConfigs => configs::alter(self, cx, &header, r)?
                 .map(|waiting| PendingChange::Configs(Box::new(waiting)).into()),
             ApiKey::SaslHandshake => Step::Answer(session.login.handshake(self, cx, &header, r)?),
             ApiKey::SaslAuthenticate => return Ok(session.login.authenticate(self, cx, &header, r)?),
@@ -466,6 +477,16 @@ impl Kafka {
             ApiKey::DeleteAcls => acls::delete(self, cx, &header, r)?.map(security),
             ApiKey::DescribeUserScramCredentials => Step::Answer(users::describe(self, cx.view, &header, r)?),
             ApiKey::AlterUserScramCredentials => users::alter(self, cx, &header, r)?.map(security),
+            ApiKey::DescribeLogDirs
+            | ApiKey::AlterReplicaLogDirs
+            | ApiKey::DescribeQuorum
+            | ApiKey::UnregisterBroker
+            | ApiKey::UpdateFeatures => operations::start(self, cx, &header, r)?
+                .map(|waiting| Other::Operation(Box::new(waiting)).into()),
+            ApiKey::DescribeTopicPartitions => {
+                Step::Answer(topic_partitions::describe(self, cx.view, &header, r)?)
+            }
+            ApiKey::ListConfigResources => Step::Answer(configs::list(self, cx.view, &header, r)?),
             ApiKey::ElectLeaders => replicas::elect(self, cx, &header, r)?.map(replicas),
             ApiKey::AlterPartitionReassignments => replicas::reassign(self, cx, &header, r)?.map(replicas),
             ApiKey::ListPartitionReassignments => Step::Answer(replicas::list(self, cx.view, &header, r)?),
@@ -483,7 +504,7 @@ impl Kafka {
             | ApiKey::DescribeGroups
             | ApiKey::DeleteGroups => groups::start(self, cx, &header, r, (session.peer, client_id))?
                 .map(|waiting| Other::Group(Box::new(waiting)).into()),
-            ApiKey::ApiVersions => Step::Answer(metadata::api_versions(&header, r)?),
+            ApiKey::ApiVersions => Step::Answer(metadata::api_versions(cx.view, &header, r)?),
             ApiKey::DescribeCluster => Step::Answer(metadata::describe_cluster(self, cx.view, &header, r)?),
             ApiKey::DescribeConfigs => Step::Answer(configs::describe(self, cx.view, &header, r)?),
         };

@@ -69,6 +69,8 @@ impl FeatureLevel {
     pub const DRAINING: Self = Self(5);
     /// At this level and above, the metadata log may hold users and ACLs.
     pub const SECURITY: Self = Self(5);
+    /// At this level and above, topics may have all of Kafka's settings, and clients may have quotas.
+    pub const KAFKA_SETTINGS: Self = Self(5);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(5);
 }

@@ -12,6 +12,7 @@ pub mod image;
 pub mod key_values;
 pub mod listeners;
 pub mod node_config;
+pub mod operation;
 pub mod placement;
 pub mod request;
 pub mod security;

@@ -12,20 +12,29 @@ struct Setting {
     doc: &'static str,
 }
 
-/// The replication throttles that Kafka's tools set on every broker before a reassignment. Values are bytes per second;
-/// `-1` means no limit.
+/// The setting that limits how fast a node's throttled replicas catch up.
+pub const FOLLOWER_RATE: &str = "follower.replication.throttled.rate";
+/// The setting that limits how fast a node sends the records of its throttled replicas to followers that catch up.
+pub const LEADER_RATE: &str = "leader.replication.throttled.rate";
+
+/// The replication throttles that Kafka's tools set on every broker before a reassignment.
 const SETTINGS: [Setting; 2] = [
     Setting {
-        name: "follower.replication.throttled.rate",
-        doc: "Bytes per second at most that replicas of this node which catch up take in; -1: no limit. Kept for \
-              Kafka's tools, and nothing else: cluster.replication.catch_up_bytes_per_second is the limit.",
+        name: FOLLOWER_RATE,
+        doc: "The bytes per second that this node's throttled replicas receive while they are outside the ISR. -1 \
+              means no limit.",
     },
     Setting {
-        name: "leader.replication.throttled.rate",
-        doc: "Bytes per second at most that this node sends to replicas which catch up; -1: no limit. Kept for \
-              Kafka's tools, and nothing else: cluster.replication.catch_up_bytes_per_second is the limit.",
+        name: LEADER_RATE,
+        doc: "The bytes per second that this node's throttled replicas send to followers outside the ISR. -1 means \
+              no limit.",
     },
 ];
+
+/// Returns the names of all settings of a node, sorted.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    SETTINGS.iter().map(|setting| setting.name)
+}
 
 const DEFAULT: &str = "-1";
 

@@ -13,6 +13,7 @@ use super::key_values::{StoreOp, StoreRefusal};
 use super::security::SecurityChange;
 use super::security::acl::{Acl, ResourceType};
 use super::security::login::{LoginCheck, Verdict};
+use super::operation::{NodeOperation, Report};
 
 /// A request to the control core from a client session, an embedder or the admin HTTP server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,6 +93,8 @@ pub enum Request {
     Security(Vec<SecurityChange>),
     /// A part of a login. The driver of the control core answers it.
     Login(LoginCheck),
+    /// An operator's request about the node's disk or its Raft group.
+    Operation(NodeOperation),
 }
 
 /// An action that an operator can take on a node.
@@ -166,6 +169,8 @@ pub enum Reply {
     Security(Vec<Result<Vec<Acl>, Refusal>>),
     /// The result of the check.
     Login(Verdict),
+    /// The report that was asked for.
+    Operation(Result<Report, Refusal>),
 }
 
 /// A topic that a client asks to create, before validation and replica placement.

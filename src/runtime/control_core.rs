@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_shards::ids::{RegistrationEpoch, Revision, ShardId};
-use highwater_shards::mail::{FromControl, ToControl};
+use highwater_shards::ids::{ConnId, RegistrationEpoch, Revision, ShardId};
+use highwater_shards::mail::{FromControl, ToControl, Token};
 use highwater_shards::reactor::boot::{ShardExit, Shards};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::handover::ToDriver;
@@ -18,6 +18,7 @@ use highwater_shards::shard::WALL_CLOCK_EVERY;
 use highwater_shards::stats::ShardStats;
 use highwater_shards::time::Instant;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 
 use super::bell::Bell;
 use super::certificates::Certificates;
@@ -25,9 +26,12 @@ use super::cluster::{Cluster, ClusterView, Effect, Next, Pin, Setup};
 use super::data_dir::DataDir;
 use super::logins::{Asker, LoginSetup, Logins};
 use super::loop_stats::Watch;
+use super::operations::{self, OPERATIONS_MAX};
 use super::{Command, NodeError, Snapshot};
+use crate::control::membership::change::Change;
 use crate::control::{Control, Input, LocalId, Output};
 use crate::metadata::image::Image;
+use crate::metadata::operation::NodeOperation;
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::security::login::Verdict;
 use crate::raft;
@@ -114,6 +118,12 @@ struct PendingSnapshot {
     reply: oneshot::Sender<Snapshot>,
 }
 
+/// Who waits for the result of a [`NodeOperation`].
+enum Operator {
+    Session(ShardId, ConnId, Token),
+    Local(oneshot::Sender<Reply>),
+}
+
 struct Loop {
     core: ControlCore,
     cluster: Cluster,
@@ -130,6 +140,7 @@ struct Loop {
     local_next: u64,
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
+    operations: JoinSet<(Operator, Reply)>,
     /// Set once the node has stopped: the shards that missed the deadline and, after a clean stop,
     /// the node's registration epoch.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
@@ -156,6 +167,7 @@ impl Loop {
             local_next: 0,
             asked: Vec::new(),
             asked_next: 0,
+            operations: JoinSet::new(),
             stopped: None,
             watch,
             wall_at: None,
@@ -229,6 +241,10 @@ impl Loop {
                 self.core.shards.doorbell.up();
                 self.send_verdict(asker, verdict);
             }
+            Some(Ok((operator, reply))) = self.operations.join_next(), if !self.operations.is_empty() => {
+                self.core.shards.doorbell.up();
+                self.report(operator, reply);
+            }
             () = timeout => self.core.shards.doorbell.up(),
         }
         Ok(())
@@ -269,6 +285,9 @@ impl Loop {
                         if let Some(verdict) = self.logins.begin((shard, conn, token), check) {
                             self.send_verdict((shard, conn, token), verdict);
                         }
+                    }
+                    ToControl::Request { conn, token, request: Request::Operation(operation) } => {
+                        self.operate(Operator::Session(shard, conn, token), operation)?;
                     }
                     ToControl::Dial { node, shard: remote } => {
                         let effect = self.cluster.dial(shard, node, remote, self.core.control.image());
@@ -446,10 +465,48 @@ impl Loop {
     }
 
     fn on_request(&mut self, request: Request, reply: oneshot::Sender<Reply>) -> Result<(), NodeError> {
+        if let Request::Operation(operation) = request {
+            return self.operate(Operator::Local(reply), operation);
+        }
         self.local_next += 1;
         let id = LocalId(self.local_next);
         self.waiting.push_back((id, reply));
         self.handle(Input::Local { id, request })
+    }
+
+    fn operate(&mut self, operator: Operator, operation: NodeOperation) -> Result<(), NodeError> {
+        match operation {
+            _ if self.operations.len() >= OPERATIONS_MAX => {
+                self.report(operator, Reply::Operation(Err(operations::busy())))
+            }
+            NodeOperation::DescribeQuorum => {
+                let status = self.cluster.view().raft.map(|(status, _)| status);
+                self.report(operator, Reply::Operation(operations::quorum(status)));
+            }
+            NodeOperation::DescribeLogDir => {
+                let (reply, snapshot) = oneshot::channel();
+                self.ask_stats(reply);
+                let report = operations::log_dir(snapshot, self.core.data_dir.path().to_owned());
+                self.operations.spawn_local(async { (operator, Reply::Operation(report.await)) });
+            }
+            NodeOperation::Remove(node) => {
+                let (reply, changed) = oneshot::channel();
+                self.on_command(Command::Cluster { change: Change::Remove(node), reply })?;
+                let report = operations::removal(changed);
+                self.operations.spawn_local(async { (operator, Reply::Operation(report.await)) });
+            }
+        }
+        Ok(())
+    }
+
+    fn report(&mut self, operator: Operator, reply: Reply) {
+        match operator {
+            Operator::Session(shard, conn, token) => {
+                self.tell(shard, ToDriver::Control(FromControl::Reply { conn, token, reply }))
+            }
+            // The requester may be gone.
+            Operator::Local(sender) => drop(sender.send(reply)),
+        }
     }
 
     fn on_command(&mut self, command: Command) -> Result<(), NodeError> {

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use highwater_shards::front::{Act, ClientCertificate, Cx, Front};
+use highwater_shards::front::{Act, ClientCertificate, Cx, Front, Throttles};
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
@@ -293,6 +293,10 @@ impl Front for Fronts {
 
     fn timestamp_ahead_ms_max(&self, view: &Self::View, partition: PartitionId) -> i64 {
         self.kafka.timestamp_ahead_ms_max(view, partition)
+    }
+
+    fn throttles(&self, view: &Self::View) -> Throttles {
+        self.kafka.throttles(view)
     }
 
     fn is_ready(&self, view: &Self::View) -> bool {

@@ -32,6 +32,8 @@ mod node;
 #[cfg(feature = "metrics")]
 mod page;
 #[cfg(feature = "node")]
+mod operations;
+#[cfg(feature = "node")]
 mod reserve;
 #[cfg(feature = "node")]
 mod reshard;

@@ -56,7 +56,7 @@ pub fn first_at_or_after(
         return None;
     }
     let base = header.base()?;
-    let first_ms = if header.is_as_produced() { header.base_timestamp_ms } else { max_ms };
+    let first_ms = if header.is_as_produced() { header.timestamp_ms(0) } else { max_ms };
     let first = Found { offset: base.max(from), timestamp_ms: first_ms };
     if header.is_as_produced() && first_ms >= timestamp_ms && from <= base {
         return Some(first);

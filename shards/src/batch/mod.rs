@@ -5,6 +5,7 @@
 //!
 //! - to find records without a key in a compacted topic
 //! - to search for a timestamp
+//! - to follow the settings of a topic that names a codec or limits the age of records ([`Intake`])
 //! - to compact a log, which rewrites batches ([`Records`], [`codec`], [`put_rebuilt`])
 //! - to compute [`max_timestamp_ms`] if the producer has left that field out
 //!
@@ -31,6 +32,7 @@ mod builder;
 pub mod codec;
 mod filler;
 mod found;
+mod intake;
 mod rebuild;
 mod record;
 #[cfg(test)]
@@ -43,6 +45,7 @@ pub use builder::BatchBuilder;
 use codec::CodecError;
 pub use filler::{FILLER_OFFSETS_MAX, filler};
 pub use found::{Found, first_at_or_after, largest_timestamp, max_timestamp_ms};
+pub use intake::Intake;
 pub use rebuild::{Rebuilt, put_rebuilt};
 pub use record::{Record, Records};
 pub use writer::BatchWriter;
@@ -202,6 +205,14 @@ impl BatchHeader {
     /// since the epoch (KIP-534). `None` means that this time is not set yet.
     pub fn delete_horizon_ms(&self) -> Option<i64> {
         self.attributes.has_delete_horizon().then_some(self.base_timestamp_ms)
+    }
+
+    /// Returns the timestamp of the batch's record with this timestamp delta, in ms since the epoch.
+    pub fn timestamp_ms(&self, delta_ms: i64) -> i64 {
+        match self.attributes.timestamp_type() {
+            TimestampType::Create => self.base_timestamp_ms.wrapping_add(delta_ms),
+            TimestampType::LogAppend => self.max_timestamp_ms,
+        }
     }
 
     /// Whether compaction has removed nothing from the batch. In

@@ -140,10 +140,9 @@ pub(super) fn check_all(records: &[u8], count: u32, keys_required: bool) -> Resu
 /// Returns the offset delta and the timestamp of each record, up to the first record that cannot be read.
 pub(super) fn timestamps(records: &[u8], header: &BatchHeader) -> impl Iterator<Item = (u32, i64)> {
     let mut left = Cursor(records);
-    let base_ms = header.base_timestamp_ms;
     (0..header.records).map_while(move |_| {
         let (timestamp_delta, offset_delta, _) = left.record()?;
-        Some((u32::try_from(offset_delta).ok()?, base_ms.wrapping_add(timestamp_delta)))
+        Some((u32::try_from(offset_delta).ok()?, header.timestamp_ms(timestamp_delta)))
     })
 }
 

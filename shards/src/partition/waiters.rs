@@ -119,8 +119,12 @@ mod tests {
     }
 
     fn waiter(end: u64, deadline: u64) -> Waiter {
-        let appended =
-            Appended { base_offset: Offset(0), log_start: Offset(0), throttle: std::time::Duration::ZERO };
+        let appended = Appended {
+            base_offset: Offset(0),
+            log_start: Offset(0),
+            throttle: std::time::Duration::ZERO,
+            log_append_ms: None,
+        };
         let deadline = Instant::from_nanos(deadline);
         Waiter { end: Offset(end), deadline, since: Instant::ZERO, reply_to: to(end), appended }
     }

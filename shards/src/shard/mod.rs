@@ -212,6 +212,7 @@ impl<F: Front> Shard<F> {
                 }
                 self.revision = Some(revision);
                 self.front.on_view(self.replicas.now, &view);
+                self.replication.set_throttles(self.front.throttles(&view));
                 self.replicas.topics = Some(Box::new(Seen::<F>(view.clone())));
                 self.view = Some(view);
                 for assignment in &assign {

@@ -244,7 +244,12 @@ mod tests {
     }
 
     fn appended(base: u64) -> Result<Appended, PartitionError> {
-        Ok(Appended { base_offset: Offset(base), log_start: Offset::ZERO, throttle: Duration::ZERO })
+        Ok(Appended {
+            base_offset: Offset(base),
+            log_start: Offset::ZERO,
+            throttle: Duration::ZERO,
+            log_append_ms: None,
+        })
     }
 
     #[test]

@@ -57,7 +57,7 @@ fn new_topic(
     site: &Site,
 ) -> Result<CreateTopic, Refusal> {
     let id = draw_topic_id(basis.entropy);
-    let replicas = new_replicas(topic, id, room, basis, site)?;
+    basis.image.check_new_name(&topic.name, topic.automatic)?;
     let mut config: Vec<(String, String)> = Vec::new();
     for (name, value) in &topic.config {
         let Some(value) = value else {
@@ -65,14 +65,14 @@ fn new_topic(
             let words = format!("topic setting '{name}' has no value: leave it out to get the default");
             return Err(Refusal::new(Why::InvalidConfig, words));
         };
-        basis.defaults.check(name, value).map_err(|invalid| invalid_config(&invalid))?;
-        check_known_by_all(name, basis.image)?;
+        configs::check(name, Some(value), basis)?;
         if config.iter().any(|(earlier, _)| earlier == name) {
             let twice = InvalidSetting::Twice { name: shorten(name) };
             return Err(Refusal::new(Why::InvalidRequest, twice.to_string()));
         }
         config.push((name.clone(), value.clone()));
     }
+    let replicas = new_replicas(topic, id, room, basis, site)?;
     Ok(CreateTopic { id, name: topic.name.clone(), replicas, config, automatic: topic.automatic })
 }
 

@@ -3,6 +3,7 @@
 //! Control core, pure. A plan is made against the image that its commands will be applied to, so most refusals
 //! are found here and never reach the log. A request that is too large for one entry becomes several steps.
 
+mod configs;
 mod create;
 mod partitions;
 mod security;
@@ -19,6 +20,7 @@ use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, SetTopicConfig, Stage, replica_set};
 use highwater_metadata::groups::slots::OFFSETS_TOPIC;
 use highwater_metadata::image::{FeatureLevel, Image};
+use highwater_metadata::operation::Report;
 use highwater_metadata::placement::Placement;
 use highwater_metadata::request::{
     AlterConfig, ConfigResource, CreatedTopic, DeletedTopic, NewTopic, NodeChange, PartitionRef, Refusal,
@@ -26,7 +28,7 @@ use highwater_metadata::request::{
 };
 use highwater_metadata::security::acl::Acl;
 use highwater_metadata::security::login::Verdict;
-use highwater_metadata::topic_config::{InvalidSetting, TopicDefaults, feature_level};
+use highwater_metadata::topic_config::{InvalidSetting, TopicDefaults};
 
 /// The metadata and settings from which a plan is made.
 pub struct Basis<'a> {
@@ -106,6 +108,9 @@ impl Terms {
                 Reply::Login(Verdict::Unavailable("only a client's session can log in".to_owned()))
             }),
             Request::Store(_) => (REQUEST_TIMEOUT, false, 1, |results| Reply::Store(results.only())),
+            Request::Operation(_) => {
+                (REQUEST_TIMEOUT, false, 1, |results| Reply::Operation(results.only().map(|()| Report::Done)))
+            }
             Request::Group(_) => unreachable!("the coordinator answers requests to groups"),
             Request::NewProducerId => (REQUEST_TIMEOUT, false, 1, |results| {
                 Reply::NewProducerId(match results.only() {
@@ -181,17 +186,13 @@ impl Plan {
                 let level = |topic: &NewTopic| match topic.name.as_str() {
                     // With this topic the cluster begins to store groups.
                     OFFSETS_TOPIC => FeatureLevel::GROUPS,
-                    _ => level_of(topic.config.iter().map(|(name, _)| name)),
+                    _ => configs::level_of(topic.config.iter().map(|(name, value)| (name, value.as_deref()))),
                 };
                 plan.raise_level(topics.iter().map(level), basis.image);
             }
             Request::DeleteTopics { topics, .. } => delete_topics(&mut plan, topics, basis),
             Request::CreatePartitions { topics, .. } => create::partitions(&mut plan, topics, basis),
-            Request::AlterConfigs { resources, .. } => {
-                alter_configs(&mut plan, resources, basis);
-                let level = |alter: &AlterConfig| level_of(alter.changes.iter().map(|change| &change.key));
-                plan.raise_level(resources.iter().map(level), basis.image);
-            }
+            Request::AlterConfigs { resources, .. } => configs::alter(&mut plan, resources, basis),
             Request::ChangeNode { node, change, .. } => change_node(&mut plan, *node, *change, basis),
             Request::Reassign { partitions, .. } => partitions::reassign(&mut plan, partitions, basis),
             Request::ElectLeaders { kind, .. } => partitions::elect(&mut plan, *kind, basis),
@@ -201,6 +202,9 @@ impl Plan {
             }
             Request::Security(changes) => security::changes(&mut plan, changes, basis.image),
             Request::Login(_) => {}
+            Request::Operation(_) => {
+                plan.refuse(0, Refusal::new(Why::InvalidRequest, "only a running node can answer this"))
+            }
             Request::Store(op) => {
                 match op
                     .check()
@@ -482,56 +486,6 @@ fn known(name: &str, image: &Image) -> Result<TopicId, Refusal> {
     }
 }
 
-fn alter_configs(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_>) {
-    let mut once = Once::new(resources.iter().map(|r| &r.resource));
-    let mut pack = Pack::new(Command::SetTopicConfig);
-    for (slot, AlterConfig { resource, changes }) in resources.iter().enumerate() {
-        let checked = once.check(resource, "a resource").and_then(|()| match resource {
-            ConfigResource::Topic(name) => {
-                check_values(changes, basis)?;
-                let set = SetTopicConfig { topic: known(name, basis.image)?, changes: changes.clone() };
-                let weight = set.weight();
-                pack.add(plan, slot, set, weight, 0);
-                Ok(())
-            }
-            ConfigResource::Cluster => {
-                check_values(changes, basis)?;
-                plan.push(Command::SetClusterConfig(changes.clone()), vec![slot], 0);
-                Ok(())
-            }
-            ConfigResource::Node(node) => {
-                plan.push(Command::SetNodeConfig { node: *node, changes: changes.clone() }, vec![slot], 0);
-                Ok(())
-            }
-        });
-        if let Err(refusal) = checked {
-            plan.refuse(slot, refusal);
-        }
-    }
-    pack.finish(plan);
-}
-
-/// Makes the checks that are not repeated when the change is applied: whether the value is within this node's limits,
-/// and whether every node supports the setting.
-fn check_values(changes: &[ConfigChange], basis: &Basis<'_>) -> Result<(), Refusal> {
-    for change in changes {
-        if let ConfigOp::Set(value) = &change.op {
-            basis.defaults.check(&change.key, value).map_err(|invalid| invalid_config(&invalid))?;
-        }
-        check_known_by_all(&change.key, basis.image)?;
-    }
-    Ok(())
-}
-
-fn level_of<'a>(settings: impl Iterator<Item = &'a String>) -> FeatureLevel {
-    settings.map(|name| feature_level(name)).max().unwrap_or(FeatureLevel::FIRST)
-}
-
-/// Refuses a setting unless every node of the cluster supports it.
-fn check_known_by_all(name: &str, image: &Image) -> Result<(), Refusal> {
-    check_level(feature_level(name), &format!("'{name}'"), image)
-}
-
 /// Refuses the feature `what` unless every node's release supports feature level `level`.
 fn check_level(level: FeatureLevel, what: &str, image: &Image) -> Result<(), Refusal> {
     let Some(old) = image.nodes.values().find(|node| node.feature_level < level) else { return Ok(()) };
@@ -540,10 +494,6 @@ fn check_level(level: FeatureLevel, what: &str, image: &Image) -> Result<(), Ref
         old.id
     );
     Err(Refusal::new(Why::InvalidConfig, words))
-}
-
-fn invalid_config(invalid: &InvalidSetting) -> Refusal {
-    Refusal::new(Why::InvalidConfig, invalid.to_string())
 }
 
 fn change_node(plan: &mut Plan, node: NodeId, change: NodeChange, basis: &Basis<'_>) {

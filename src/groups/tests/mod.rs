@@ -153,7 +153,12 @@ impl World {
                     self.end += header.offsets();
                 }
                 let throttle = Duration::ZERO;
-                Answer::Appended(Ok(Appended { base_offset, log_start: Offset(0), throttle }))
+                Answer::Appended(Ok(Appended {
+                    base_offset,
+                    log_start: Offset(0),
+                    throttle,
+                    log_append_ms: None,
+                }))
             }
             other => panic!("{other:?}"),
         }

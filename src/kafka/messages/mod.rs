@@ -13,11 +13,14 @@
 pub mod admin;
 pub mod api_versions;
 pub mod cluster;
+pub mod configs;
 pub mod consumer_describe;
 pub mod consumer_heartbeat;
+pub mod controller;
 pub mod coordinator;
 pub mod fetch;
 pub mod groups;
+pub mod log_dirs;
 pub mod metadata;
 pub mod offsets;
 pub mod produce;
@@ -25,6 +28,7 @@ pub mod replicas;
 pub mod security;
 #[cfg(test)]
 pub(crate) mod tests;
+pub mod topic_partitions;
 
 /// A field's default value: from the table if given there, otherwise the type's default.
 macro_rules! default_of {

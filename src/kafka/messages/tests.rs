@@ -51,6 +51,18 @@ macro_rules! numbers {
 
 numbers!(i8, i16, i32, i64);
 
+impl Arbitrary for u16 {
+    fn arbitrary(random: &mut Random, v: Version) -> Self {
+        i16::arbitrary(random, v).cast_unsigned()
+    }
+}
+
+impl<T: Arbitrary> Arbitrary for Box<T> {
+    fn arbitrary(random: &mut Random, v: Version) -> Self {
+        Self::new(T::arbitrary(random, v))
+    }
+}
+
 impl Arbitrary for bool {
     fn arbitrary(random: &mut Random, _: Version) -> Self {
         random.below(2) == 1
@@ -114,7 +126,10 @@ const NOT_OURS: [&str; 6] = [
 
 /// Prints the fields of a value, without those that only the types of `kafka-protocol` print.
 fn fields(value: &impl Debug) -> String {
-    NOT_OURS.iter().fold(format!("{value:?}"), |text, extra| text.replace(&format!(", {extra}"), ""))
+    // Where Kafka gives structures of a request and of its response the same name, ours has a prefix.
+    NOT_OURS.iter().fold(format!("{value:?}").replace("Requested", ""), |text, extra| {
+        text.replace(&format!(", {extra}"), "")
+    })
 }
 
 fn same<Ours, Theirs>(api: ApiKey, versions: std::ops::RangeInclusive<i16>)
@@ -227,6 +242,27 @@ fn every_message_of_every_version_is_kafkas_in_both_directions() {
         security::AlterUserScramCredentialsRequest,
         AlterUserScramCredentialsRequest,
         AlterUserScramCredentialsResponse,
+    >();
+    same_call::<super::configs::AlterConfigsRequest, AlterConfigsRequest, AlterConfigsResponse>();
+    same_call::<
+        super::configs::ListConfigResourcesRequest,
+        ListConfigResourcesRequest,
+        ListConfigResourcesResponse,
+    >();
+    same_call::<
+        super::log_dirs::AlterReplicaLogDirsRequest,
+        AlterReplicaLogDirsRequest,
+        AlterReplicaLogDirsResponse,
+    >();
+    same_call::<super::log_dirs::DescribeLogDirsRequest, DescribeLogDirsRequest, DescribeLogDirsResponse>();
+    same_call::<super::controller::DescribeQuorumRequest, DescribeQuorumRequest, DescribeQuorumResponse>();
+    same_call::<super::controller::UpdateFeaturesRequest, UpdateFeaturesRequest, UpdateFeaturesResponse>();
+    same_call::<super::controller::UnregisterBrokerRequest, UnregisterBrokerRequest, UnregisterBrokerResponse>(
+    );
+    same_call::<
+        super::topic_partitions::DescribeTopicPartitionsRequest,
+        DescribeTopicPartitionsRequest,
+        DescribeTopicPartitionsResponse,
     >();
     same_call::<admin::CreateTopicsRequest, CreateTopicsRequest, CreateTopicsResponse>();
     same_call::<admin::DeleteTopicsRequest, DeleteTopicsRequest, DeleteTopicsResponse>();

@@ -237,6 +237,7 @@ pub fn appended_slowly(base_offset: u64, throttle_ms: u64) -> Answer {
         base_offset: Offset(base_offset),
         log_start: Offset(0),
         throttle: Duration::from_millis(throttle_ms),
+        log_append_ms: None,
     }))
 }
 

@@ -79,6 +79,20 @@ fixed! {
     i64: i64, 8;
 }
 
+impl Wire for u16 {
+    fn size_min(_: Version) -> usize {
+        2
+    }
+
+    fn decode(r: &mut Reader<'_>, _: Version) -> Result<Self> {
+        r.i16().map(i16::cast_unsigned)
+    }
+
+    fn encode(&self, w: &mut Writer, _: Version) {
+        w.i16(self.cast_signed());
+    }
+}
+
 impl Wire for bool {
     fn size_min(_: Version) -> usize {
         1
@@ -207,5 +221,31 @@ impl<T: Wire> Nullable for Vec<T> {
 
     fn encode_null(w: &mut Writer, v: Version) {
         w.long_len(None, v);
+    }
+}
+
+/// A structure that can be null is boxed. On the wire, a byte before it says whether it is present (KIP-893).
+impl<T: Wire> Wire for Box<T> {
+    fn size_min(_: Version) -> usize {
+        1
+    }
+
+    fn decode(r: &mut Reader<'_>, v: Version) -> Result<Self> {
+        Self::decode_nullable(r, v)?.ok_or_else(|| r.error(DecodeKind::Null))
+    }
+
+    fn encode(&self, w: &mut Writer, v: Version) {
+        w.i8(1);
+        T::encode(self, w, v);
+    }
+}
+
+impl<T: Wire> Nullable for Box<T> {
+    fn decode_nullable(r: &mut Reader<'_>, v: Version) -> Result<Option<Self>> {
+        (r.i8()? >= 0).then(|| T::decode(r, v).map(Self::new)).transpose()
+    }
+
+    fn encode_null(w: &mut Writer, _: Version) {
+        w.i8(-1);
     }
 }

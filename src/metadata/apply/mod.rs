@@ -472,6 +472,12 @@ fn unknown(id: TopicId) -> Refusal {
     Refusal::new(Why::UnknownTopicId, format!("no topic has the id {id}"))
 }
 
+impl From<InvalidSetting> for Refusal {
+    fn from(setting: InvalidSetting) -> Self {
+        invalid(setting)
+    }
+}
+
 fn invalid(setting: InvalidSetting) -> Refusal {
     let why = match setting {
         InvalidSetting::Twice { .. } => Why::InvalidRequest,

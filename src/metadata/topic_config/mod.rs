@@ -3,31 +3,24 @@
 //! Control core, pure. Client sessions use it too, to describe the settings. A value is accepted only if this node
 //! honors it, if it matches the node's fixed behavior, or if the setting's `doc` says that it has no effect.
 
-use std::collections::BTreeMap;
+mod table;
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use highwater_shards::batch::{Compression, Intake};
 use highwater_shards::mail::{Durability, LogConfig, PartitionConfig};
 
+use self::table::*;
+pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED};
 use super::command::{ConfigChange, ConfigOp};
 use super::image::{FeatureLevel, Image, Topic};
 
 /// The largest record batch that any topic can be set to accept, in bytes.
 pub const BATCH_BYTES_LIMIT: u32 = 512 * 1024 * 1024;
 
+/// Maximum length of a value, in bytes. Older versions of the protocol cannot carry longer strings.
+const VALUE_BYTES_MAX: usize = i16::MAX as usize;
 const BATCH_BYTES_DEFAULT: u32 = 1024 * 1024 + 12;
-const CLEANUP_POLICY: &str = "cleanup.policy";
-const TOMBSTONE_MS: &str = "delete.retention.ms";
-const DURABILITY: &str = "highwater.durability";
-const BATCH_BYTES: &str = "max.message.bytes";
-const DIRTY_RATIO: &str = "min.cleanable.dirty.ratio";
-const COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
-const ISR_MIN: &str = "min.insync.replicas";
-const RETENTION_BYTES: &str = "retention.bytes";
-const RETENTION_MS: &str = "retention.ms";
-const SEGMENT_BYTES: &str = "segment.bytes";
-const SEGMENT_MS: &str = "segment.ms";
-const TIMESTAMP_AHEAD_MS: &str = "message.timestamp.after.max.ms";
-const TIMESTAMP_BEHIND_MS: &str = "message.timestamp.before.max.ms";
-const UNCLEAN: &str = "unclean.leader.election.enable";
 
 /// Settings that decide when records are acknowledged and which replicas can lead. Every node must use the same values,
 /// so a node ignores those in its own config file. Where the cluster has no value yet, the controller proposes the
@@ -104,8 +97,8 @@ pub enum InvalidSetting {
         /// Name of the refused setting.
         name: String,
     },
-    /// The setting exists in Kafka, but Highwater does not support it.
-    #[error("topic setting '{name}' is known to Kafka but not supported here")]
+    /// The setting existed in Kafka before 4.0, and Highwater does not support it.
+    #[error("topic setting '{name}' was removed in Kafka 4.0 and is not supported here: leave it out")]
     Unsupported {
         /// Name of the refused setting.
         name: String,
@@ -194,6 +187,8 @@ enum Allowed {
     OneOf(&'static [&'static str]),
     /// A comma-separated list of these words, which must not be empty.
     ListOf(&'static [&'static str]),
+    /// A comma-separated list of `partition:broker` pairs, or `*`.
+    Replicas,
     /// Only this value, because the node cannot behave in any other way. `instead` describes the node's behavior.
     Only {
         value: &'static str,
@@ -204,171 +199,13 @@ enum Allowed {
 #[derive(Debug)]
 struct Setting {
     name: &'static str,
+    /// The name of the broker setting that holds the cluster-wide default, if there is one.
+    broker_name: Option<&'static str>,
     kind: ConfigKind,
     default: &'static str,
     allowed: Allowed,
     doc: &'static str,
 }
-
-/// All topic settings that are accepted, sorted by name.
-const SETTINGS: &[Setting] = &[
-    Setting {
-        name: CLEANUP_POLICY,
-        kind: ConfigKind::List,
-        default: "delete",
-        allowed: Allowed::ListOf(&["compact", "delete"]),
-        doc: "What happens to old records: 'delete' removes them by age and size, 'compact' keeps the last record of \
-              each key, and both together do both. A compacted topic takes only records with keys.",
-    },
-    Setting {
-        name: "compression.type",
-        kind: ConfigKind::String,
-        default: "producer",
-        allowed: Allowed::Only {
-            value: "producer",
-            instead: "batches are stored as the producer compressed them",
-        },
-        doc: "Batches are stored as the producer compressed them ('producer').",
-    },
-    Setting {
-        name: TOMBSTONE_MS,
-        kind: ConfigKind::Long,
-        default: "86400000",
-        allowed: Allowed::Number { min: 0, max: i64::MAX },
-        doc: "How long a compacted topic keeps the deletion of a key, in ms: a consumer that reads all of it within \
-              that time sees every deletion.",
-    },
-    Setting {
-        name: DURABILITY,
-        kind: ConfigKind::String,
-        default: "fsync",
-        allowed: Allowed::OneOf(&["fsync", "replicated"]),
-        doc: "What an acknowledged record has survived: 'fsync' is on the disk of every in-sync replica; \
-              'replicated' is in the memory of every in-sync replica and on disk a flush interval later.",
-    },
-    Setting {
-        name: BATCH_BYTES,
-        kind: ConfigKind::Int,
-        default: "1048588",
-        allowed: Allowed::Number { min: 0, max: BATCH_BYTES_LIMIT as i64 },
-        doc: "The largest record batch that the topic takes, in bytes, as it is sent (compressed).",
-    },
-    Setting {
-        name: TIMESTAMP_AHEAD_MS,
-        kind: ConfigKind::Long,
-        default: "3600000",
-        allowed: Allowed::Number { min: 0, max: i64::MAX },
-        doc: "Records whose timestamps are further ahead of the broker's clock than this, in ms, are refused. Such a \
-              record would hold up the deletion by age of all that came before and after it.",
-    },
-    Setting {
-        name: TIMESTAMP_BEHIND_MS,
-        kind: ConfigKind::Long,
-        default: "9223372036854775807",
-        allowed: Allowed::Only { value: "9223372036854775807", instead: "records of any age are taken" },
-        doc: "Records of any age are taken (9223372036854775807).",
-    },
-    Setting {
-        name: "message.timestamp.type",
-        kind: ConfigKind::String,
-        default: "CreateTime",
-        allowed: Allowed::Only {
-            value: "CreateTime",
-            instead: "records keep the timestamps that their producers gave them",
-        },
-        doc: "Records keep the timestamps that their producers gave them ('CreateTime').",
-    },
-    Setting {
-        name: DIRTY_RATIO,
-        kind: ConfigKind::Double,
-        default: "0.5",
-        allowed: Allowed::Fraction,
-        doc: "The log of a compacted topic is compacted when the part of it that never was is at least so large.",
-    },
-    Setting {
-        name: COMPACTION_LAG_MS,
-        kind: ConfigKind::Long,
-        default: "0",
-        allowed: Allowed::Number { min: 0, max: i64::MAX },
-        doc: "Records of a compacted topic stay as they are for so long, in ms.",
-    },
-    Setting {
-        name: ISR_MIN,
-        kind: ConfigKind::Int,
-        default: "1",
-        allowed: Allowed::Number { min: 1, max: i32::MAX as i64 },
-        doc: "In-sync replicas without which a produce with acks=all is refused; more than the topic has \
-              replicas means all of them.",
-    },
-    Setting {
-        name: "preallocate",
-        kind: ConfigKind::Boolean,
-        default: "false",
-        allowed: Allowed::OneOf(&["false", "true"]),
-        doc: "Accepted and without effect: journal files are always allocated ahead.",
-    },
-    Setting {
-        name: RETENTION_BYTES,
-        kind: ConfigKind::Long,
-        default: "-1",
-        allowed: Allowed::Number { min: -1, max: i64::MAX },
-        doc: "With the policy 'delete', the oldest segments of a partition are removed as long as the others have so \
-              many bytes. -1 means no bound.",
-    },
-    Setting {
-        name: RETENTION_MS,
-        kind: ConfigKind::Long,
-        default: "604800000",
-        allowed: Allowed::Number { min: -1, max: i64::MAX },
-        doc: "With the policy 'delete', a segment is removed when its newest record is older than this, in ms. -1 \
-              means no bound.",
-    },
-    Setting {
-        name: SEGMENT_BYTES,
-        kind: ConfigKind::Int,
-        default: "1073741824",
-        allowed: Allowed::Number { min: SEGMENT_BYTES_MIN as i64, max: i32::MAX as i64 },
-        doc: "The size of the files that hold a partition. Records are deleted and compacted by whole files.",
-    },
-    Setting {
-        name: SEGMENT_MS,
-        kind: ConfigKind::Long,
-        default: "604800000",
-        allowed: Allowed::Number { min: 1, max: i64::MAX },
-        doc: "The age, in ms, at which the file that a partition is written to is closed and the next one begun, \
-              however small it is.",
-    },
-    Setting {
-        name: UNCLEAN,
-        kind: ConfigKind::Boolean,
-        default: "false",
-        allowed: Allowed::OneOf(&["false", "true"]),
-        doc: "Whether a replica that may lack acknowledged records is made leader when no other can be: 'true' gives them \
-              up for being there.",
-    },
-];
-
-/// Kafka's other topic settings, sorted. They are refused as unsupported
-/// rather than unknown, so that users do not look for a typing error.
-const UNSUPPORTED: &[&str] = &[
-    "file.delete.delay.ms",
-    "flush.messages",
-    "flush.ms",
-    "follower.replication.throttled.replicas",
-    "index.interval.bytes",
-    "leader.replication.throttled.replicas",
-    "local.retention.bytes",
-    "local.retention.ms",
-    "max.compaction.lag.ms",
-    "message.downconversion.enable",
-    "message.format.version",
-    "message.timestamp.difference.max.ms",
-    "remote.log.copy.disable",
-    "remote.log.delete.on.disable",
-    "remote.storage.enable",
-    "segment.index.bytes",
-    "segment.jitter.ms",
-];
 
 /// Checks that the setting exists and may have this value.
 pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
@@ -381,8 +218,45 @@ pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
 pub fn feature_level(name: &str) -> FeatureLevel {
     match name {
         TIMESTAMP_AHEAD_MS | TIMESTAMP_BEHIND_MS => FeatureLevel::TIMESTAMP_BOUNDS,
+        CLEANUP_POLICY | COMPRESSION | TOMBSTONE_MS | DURABILITY | BATCH_BYTES | TIMESTAMP_TYPE
+        | DIRTY_RATIO | COMPACTION_LAG_MS | ISR_MIN | "preallocate" | RETENTION_BYTES | RETENTION_MS
+        | SEGMENT_BYTES | SEGMENT_MS | UNCLEAN => FeatureLevel::FIRST,
+        _ if setting(name).is_ok() => FeatureLevel::KAFKA_SETTINGS,
         _ => FeatureLevel::FIRST,
     }
+}
+
+/// Like [`feature_level`], but also for the settings of which older releases accept only the default value.
+pub fn feature_level_of_value(name: &str, value: Option<&str>) -> FeatureLevel {
+    let is_new = matches!(name, COMPRESSION | TIMESTAMP_TYPE | TIMESTAMP_BEHIND_MS)
+        && value.is_some_and(|value| setting(name).is_ok_and(|setting| setting.default != value));
+    if is_new { FeatureLevel::KAFKA_SETTINGS } else { feature_level(name) }
+}
+
+/// Returns the names of all topic settings, sorted.
+pub fn names() -> impl Iterator<Item = &'static str> {
+    SETTINGS.iter().map(|setting| setting.name)
+}
+
+/// Returns the name that a topic setting has as a setting of brokers, such as `log.retention.ms` for `retention.ms`.
+pub fn broker_name(name: &str) -> Option<&'static str> {
+    setting(name).ok()?.broker_name
+}
+
+/// Returns `value` as it is stored. Like Kafka, this ignores surrounding blanks and the case of `true` and `false`.
+pub fn normalize(value: &str) -> String {
+    let value = value.trim();
+    ["true", "false"].into_iter().find(|word| word.eq_ignore_ascii_case(value)).unwrap_or(value).to_owned()
+}
+
+/// Returns every value that a setting has for `topic`, or for the cluster. The first overrides the others.
+pub fn synonyms<'a>(
+    name: &str,
+    topic: Option<&'a Topic>,
+    image: &'a Image,
+    defaults: &'a TopicDefaults,
+) -> Vec<(&'a str, ConfigSource)> {
+    setting(name).map(|setting| values(setting, topic, image, defaults).collect()).unwrap_or_default()
 }
 
 /// Returns `current` with `changes` applied. If a list setting is absent from `current`, append and subtract start from
@@ -412,12 +286,12 @@ pub fn change(
                 }
                 let old = out.get(setting.name).cloned().unwrap_or_else(|| inherited(setting.name));
                 let mut list: Vec<&str> = items_of(&old).collect();
-                for item in items_of(items) {
-                    match op {
-                        ConfigOp::Append(_) if !list.contains(&item) => list.push(item),
-                        ConfigOp::Subtract(_) => list.retain(|had| *had != item),
-                        _ => {}
-                    }
+                if matches!(op, ConfigOp::Append(_)) {
+                    let mut had: BTreeSet<&str> = items_of(&old).collect();
+                    list.extend(items_of(items).filter(|item| had.insert(item)));
+                } else {
+                    let gone: BTreeSet<&str> = items_of(items).collect();
+                    list.retain(|item| !gone.contains(item));
                 }
                 list.join(",")
             }
@@ -466,15 +340,18 @@ pub fn settings(config: &BTreeMap<String, String>, image: &Image) -> Settings {
     Settings {
         isr_min: value(ISR_MIN).parse().unwrap_or(1),
         unclean: value(UNCLEAN) == "true",
-        durability: durability(value(DURABILITY)),
+        durability: durability(config).or_else(|| durability(&image.cluster_config)).unwrap_or_default(),
     }
 }
 
-fn durability(value: &str) -> Durability {
-    match value {
-        "replicated" => Durability::Replicated,
-        _ => Durability::Fsync,
+/// Returns the durability that the settings of one topic, or those of the cluster, select.
+fn durability(config: &BTreeMap<String, String>) -> Option<Durability> {
+    let number = |name| config.get(name).and_then(|value| value.parse::<i64>().ok());
+    let (word, messages) = (config.get(DURABILITY), number(FLUSH_MESSAGES));
+    if word.is_some_and(|word| word != "replicated") || messages == Some(1) || number(FLUSH_MS) == Some(0) {
+        return Some(Durability::Fsync);
     }
+    (word.is_some() || messages.is_some()).then_some(Durability::Replicated)
 }
 
 /// Returns the names and values of [`CLUSTER_WIDE`] settings that are in the config file but not yet in the metadata.
@@ -499,14 +376,40 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
     log.delete &= image.offsets_topic().is_none_or(|offsets| offsets.id != topic.id);
     // Values were checked when they were set. A value that a later release does not accept any more counts as unset.
     PartitionConfig {
-        durability: durability(value(DURABILITY)),
+        durability: settings(&topic.config, image).durability,
         isr_min: value(ISR_MIN).parse().unwrap_or(1),
         batch_bytes_max: value(BATCH_BYTES)
             .parse()
             .unwrap_or(BATCH_BYTES_DEFAULT)
             .min(defaults.batch_bytes_limit),
         log,
+        // Coordinators must be able to write their records whatever the cluster's defaults are.
+        intake: if topic.name.starts_with("__") {
+            intake(|name| topic.config.get(name).map_or("", String::as_str))
+        } else {
+            intake(value)
+        },
     }
+}
+
+fn intake<'a>(value: impl Fn(&'static str) -> &'a str) -> Intake {
+    Intake {
+        compression: match value(COMPRESSION) {
+            "uncompressed" => Some(Compression::None),
+            "gzip" => Some(Compression::Gzip),
+            "snappy" => Some(Compression::Snappy),
+            "lz4" => Some(Compression::Lz4),
+            "zstd" => Some(Compression::Zstd),
+            _ => None,
+        },
+        log_append_time: value(TIMESTAMP_TYPE) == "LogAppendTime",
+        behind_ms_max: limit(value(TIMESTAMP_BEHIND_MS)),
+    }
+}
+
+/// Parses a setting whose largest value means that there is no limit.
+fn limit(value: &str) -> Option<i64> {
+    value.parse().ok().filter(|&number| number < i64::MAX)
 }
 
 /// Returns how far the timestamps of the topic's records may be ahead of the broker's clock, in ms.
@@ -520,9 +423,10 @@ fn log_config<'a>(value: impl Fn(&'static str) -> &'a str) -> LogConfig {
     let default = LogConfig::default();
     let millis = |name, unset: i64| value(name).parse().unwrap_or(unset);
     let policy = |word| items_of(value(CLEANUP_POLICY)).any(|item| item == word);
+    let compaction_lag_ms_max = limit(value(COMPACTION_LAG_MS_MAX)).filter(|_| policy("compact"));
     LogConfig {
         segment_bytes: value(SEGMENT_BYTES).parse().unwrap_or(default.segment_bytes),
-        segment_ms: millis(SEGMENT_MS, default.segment_ms),
+        segment_ms: millis(SEGMENT_MS, default.segment_ms).min(compaction_lag_ms_max.unwrap_or(i64::MAX)),
         delete: policy("delete"),
         compact: policy("compact"),
         retention_ms: value(RETENTION_MS).parse().map_or(default.retention_ms, |ms: i64| {
@@ -531,6 +435,7 @@ fn log_config<'a>(value: impl Fn(&'static str) -> &'a str) -> LogConfig {
         }),
         retention_bytes: value(RETENTION_BYTES).parse().ok(),
         compaction_lag_ms: millis(COMPACTION_LAG_MS, default.compaction_lag_ms),
+        compaction_lag_ms_max,
         tombstone_ms: millis(TOMBSTONE_MS, default.tombstone_ms),
         dirty_permille: fraction(value(DIRTY_RATIO))
             .map_or(default.dirty_permille, |ratio| (ratio * 1000.0).round() as u32),
@@ -551,23 +456,30 @@ fn setting(name: &str) -> Result<&'static Setting, InvalidSetting> {
     }
 }
 
+/// Returns every value that a setting has, beginning with the one in effect and ending with the default.
+fn values<'a>(
+    setting: &Setting,
+    topic: Option<&'a Topic>,
+    image: &'a Image,
+    defaults: &'a TopicDefaults,
+) -> impl Iterator<Item = (&'a str, ConfigSource)> {
+    let layers = [
+        (topic.map(|topic| &*topic.config), ConfigSource::Topic),
+        (Some(&*image.cluster_config), ConfigSource::Cluster),
+        ((!CLUSTER_WIDE.contains(&setting.name)).then_some(&defaults.settings), ConfigSource::File),
+    ];
+    let set =
+        layers.into_iter().filter_map(|(layer, source)| Some((layer?.get(setting.name)?.as_str(), source)));
+    set.chain([(setting.default, ConfigSource::Default)])
+}
+
 fn value<'a>(
     setting: &Setting,
     topic: Option<&'a Topic>,
     image: &'a Image,
     defaults: &'a TopicDefaults,
 ) -> (&'a str, ConfigSource) {
-    if let Some(own) = topic.and_then(|t| t.config.get(setting.name)) {
-        (own, ConfigSource::Topic)
-    } else if let Some(set) = image.cluster_config.get(setting.name) {
-        (set, ConfigSource::Cluster)
-    } else if let Some(set) = defaults.settings.get(setting.name)
-        && !CLUSTER_WIDE.contains(&setting.name)
-    {
-        (set, ConfigSource::File)
-    } else {
-        (setting.default, ConfigSource::Default)
-    }
+    values(setting, topic, image, defaults).next().expect("every setting has a default")
 }
 
 fn entry(
@@ -577,7 +489,26 @@ fn entry(
     defaults: &TopicDefaults,
 ) -> ConfigEntry {
     let (value, source) = value(setting, topic, image, defaults);
+    let own = if topic.is_some() { ConfigSource::Topic } else { ConfigSource::Cluster };
+    let is_fsync = || {
+        settings(topic.map_or(&image.cluster_config, |t| &t.config), image).durability == Durability::Fsync
+    };
+    // Two settings select the durability. One that is inherited shows the durability in effect.
+    let value = match setting.name {
+        _ if source == own => value,
+        DURABILITY if is_fsync() => "fsync",
+        DURABILITY => "replicated",
+        FLUSH_MESSAGES if is_fsync() => "1",
+        FLUSH_MESSAGES if value == "1" => "9223372036854775807",
+        _ => value,
+    };
     ConfigEntry { name: setting.name, value: value.to_owned(), source, kind: setting.kind, doc: setting.doc }
+}
+
+/// Parses a list of throttled replicas into `(partition, broker id)` pairs. Returns `None` for `*` and other text.
+pub fn replica_list(list: &str) -> Option<BTreeSet<(u32, u32)>> {
+    let pair = |(partition, broker): (&str, &str)| partition.parse().ok().zip(broker.parse().ok());
+    items_of(list).map(|item| item.split_once(':').and_then(pair)).collect()
 }
 
 fn items_of(list: &str) -> impl Iterator<Item = &str> {
@@ -603,6 +534,11 @@ impl Setting {
                 }
                 format!("it must be a list of {}, not empty", values.join(", "))
             }
+            Allowed::Replicas if value.len() > VALUE_BYTES_MAX => {
+                format!("it may have {VALUE_BYTES_MAX} bytes at most")
+            }
+            Allowed::Replicas if value == "*" || replica_list(value).is_some() => return Ok(()),
+            Allowed::Replicas => "it must be a list of partition:broker pairs, or *".to_owned(),
             Allowed::Only { value: only, .. } if value == only => return Ok(()),
             Allowed::Only { value, instead } => format!("only '{value}' is supported, because {instead}"),
         };

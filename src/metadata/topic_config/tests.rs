@@ -104,11 +104,11 @@ fn values_outside_the_rule_are_refused_with_words() {
         (TOMBSTONE_MS, "-1", "at least 0"),
         (COMPACTION_LAG_MS, "-1", "at least 0"),
         (TIMESTAMP_AHEAD_MS, "-1", "at least 0"),
-        ("max.compaction.lag.ms", "1", "not supported here"),
-        ("compression.type", "zstd", "only 'producer'"),
+        (LEADER_THROTTLED, "0:1,2", "partition:broker"),
+        ("remote.storage.enable", "true", "only 'false'"),
         (UNCLEAN, "maybe", "one of false, true"),
         (DURABILITY, "maybe", "one of fsync, replicated"),
-        ("flush.ms", "1", "not supported here"),
+        ("message.format.version", "2.8", "not supported here"),
         ("retention.m", "1", "unknown topic setting"),
     ] {
         let message = check(name, value).unwrap_err().to_string();
@@ -131,6 +131,7 @@ fn partitions_act_on_every_setting_of_the_log() {
         (TOMBSTONE_MS, "0"),
         (DIRTY_RATIO, "0.0375"),
         (COMPACTION_LAG_MS, "9000"),
+        (COMPACTION_LAG_MS_MAX, "10000"),
         (RETENTION_BYTES, "0"),
         (RETENTION_MS, "9223372036854775807"),
         (SEGMENT_BYTES, "1024"),
@@ -144,6 +145,7 @@ fn partitions_act_on_every_setting_of_the_log() {
         retention_ms: Some(i64::MAX),
         retention_bytes: Some(0),
         compaction_lag_ms: 9000,
+        compaction_lag_ms_max: Some(10_000),
         tombstone_ms: 0,
         dirty_permille: 38,
     };

@@ -521,6 +521,7 @@ fn appended(base: u64) -> Answer {
         base_offset: Offset(base),
         log_start: Offset::ZERO,
         throttle: Duration::ZERO,
+        log_append_ms: None,
     }))
 }
 

@@ -15,6 +15,14 @@ pub struct Sealed<'a> {
     pub stable: Offset,
 }
 
+impl Sealed<'_> {
+    /// Returns when the oldest dirty segment exceeds the maximum compaction lag, in ms since the epoch.
+    pub fn overdue_ms(&self, config: &LogConfig) -> Option<i64> {
+        let lag_ms = config.compaction_lag_ms_max?;
+        Some(self.segments.iter().find(|s| s.end > self.cleaned)?.begun_ms.saturating_add(lag_ms))
+    }
+}
+
 /// The part of a log that is due for compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Due {
@@ -54,7 +62,8 @@ pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
     }
     let dirty_permille =
         u32::try_from(dirty * 1000 / all.max(1)).expect("a part of a whole is at most a thousand of it");
-    (dirty_permille >= config.dirty_permille).then_some(Due {
+    let is_overdue = log.overdue_ms(config).is_some_and(|at_ms| at_ms <= now_ms);
+    (is_overdue || dirty_permille >= config.dirty_permille).then_some(Due {
         segments: free.len(),
         dirty_from: log.cleaned,
         upto: last.end,
@@ -100,6 +109,13 @@ mod tests {
         assert_eq!(due(of(&segments, 30, 30), &eager, 99), None, "all clean, even if any dirt is enough");
         assert_eq!(due(of(&segments, 29, 30), &eager, 99).map(|d| d.dirty_permille), Some(1));
         assert_eq!(due(of(&[], 0, 0), &eager, 99), None);
+    }
+
+    #[test]
+    fn a_little_dirt_is_enough_after_the_maximum_lag() {
+        let segments = [segment(0, 10, 1000, 5), SegmentMeta { begun_ms: 50, ..segment(10, 20, 1, 60) }];
+        let config = LogConfig { compaction_lag_ms_max: Some(100), ..COMPACTED() };
+        assert_eq!([149, 150].map(|now| due(of(&segments, 10, 20), &config, now).is_some()), [false, true]);
     }
 
     #[test]

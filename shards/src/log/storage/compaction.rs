@@ -279,10 +279,13 @@ impl Storage {
             &log.segments[..count]
         };
         let stable = noted.high_watermark(slot).min(log.end);
-        if let Some(due) = due(Sealed { segments, cleaned: log.cleaned, stable }, &log.config, now_ms) {
+        let sealed = Sealed { segments, cleaned: log.cleaned, stable };
+        if let Some(due) = due(sealed, &log.config, now_ms) {
             return Look::Due(due);
         }
-        match next_look(segments, log.cleaned, stable, log.config.compaction_lag_ms, now_ms) {
+        let overdue_ms = sealed.overdue_ms(&log.config).filter(|&at_ms| at_ms > now_ms);
+        let next_ms = next_look(segments, log.cleaned, stable, log.config.compaction_lag_ms, now_ms);
+        match next_ms.into_iter().chain(overdue_ms).min() {
             Some(at_ms) => Look::Later(at_ms),
             None => Look::Nothing,
         }

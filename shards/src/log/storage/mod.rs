@@ -601,7 +601,12 @@ impl Storage {
 
     /// Returns the wall-clock time in ms since the epoch.
     pub fn wall_ms(&self) -> i64 {
-        self.config.wall_ms_at_zero.saturating_add(whole_ms(self.now))
+        self.wall_ms_at(self.now)
+    }
+
+    /// Returns what the wall clock reads at the time `at`, in ms since the epoch.
+    pub fn wall_ms_at(&self, at: Instant) -> i64 {
+        self.config.wall_ms_at_zero.saturating_add(whole_ms(at))
     }
 
     /// Returns the time at which the wall clock will read `at_ms`, but at most [`WALL_CLOCK_TRUSTED`] from now.

@@ -8,7 +8,7 @@
 
 use super::log::Log;
 use super::{Noted, Stop, Storage, StorageEvent};
-use crate::ids::Offset;
+use crate::ids::{Offset, PartitionId};
 use crate::log::journal::Urgency;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::SEGMENT_HEADER_BYTES;
@@ -79,6 +79,12 @@ fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
 }
 
 impl Storage {
+    /// Returns the size of each log, in bytes: its segments, and the records that are only in the journal.
+    pub fn log_bytes(&self) -> Vec<(PartitionId, u64)> {
+        let logs = self.slots().filter_map(|slot| self.live(slot));
+        logs.map(|log| (log.partition, log.segment_bytes + log.unmoved_bytes)).collect()
+    }
+
     /// Schedules a retention check for when the log's first segment expires, or its first batch if it has no segment.
     pub(super) fn note_expiry(&mut self, slot: Slot) {
         self.forget_expiry(slot);

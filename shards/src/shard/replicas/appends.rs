@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::tracer::Candidate;
 use super::{Replicas, Timer, refused};
-use crate::batch::{self, Limits};
+use crate::batch::{self, Intake, Limits};
 use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
 use crate::log::journal::{Marker, Urgency};
@@ -70,9 +70,14 @@ impl Replicas {
         let partition = &self.partitions[slot];
         let batch_bytes_max = partition.config().batch_bytes_max.min(self.batch_bytes_max);
         let limits = Limits { batch_bytes_max, keys_required: partition.config().log.compact };
-        let batches = batch::validate_produced(records, limits)?;
+        let mut rewritten = Vec::new();
+        let mut batches = batch::validate_produced(records, limits)?;
+        let intake = partition.config().intake;
+        if intake != Intake::default() {
+            batches = intake.apply(&batches, self.wall_ms(), batch_bytes_max, &mut rewritten)?;
+        }
         // Few records are ahead of this node's clock, so the topic's limit is rarely looked up.
-        let ahead_ms = batches.max_timestamp_ms().saturating_sub(self.storage.wall_ms());
+        let ahead_ms = batches.max_timestamp_ms().saturating_sub(self.wall_ms());
         if ahead_ms > 0 && ahead_ms > timestamp_ahead_ms_max(partition.id) {
             return Err(PartitionError::InvalidTimestamp);
         }
@@ -105,6 +110,10 @@ impl Replicas {
         Ok((base_offset, self.partitions[slot].log_end()))
     }
 
+    fn wall_ms(&self) -> i64 {
+        self.storage.wall_ms_at(self.now)
+    }
+
     /// Sets the timer that expires idle producers of the partition, unless it is set already.
     pub fn arm_producers(&mut self, slot: Slot) {
         if let Some(at) = self.partitions[slot].arm_producers(self.now) {
@@ -116,10 +125,11 @@ impl Replicas {
     /// the answer waits until the high watermark has reached `end`.
     fn acknowledge(&mut self, slot: Slot, terms: Terms, base_offset: Offset, end: Offset) {
         let Terms { to, acks, deadline } = terms;
+        let log_append_ms = self.partitions[slot].config().intake.log_append_time.then(|| self.wall_ms());
         let partition = &mut self.partitions[slot];
         let throttle = self.storage.throttle();
         self.stats.appends_throttled += u64::from(!throttle.is_zero());
-        let appended = Appended { base_offset, log_start: partition.log_start(), throttle };
+        let appended = Appended { base_offset, log_start: partition.log_start(), throttle, log_append_ms };
         let waiter = Waiter { end, deadline, since: self.now, reply_to: to, appended };
         if acks == Acks::All && partition.high_watermark() < end {
             if let Some(at) = partition.waiters.wait(waiter) {

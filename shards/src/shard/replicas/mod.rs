@@ -357,6 +357,7 @@ impl Replicas {
             storage: self.storage.stats(),
             partitions_total: self.partitions.len() as u64,
             partitions: self.partitions.stats(),
+            log_bytes: self.storage.log_bytes(),
             ..self.stats.clone()
         }
     }

@@ -411,10 +411,12 @@ impl Replication {
             let most = if catches_up {
                 // If a rate is configured, it decides alone how much these
                 // followers are sent, so none of them gets priority.
-                if config.catch_up_bytes_per_second.is_none() {
+                let throttle = self.throttles.get(&(partition.id, stream.node));
+                if config.catch_up_bytes_per_second.is_none() && throttle.is_none() {
                     sub.urgency.look(self.now, sub.next, end);
                 }
-                (sub.urgency.scale(config.catch_up_in_flight_max) / 4).max(1)
+                let per_second = throttle.and_then(|&rate| usize::try_from(rate).ok()).unwrap_or(usize::MAX);
+                (sub.urgency.scale(config.catch_up_in_flight_max).min(per_second) / 4).max(1)
             } else {
                 sub.urgency = CatchUpUrgency::default();
                 usize::MAX
@@ -477,7 +479,8 @@ impl Replication {
             out.catching_up += bytes;
             stats.bytes_out_catch_up += bytes as u64;
             stats.bytes_out_urgent += if sub.urgency.is_urgent() { bytes as u64 } else { 0 };
-            if let Some(rate) = self.config.catch_up_bytes_per_second {
+            let throttle = self.throttles.get(&(partition.id, stream.node)).copied();
+            if let Some(rate) = throttle.into_iter().chain(self.config.catch_up_bytes_per_second).min() {
                 *catch_up_from = after(self.now.max(*catch_up_from), bytes as u64, rate);
             }
         }

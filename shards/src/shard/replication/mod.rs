@@ -23,6 +23,7 @@ use super::io::Out;
 use super::replicas::Replicas;
 use super::{PeerInput, ReplicationConfig};
 use crate::front::CloseReason;
+use crate::front::Throttles;
 use crate::ids::{ConnId, Map, NodeId, RegistrationEpoch, ShardId};
 use crate::log::Slot;
 use crate::mail::{IsrChange, PeerNode};
@@ -74,6 +75,7 @@ pub(super) struct Replication {
     isr_proposals: Vec<IsrChange>,
     /// Followers outside the ISR are sent no records before this time.
     catch_up_from: Instant,
+    throttles: Throttles,
     random: u64,
     counters: ReplicationStats,
     /// The acknowledgement latencies of in-sync followers, by node.
@@ -118,6 +120,7 @@ impl Replication {
             news: BTreeSet::new(),
             isr_proposals: Vec::new(),
             catch_up_from: Instant::ZERO,
+            throttles: Throttles::new(),
             random: config.seed,
             counters: ReplicationStats::default(),
             acks: BTreeMap::new(),

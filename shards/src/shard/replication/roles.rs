@@ -1,6 +1,7 @@
 //! Applies assignments, and updates pending requests and subscriptions when a replica's role changes.
 
-use super::Replication;
+use super::{Replication, Timer};
+use crate::front::Throttles;
 use crate::ids::PartitionId;
 use crate::log::Slot;
 use crate::mail::Assignment;
@@ -9,6 +10,15 @@ use crate::shard::replicas::Replicas;
 use crate::stream::Refusal;
 
 impl Replication {
+    /// Replaces the replication throttles. A wait that the old rates caused ends now.
+    pub fn set_throttles(&mut self, throttles: Throttles) {
+        if throttles != self.throttles {
+            self.throttles = throttles;
+            self.catch_up_from = self.now;
+            self.timers.set_at_latest(Timer::CatchUp, self.now);
+        }
+    }
+
     pub fn assign(&mut self, replicas: &mut Replicas, assignment: &Assignment) {
         let slot = replicas.storage.open(assignment.partition);
         replicas.storage.configure(slot, &assignment.config.log);

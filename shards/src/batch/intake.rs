@@ -1,0 +1,82 @@
+//! Topic settings that make the leader look into produced batches or rewrite them: the codec, the timestamp type and the
+//! age of records. Pure. Topics with the default settings never get here.
+
+use super::{
+    Attributes, BatchHeader, Batches, Compression, HEADER_BYTES, Rebuilt, UNPACKED_BYTES_MAX, codec,
+    plain_records, put_rebuilt, record,
+};
+use crate::mail::PartitionError;
+
+/// What the leader does with produced batches before it appends them. The default does nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Intake {
+    /// The codec with which batches are stored (`compression.type`); `None` keeps the producer's.
+    pub compression: Option<Compression>,
+    /// Whether the leader's clock replaces the timestamps of records (`message.timestamp.type=LogAppendTime`).
+    pub log_append_time: bool,
+    /// How far timestamps may be behind the leader's clock (`message.timestamp.before.max.ms`); `None` sets no limit.
+    pub behind_ms_max: Option<i64>,
+}
+
+impl Intake {
+    /// Returns `batches` as the topic stores them at the time `wall_ms`. The result's bytes are in `out`.
+    ///
+    /// # Errors
+    /// When records are too old or cannot be decompressed, or a rewritten batch is larger than `batch_bytes_max`.
+    pub fn apply<'a>(
+        self,
+        batches: &Batches<'_>,
+        wall_ms: i64,
+        batch_bytes_max: u32,
+        out: &'a mut Vec<u8>,
+    ) -> Result<Batches<'a>, PartitionError> {
+        out.clear();
+        let oldest_ms =
+            self.behind_ms_max.filter(|_| !self.log_append_time).map(|ms| wall_ms.saturating_sub(ms));
+        let (mut unpacked, mut packed, mut headers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut unpacked_bytes_max = UNPACKED_BYTES_MAX;
+        for (header, batch) in batches.iter() {
+            let BatchHeader { mut attributes, base_timestamp_ms, mut max_timestamp_ms, records, .. } =
+                *header;
+            let mut body = &batch[HEADER_BYTES..];
+            let other_codec = self.compression.filter(|&codec| attributes.compression() != Some(codec));
+            if other_codec.is_some() || oldest_ms.is_some() {
+                let plain =
+                    plain_records(header, batch, unpacked_bytes_max, &mut unpacked).map_err(refusal)?;
+                unpacked_bytes_max = unpacked_bytes_max.saturating_sub(plain.len());
+                record::check_all(plain, records, false)?;
+                if let Some(oldest_ms) = oldest_ms
+                    && record::timestamps(plain, header).any(|(_, ms)| ms != -1 && ms < oldest_ms)
+                {
+                    return Err(PartitionError::TimestampTooOld);
+                }
+                if let Some(codec) = other_codec {
+                    packed.clear();
+                    codec::compress(codec, plain, &mut packed).map_err(refusal)?;
+                    attributes.0 = (attributes.0 & !Attributes::CODEC) | codec as u16;
+                    body = &packed;
+                }
+            }
+            if self.log_append_time {
+                attributes.0 |= Attributes::LOG_APPEND_TIME;
+                max_timestamp_ms = wall_ms;
+            }
+            let len = u32::try_from(HEADER_BYTES + body.len()).ok().filter(|&len| len <= batch_bytes_max);
+            let len = len.ok_or(PartitionError::BatchTooLarge)?;
+            put_rebuilt(
+                out,
+                batch,
+                Rebuilt { attributes, base_timestamp_ms, max_timestamp_ms, records, body },
+            );
+            headers.push(BatchHeader { len, attributes, max_timestamp_ms, ..*header });
+        }
+        Ok(Batches { records: out, first: headers.remove(0), rest: headers })
+    }
+}
+
+fn refusal(error: codec::CodecError) -> PartitionError {
+    match error {
+        codec::CodecError::TooLarge { .. } => PartitionError::BatchTooLarge,
+        _ => PartitionError::InvalidBatch,
+    }
+}

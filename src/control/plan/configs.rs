@@ -1,0 +1,77 @@
+//! Plans changes to the settings of topics, nodes and the cluster.
+//!
+//! Control core, pure.
+
+use super::*;
+use highwater_metadata::node_config;
+use highwater_metadata::topic_config::{self, feature_level, feature_level_of_value};
+
+pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_>) {
+    let mut once = Once::new(resources.iter().map(|r| &r.resource));
+    let mut pack = Pack::new(Command::SetTopicConfig);
+    let mut levels = Vec::new();
+    for (slot, AlterConfig { resource, changes }) in resources.iter().enumerate() {
+        // Any key may be deleted. If it cannot have a value, the deletion stays out of the log, where it would be refused.
+        let has_effect = |change: &&ConfigChange| {
+            change.op != ConfigOp::Delete || can_be_set(resource, &change.key, basis.image)
+        };
+        let changes: Vec<_> = changes.iter().filter(has_effect).cloned().collect();
+        levels.push(level_of(changes.iter().map(setting)));
+        let check_all = |changes: &[ConfigChange]| {
+            changes.iter().map(setting).try_for_each(|(name, value)| check(name, value, basis))
+        };
+        let checked = once.check(resource, "a resource").and_then(|()| {
+            match resource {
+                ConfigResource::Topic(name) => {
+                    check_all(&changes)?;
+                    let set = SetTopicConfig { topic: known(name, basis.image)?, changes };
+                    let weight = set.weight();
+                    pack.add(plan, slot, set, weight, 0);
+                }
+                ConfigResource::Cluster => {
+                    check_all(&changes)?;
+                    plan.push(Command::SetClusterConfig(changes), vec![slot], 0);
+                }
+                ConfigResource::Node(node) => {
+                    node_config::change(&BTreeMap::new(), &changes)?;
+                    plan.push(Command::SetNodeConfig { node: *node, changes }, vec![slot], 0);
+                }
+            }
+            Ok(())
+        });
+        if let Err(refusal) = checked {
+            plan.refuse(slot, refusal);
+        }
+    }
+    pack.finish(plan);
+    plan.raise_level(levels.into_iter(), basis.image);
+}
+
+fn can_be_set(resource: &ConfigResource, key: &str, image: &Image) -> bool {
+    match resource {
+        ConfigResource::Node(_) => node_config::names().any(|name| name == key),
+        _ => topic_config::names().any(|name| name == key) && feature_level(key) <= image.feature_level,
+    }
+}
+
+/// Returns the name of the setting that changes, and its new value if that does not depend on the old one.
+fn setting(change: &ConfigChange) -> (&String, Option<&str>) {
+    match &change.op {
+        ConfigOp::Set(value) => (&change.key, Some(value)),
+        _ => (&change.key, None),
+    }
+}
+
+/// Makes the checks that are not repeated when a change is applied: whether the value is within this node's limits,
+/// and whether every node supports it.
+pub(super) fn check(name: &str, value: Option<&str>, basis: &Basis<'_>) -> Result<(), Refusal> {
+    if let Some(value) = value {
+        basis.defaults.check(name, value)?;
+    }
+    check_level(feature_level_of_value(name, value), &format!("'{name}'"), basis.image)
+}
+
+/// Returns the feature level that these settings need.
+pub(super) fn level_of<'a>(settings: impl Iterator<Item = (&'a String, Option<&'a str>)>) -> FeatureLevel {
+    settings.map(|(name, value)| feature_level_of_value(name, value)).max().unwrap_or(FeatureLevel::FIRST)
+}

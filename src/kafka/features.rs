@@ -1,0 +1,94 @@
+//! The features in ApiVersions, and UpdateFeatures (KIP-584). Kafka's features have fixed levels, from which clients and
+//! tools learn how the cluster behaves. `highwater.version` is the cluster's own feature level, and can be raised.
+//!
+//! Pure. Runs on the shard core that has the client's connection.
+
+use highwater_metadata::image::{FeatureLevel, Image};
+use highwater_metadata::request::{Refusal, Request, Why};
+
+use super::admin::timeout;
+use super::errors::ErrorCode;
+use super::messages::api_versions::{ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey};
+use super::messages::controller::{UpdatableFeatureResult, UpdateFeaturesRequest, UpdateFeaturesResponse};
+
+const OWN: &str = "highwater.version";
+
+/// Kafka's features: the name, the level, and the feature level that every node must support for it.
+const FIXED: [(&str, i16, FeatureLevel); 4] = [
+    ("eligible.leader.replicas.version", 1, FeatureLevel::FIRST),
+    ("group.version", 1, FeatureLevel::GROUPS),
+    // Kafka's tools show this level as 4.1-IV1.
+    ("metadata.version", 27, FeatureLevel::FIRST),
+    ("transaction.version", 2, FeatureLevel(5)),
+];
+
+/// Returns the highest feature level that every node supports.
+fn supported_by_all(image: &Image) -> FeatureLevel {
+    image.nodes.values().map(|node| node.feature_level).min().unwrap_or(FeatureLevel::HIGHEST)
+}
+
+fn finalized(image: &Image) -> impl Iterator<Item = (&'static str, i16)> {
+    let supported = supported_by_all(image);
+    let fixed = FIXED.into_iter().filter(move |&(.., needs)| needs <= supported);
+    fixed.map(|(name, level, _)| (name, level)).chain([(OWN, image.feature_level.0.cast_signed())])
+}
+
+/// Returns an ApiVersions response that has only the features.
+pub(super) fn describe(image: &Image) -> ApiVersionsResponse {
+    let own = (OWN, FeatureLevel::FIRST.0.cast_signed(), FeatureLevel::HIGHEST.0.cast_signed());
+    let ranges = FIXED.into_iter().map(|(name, level, _)| (name, level, level)).chain([own]);
+    ApiVersionsResponse {
+        supported_features: ranges
+            .map(|(name, min_version, max_version)| SupportedFeatureKey {
+                name: name.to_owned(),
+                min_version,
+                max_version,
+            })
+            .collect(),
+        finalized_features_epoch: image.revision.0.cast_signed(),
+        finalized_features: finalized(image)
+            .map(|(name, level)| FinalizedFeatureKey {
+                name: name.to_owned(),
+                max_version_level: level,
+                min_version_level: level,
+            })
+            .collect(),
+        ..ApiVersionsResponse::default()
+    }
+}
+
+/// Checks all updates. Returns the request for the control core, or `None` if nothing changes.
+pub(super) fn update(image: &Image, request: &UpdateFeaturesRequest) -> Result<Option<Request>, Refusal> {
+    let highest = supported_by_all(image).0.cast_signed();
+    let levels: Vec<_> = finalized(image).collect();
+    let mut raised = None;
+    for update in &request.feature_updates {
+        let (name, wanted) = (update.feature.as_str(), update.max_version_level);
+        let level = levels.iter().find(|(known, _)| *known == name).map_or(0, |&(_, level)| level);
+        let words = match name {
+            _ if wanted == level => continue,
+            OWN if (level..=highest).contains(&wanted) => {
+                raised = Some(wanted.cast_unsigned());
+                continue;
+            }
+            OWN => {
+                format!("{OWN} is {level} and cannot be lowered; the nodes support levels up to {highest}")
+            }
+            _ => format!("feature '{name}' is fixed at level {level}: only {OWN} can be changed"),
+        };
+        return Err(Refusal::new(Why::Conflict, words));
+    }
+    let raise = |level| Request::SetFeatureLevel { level, timeout: timeout(request.timeout_ms) };
+    Ok(raised.filter(|_| !request.validate_only).map(raise))
+}
+
+/// Returns the response. The updates of a request succeed or fail together.
+pub(super) fn updated(
+    request: UpdateFeaturesRequest,
+    error_code: i16,
+    error_message: Option<String>,
+) -> UpdateFeaturesResponse {
+    let done = request.feature_updates.into_iter().filter(|_| error_code == ErrorCode::None.wire());
+    let results = done.map(|update| UpdatableFeatureResult { feature: update.feature, ..Default::default() });
+    UpdateFeaturesResponse { throttle_time_ms: 0, error_code, error_message, results: results.collect() }
+}

@@ -1,0 +1,65 @@
+//! Replication throttles (KIP-73): turns the rates of nodes and the throttled replicas of topics into rates for shards.
+//!
+//! Leaders push records, so they enforce the followers' rates too. A follower's rate is divided among the nodes that send
+//! to it, and a node's part among its shards that send.
+//!
+//! Pure. Runs on each shard core when the metadata changes. It looks at topics only while a node has a rate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use highwater_metadata::image::Topic;
+use highwater_metadata::node_config::{FOLLOWER_RATE, LEADER_RATE};
+use highwater_metadata::topic_config::{FOLLOWER_THROTTLED, LEADER_THROTTLED, replica_list};
+use highwater_shards::front::Throttles;
+use highwater_shards::ids::{NodeId, PartitionIndex};
+
+use super::route::Brokers;
+
+pub(super) fn of(brokers: Brokers<'_>) -> Throttles {
+    let Brokers { image, this } = brokers;
+    if image.nodes.values().all(|node| node.config.is_empty()) {
+        return Throttles::new();
+    }
+    let rate = |node, name| image.nodes.get(&node)?.config.get(name)?.parse::<u64>().ok();
+    let mut senders: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+    let (mut shards, mut own) = (BTreeSet::new(), Vec::new());
+    let has_lists = |topic: &Topic| {
+        topic.config.contains_key(LEADER_THROTTLED) || topic.config.contains_key(FOLLOWER_THROTTLED)
+    };
+    for topic in image.topics().filter(|topic| has_lists(topic)) {
+        let (leaders, followers) =
+            (listed(brokers, topic, LEADER_THROTTLED), listed(brokers, topic, FOLLOWER_THROTTLED));
+        for (index, state) in (0..).zip(&topic.partitions) {
+            let Some(leader) = state.leader else { continue };
+            for &follower in
+                state.replicas.iter().filter(|&&node| !state.isr.contains(&node) && image.serves(node))
+            {
+                let sent = rate(leader, LEADER_RATE).filter(|_| leaders(index, leader));
+                let received = rate(follower, FOLLOWER_RATE).filter(|_| followers(index, follower));
+                if received.is_some() {
+                    senders.entry(follower).or_default().insert(leader);
+                }
+                if leader == this && sent.or(received).is_some() {
+                    let id = topic.partition_id(PartitionIndex(index));
+                    shards.insert(image.local_shard(id));
+                    own.push((id, follower, sent, received));
+                }
+            }
+        }
+    }
+    own.into_iter()
+        .map(|(id, follower, sent, received)| {
+            let received = received.map_or(u64::MAX, |rate| rate / senders[&follower].len() as u64);
+            ((id, follower), (sent.unwrap_or(u64::MAX).min(received) / shards.len() as u64).max(1))
+        })
+        .collect()
+}
+
+/// Returns a test of whether the topic's `setting` lists a node's replica of a partition.
+fn listed(brokers: Brokers<'_>, topic: &Topic, setting: &str) -> impl Fn(u32, NodeId) -> bool {
+    let list = topic.config.get(setting).map_or("", String::as_str);
+    let pairs = replica_list(list).into_iter().flatten();
+    let replicas: BTreeSet<_> =
+        pairs.filter_map(|(index, broker)| Some((index, brokers.node(broker.try_into().ok()?)?))).collect();
+    move |index, node| list == "*" || replicas.contains(&(index, node))
+}

@@ -1,0 +1,68 @@
+//! Requests that need more than the metadata: the node's disk, its shards or its Raft group. The driver of the control
+//! core answers them.
+
+use std::collections::BTreeMap;
+
+use highwater_shards::ids::{NodeId, PartitionId};
+
+/// An operator's request to a running node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NodeOperation {
+    /// Asks for [`Report::LogDir`].
+    DescribeLogDir,
+    /// Asks for [`Report::Quorum`].
+    DescribeQuorum,
+    /// Begins to remove a node from the cluster and from its Raft group, like `highwater cluster remove`.
+    Remove(NodeId),
+}
+
+/// The result of a [`NodeOperation`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Report {
+    /// The node's data directory.
+    LogDir(LogDir),
+    /// The Raft group of the metadata log.
+    Quorum(Quorum),
+    /// The change was accepted.
+    Done,
+}
+
+/// A node's data directory and the logs in it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LogDir {
+    /// The absolute path.
+    pub path: String,
+    /// The size of the file system.
+    pub total_bytes: u64,
+    /// The free space that the node may use.
+    pub usable_bytes: u64,
+    /// The size of each replica's log.
+    pub log_bytes: BTreeMap<PartitionId, u64>,
+}
+
+/// The Raft group of the metadata log, as one node sees it. Positions are numbers of entries.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Quorum {
+    /// The leader, if one is known.
+    pub leader: Option<NodeId>,
+    /// The current term.
+    pub term: u64,
+    /// The end of the committed entries.
+    pub committed: u64,
+    /// The voters and learners.
+    pub members: Vec<QuorumMember>,
+}
+
+/// A voter or learner. Only the leader knows the progress of other members.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct QuorumMember {
+    /// The member's id.
+    pub node: NodeId,
+    /// Whether it votes.
+    pub is_voter: bool,
+    /// The end of its log.
+    pub log_end: Option<u64>,
+    /// When it last answered, in ms since the epoch.
+    pub heard_ms: Option<i64>,
+}
