@@ -332,6 +332,8 @@ pub struct Kafka {
     pub listeners: Vec<Listener>,
     /// Whether a missing topic is created when a client first requests it.
     pub auto_create_topics: bool,
+    /// Number of partitions of such a topic. See [`Config::auto_create_partitions`] for `None`.
+    pub auto_create_partitions: Option<u32>,
     /// Whether clients see the node as one broker, or each shard as a broker.
     pub routing: Routing,
     /// Port of shard 0 with `routing: core`. Shard `k` listens on this port + `k`.
@@ -472,6 +474,7 @@ impl Default for Config {
             kafka: Kafka {
                 listeners: Vec::new(),
                 auto_create_topics: true,
+                auto_create_partitions: None,
                 routing: Routing::Node,
                 core_port_first: 19092,
                 request_bytes_max: 100 << 20,

@@ -120,6 +120,14 @@ impl Config {
         }
     }
 
+    /// Returns the number of partitions of a topic that a client creates by using it. Unless it is configured, this is 1,
+    /// or the number for all topics if that differs from its default.
+    pub fn auto_create_partitions(&self) -> u32 {
+        let for_all = Some(self.cluster.topic_defaults.partitions)
+            .filter(|&count| count != TopicDefaults::default().partitions);
+        self.kafka.auto_create_partitions.or(for_all).unwrap_or(1)
+    }
+
     /// Returns the settings that a topic has unless its creator overrides them, under Kafka's names.
     pub fn topic_defaults(&self) -> TopicDefaults {
         let own = &self.cluster.topic_defaults;

@@ -4,13 +4,14 @@
 //! Pure. Runs on the shard core that has the client's connection.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 
 use super::asking::Asking;
-use super::configs::{self, SOURCE_TOPIC};
+use super::configs;
 use super::errors::ErrorCode;
 use super::messages::admin::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreatePartitionsRequest,
@@ -21,7 +22,7 @@ use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
-use highwater_metadata::image::Image;
+use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{
     CreatedTopic, DeletedTopic, MorePartitions, NewTopic, Refusal, Reply, Request, TopicRef, Why,
 };
@@ -35,8 +36,9 @@ pub(super) enum Waiting {
     Partitions(Asking<CreatePartitionsTopicResult>),
 }
 
+/// Returns how long a change may take. Clients that give no positive time still expect the change to be made.
 pub(super) fn timeout(ms: i32) -> Duration {
-    Duration::from_millis(u64::try_from(ms).unwrap_or(0))
+    Duration::from_millis(u64::try_from(ms).ok().filter(|&ms| ms > 0).unwrap_or(10_000))
 }
 
 fn invalid(why: Why, message: &str) -> Refusal {
@@ -77,11 +79,12 @@ pub(super) fn create_topics(
             Err(denied.into())
         } else {
             new_topic(brokers, topic)
+                .or_else(|refusal| check_name_and_settings(cx.view, topic).and(Err(refusal)))
         };
         asking.put(kafka, header, result, new, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(Step::Answer(header.answer(&topics_created(asking.known()))));
+        return Ok(Step::Answer(header.answer(&topics_created(header, asking.known()))));
     }
     let ask = Request::CreateTopics {
         topics,
@@ -92,8 +95,20 @@ pub(super) fn create_topics(
     Ok(Step::Wait(Waiting::Create(asking)))
 }
 
-fn topics_created(topics: Vec<CreatableTopicResult>) -> CreateTopicsResponse {
-    CreateTopicsResponse { topics, ..CreateTopicsResponse::default() }
+fn topics_created(header: &Header, topics: Vec<CreatableTopicResult>) -> CreateTopicsResponse {
+    CreateTopicsResponse { topics, throttle_time_ms: header.throttle_ms }
+}
+
+/// Makes the checks that Kafka makes before those of partitions and replicas, so that the same error is reported.
+fn check_name_and_settings(image: &Image, topic: &CreatableTopic) -> Result<(), Refusal> {
+    image.check_new_name(&topic.name, false)?;
+    for config in &topic.configs {
+        topic_config::check(
+            &config.name,
+            &topic_config::normalize(config.value.as_deref().unwrap_or("null")),
+        )?;
+    }
+    Ok(())
 }
 
 fn new_topic(brokers: Brokers<'_>, topic: &CreatableTopic) -> Result<NewTopic, Refusal> {
@@ -102,6 +117,14 @@ fn new_topic(brokers: Brokers<'_>, topic: &CreatableTopic) -> Result<NewTopic, R
         let words = "when replicas are assigned, the partition count and replication factor must be -1";
         return Err(invalid(Why::InvalidRequest, words));
     }
+    let replication_factor = match topic.replication_factor {
+        -1 => None,
+        n @ 1.. => Some(n.unsigned_abs()),
+        _ => {
+            let words = "a partition has at least one replica (-1: the default)";
+            return Err(invalid(Why::InvalidReplicationFactor, words));
+        }
+    };
     let partitions = match topic.num_partitions {
         -1 => None,
         n @ 1.. => Some(n.unsigned_abs()),
@@ -112,19 +135,11 @@ fn new_topic(brokers: Brokers<'_>, topic: &CreatableTopic) -> Result<NewTopic, R
             ));
         }
     };
-    let replication_factor = match topic.replication_factor {
-        -1 => None,
-        n @ 1.. => Some(n.unsigned_abs()),
-        _ => {
-            let words = "a partition has at least one replica (-1: the default)";
-            return Err(invalid(Why::InvalidReplicationFactor, words));
-        }
-    };
     let mut assignment = Vec::with_capacity(topic.assignments.len());
     for assigned in &topic.assignments {
         let index = u32::try_from(assigned.partition_index)
             .map_err(|_| invalid(Why::InvalidAssignment, "an assigned partition number is negative"))?;
-        assignment.push((PartitionIndex(index), replicas(brokers, &assigned.broker_ids)?));
+        assignment.push((PartitionIndex(index), replicas(brokers, &assigned.broker_ids)));
     }
     Ok(NewTopic {
         name: topic.name.clone(),
@@ -140,14 +155,9 @@ fn new_topic(brokers: Brokers<'_>, topic: &CreatableTopic) -> Result<NewTopic, R
     })
 }
 
-pub(super) fn replicas(brokers: Brokers<'_>, ids: &[i32]) -> Result<Vec<NodeId>, Refusal> {
-    ids.iter()
-        .map(|&id| {
-            brokers
-                .node(id)
-                .ok_or_else(|| invalid(Why::InvalidAssignment, "a broker id in the assignment is negative"))
-        })
-        .collect()
+/// Maps broker ids to nodes. A negative id yields a node that cannot exist, which the control core refuses.
+pub(super) fn replicas(brokers: Brokers<'_>, ids: &[i32]) -> Vec<NodeId> {
+    ids.iter().map(|&id| brokers.node(id).unwrap_or(NodeId(id.cast_unsigned()))).collect()
 }
 
 fn created(
@@ -164,9 +174,12 @@ fn created(
     }
     result.num_partitions = i32::try_from(topic.partitions).unwrap_or(i32::MAX);
     result.replication_factor = i16::try_from(topic.replication_factor).unwrap_or(i16::MAX);
-    result.configs = Some(match image.topic_by_id(topic.id) {
-        Some(made) => topic_config::describe(made, image, &kafka.config.topic_defaults)
-            .into_iter()
+    // A topic that was only validated is not in the image.
+    let config = Arc::new(topic.config.into_iter().collect());
+    let topic = Topic { id: topic.id, name: Arc::default(), partitions: imbl::Vector::new(), config };
+    let entries = topic_config::describe(&topic, image, &kafka.config.topic_defaults).into_iter();
+    result.configs = Some(
+        entries
             .map(|entry| CreatableTopicConfigs {
                 name: entry.name.to_owned(),
                 value: Some(entry.value),
@@ -174,18 +187,7 @@ fn created(
                 ..CreatableTopicConfigs::default()
             })
             .collect(),
-        // The topic was only validated, not created.
-        None => topic
-            .config
-            .into_iter()
-            .map(|(name, value)| CreatableTopicConfigs {
-                name,
-                value: Some(value),
-                config_source: SOURCE_TOPIC,
-                ..CreatableTopicConfigs::default()
-            })
-            .collect(),
-    });
+    );
 }
 
 pub(super) fn delete_topics(
@@ -210,7 +212,7 @@ pub(super) fn delete_topics(
         asking.put(kafka, header, result, topic, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(Step::Answer(header.answer(&topics_deleted(asking.known()))));
+        return Ok(Step::Answer(header.answer(&topics_deleted(header, asking.known()))));
     }
     cx.ask(header.whole(), Request::DeleteTopics { topics, timeout: timeout(request.timeout_ms) });
     Ok(Step::Wait(Waiting::Delete(asking)))
@@ -233,8 +235,8 @@ fn authorize_deletion(
     Ok(kafka.authorize_topic_change(image, header, Operation::Delete, name)?)
 }
 
-fn topics_deleted(responses: Vec<DeletableTopicResult>) -> DeleteTopicsResponse {
-    DeleteTopicsResponse { responses, ..DeleteTopicsResponse::default() }
+fn topics_deleted(header: &Header, responses: Vec<DeletableTopicResult>) -> DeleteTopicsResponse {
+    DeleteTopicsResponse { responses, throttle_time_ms: header.throttle_ms }
 }
 
 pub(super) fn create_partitions(
@@ -259,12 +261,12 @@ pub(super) fn create_partitions(
         {
             Err(denied.into())
         } else {
-            more_partitions(brokers, topic)
+            Ok(more_partitions(brokers, topic))
         };
         asking.put(kafka, header, result, more, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(Step::Answer(header.answer(&partitions_created(asking.known()))));
+        return Ok(Step::Answer(header.answer(&partitions_created(header, asking.known()))));
     }
     let ask = Request::CreatePartitions {
         topics,
@@ -275,16 +277,18 @@ pub(super) fn create_partitions(
     Ok(Step::Wait(Waiting::Partitions(asking)))
 }
 
-fn partitions_created(results: Vec<CreatePartitionsTopicResult>) -> CreatePartitionsResponse {
-    CreatePartitionsResponse { results, ..CreatePartitionsResponse::default() }
+fn partitions_created(
+    header: &Header,
+    results: Vec<CreatePartitionsTopicResult>,
+) -> CreatePartitionsResponse {
+    CreatePartitionsResponse { results, throttle_time_ms: header.throttle_ms }
 }
 
-fn more_partitions(brokers: Brokers<'_>, topic: &CreatePartitionsTopic) -> Result<MorePartitions, Refusal> {
-    let total = u32::try_from(topic.count)
-        .map_err(|_| invalid(Why::InvalidPartitions, "the number of partitions is negative"))?;
+fn more_partitions(brokers: Brokers<'_>, topic: &CreatePartitionsTopic) -> MorePartitions {
+    let total = u32::try_from(topic.count).unwrap_or(0);
     let assignments = topic.assignments.iter().flatten();
-    let assignment = assignments.map(|a| replicas(brokers, &a.broker_ids)).collect::<Result<_, _>>()?;
-    Ok(MorePartitions { topic: topic.name.clone(), total, assignment })
+    let assignment = assignments.map(|a| replicas(brokers, &a.broker_ids)).collect();
+    MorePartitions { topic: topic.name.clone(), total, assignment }
 }
 
 pub(super) fn on_reply(
@@ -297,16 +301,16 @@ pub(super) fn on_reply(
     match (waiting, reply) {
         (Waiting::Create(asking), Reply::CreateTopics(results)) => {
             let done = |kafka: &Kafka, out: &mut _, topic| created(kafka, image, header, out, topic);
-            header.answer(&topics_created(asking.fill(kafka, header, results, done)))
+            header.answer(&topics_created(header, asking.fill(kafka, header, results, done)))
         }
         (Waiting::Delete(asking), Reply::DeleteTopics(results)) => {
             let done = |_: &Kafka, out: &mut DeletableTopicResult, deleted: DeletedTopic| {
                 (out.name, out.topic_id) = (Some(deleted.name), deleted.id);
             };
-            header.answer(&topics_deleted(asking.fill(kafka, header, results, done)))
+            header.answer(&topics_deleted(header, asking.fill(kafka, header, results, done)))
         }
         (Waiting::Partitions(asking), Reply::CreatePartitions(results)) => {
-            header.answer(&partitions_created(asking.fill(kafka, header, results, |_, _, ()| {})))
+            header.answer(&partitions_created(header, asking.fill(kafka, header, results, |_, _, ()| {})))
         }
         _ => unreachable!("the reply is that of the request's name"),
     }

@@ -96,6 +96,8 @@ apis! {
     ListPartitionReassignments = 46, versions 0..=0, flexible from 0;
     /// No supported version uses the flexible encoding (KIP-482).
     OffsetDelete = 47, versions 0..=0, flexible from 1;
+    DescribeClientQuotas = 48, versions 0..=1, flexible from 1;
+    AlterClientQuotas = 49, versions 0..=1, flexible from 1;
     DescribeUserScramCredentials = 50, versions 0..=0, flexible from 0;
     AlterUserScramCredentials = 51, versions 0..=0, flexible from 0;
     DescribeQuorum = 55, versions 0..=2, flexible from 0;

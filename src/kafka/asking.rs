@@ -5,6 +5,7 @@
 
 use super::messages::admin::{CreatableTopicResult, CreatePartitionsTopicResult, DeletableTopicResult};
 use super::messages::cluster::AlterConfigsResourceResponse;
+use super::messages::quotas::AlteredEntryData;
 use super::messages::security::{AclCreationResult, AlterUserScramCredentialsResult, DeleteAclsFilterResult};
 use super::request::{Header, Kafka};
 use highwater_metadata::request::Refusal;
@@ -29,6 +30,7 @@ elements! {
     AclCreationResult,
     DeleteAclsFilterResult,
     AlterUserScramCredentialsResult,
+    AlteredEntryData,
     CreatableTopicResult,
     DeletableTopicResult,
     CreatePartitionsTopicResult,
@@ -66,6 +68,11 @@ impl<E: Element> Asking<E> {
             }
             Err(refusal) => refuse(kafka, header, &mut element, refusal),
         }
+        self.elements.push(element);
+    }
+
+    /// Adds an element that is complete.
+    pub fn put_known(&mut self, element: E) {
         self.elements.push(element);
     }
 

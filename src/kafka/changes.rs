@@ -12,7 +12,7 @@ use super::api::ApiKey;
 use super::asking::Asking;
 use super::messages::cluster::AlterConfigsResourceResponse;
 use super::request::{Header, Kafka, Parts};
-use super::{admin, configs};
+use super::{admin, configs, quotas};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::Reply;
 
@@ -38,6 +38,7 @@ pub(super) fn is_change(api: ApiKey) -> bool {
 #[derive(Debug)]
 pub(super) enum PendingChange {
     Topics(Box<admin::Waiting>),
+    Quotas(Box<quotas::Waiting>),
     Configs(Box<Asking<AlterConfigsResourceResponse>>),
 }
 
@@ -99,6 +100,7 @@ impl Changes {
         };
         *stage = Stage::Answered(match asked {
             PendingChange::Topics(waiting) => admin::on_reply(kafka, image, header, *waiting, reply),
+            PendingChange::Quotas(waiting) => quotas::on_reply(kafka, header, *waiting, reply),
             PendingChange::Configs(waiting) => configs::on_reply(kafka, header, *waiting, reply),
         });
         true

@@ -41,13 +41,10 @@ const RESOURCE_BROKER: i8 = 4;
 /// The types that have no settings here: loggers, client metrics and groups.
 const RESOURCES_ABSENT: [i8; 3] = [8, 16, 32];
 
-/// Kafka's number for the source of a value that was set on the topic itself.
-pub(super) const SOURCE_TOPIC: i8 = 1;
-
 /// Returns Kafka's number for the source of a setting's value.
 pub(super) fn source(source: ConfigSource) -> i8 {
     match source {
-        ConfigSource::Topic => SOURCE_TOPIC,
+        ConfigSource::Topic => 1,
         ConfigSource::Node => 2,
         ConfigSource::Cluster => 3,
         ConfigSource::File => 4,
@@ -226,12 +223,19 @@ fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
         });
         Vec::from_iter(all.collect::<std::collections::BTreeSet<_>>()).join(",")
     });
-    vec![
+    let rack = image.nodes.get(&config.node).and_then(|node| node.rack.clone());
+    let mut entries = vec![
         entry(
             "advertised.listeners",
             listeners,
             ConfigKind::List,
             "Where clients reach this node, or each of its shards when it routes by core.",
+        ),
+        entry(
+            "connections.max.reauth.ms",
+            config.security.reauthenticate_after.unwrap_or_default().as_millis().to_string(),
+            ConfigKind::Long,
+            "How long a SASL login is valid; 0 means no limit.",
         ),
         entry("broker.id", config.node.to_string(), ConfigKind::Int, "The same as node.id."),
         entry("delete.topic.enable", true.to_string(), ConfigKind::Boolean, "Whether topics can be deleted."),
@@ -266,7 +270,9 @@ fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
             ConfigKind::Int,
             "The largest request in bytes; a larger one closes the connection.",
         ),
-    ]
+    ];
+    entries.extend(rack.map(|rack| entry("broker.rack", rack, ConfigKind::String, "The rack of this node.")));
+    entries
 }
 
 pub(super) fn list(

@@ -26,7 +26,7 @@ use super::api::{ApiKey, begin_response};
 use super::errors::ErrorCode;
 use super::messages::fetch::ForgottenTopic;
 use super::request::{Header, Kafka, Step};
-use super::route::{Brokers, TopicKey, followers_in, read_topic, route_read, topic_size_min};
+use super::route::{Brokers, TopicKey, check_epoch, followers_in, read_topic, route_read, topic_size_min};
 use super::security::Operation;
 use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::Image;
@@ -95,12 +95,17 @@ impl Fetch {
         cx: &mut Cx<'_, Kafka>,
         header: &Header,
         r: &mut Reader<'_>,
+        quota_bytes_max: usize,
     ) -> Result<Step<Self>, DecodeError> {
         let read = Self::read(kafka, cx, header, r).map_err(|e| e.within("FetchRequest"))?;
         let Some(mut fetch) = read else {
             kafka.stats.error(ApiKey::Fetch, ErrorCode::FetchSessionIdNotFound);
             return Ok(Step::Answer(vec![without_partitions(header, ErrorCode::FetchSessionIdNotFound)]));
         };
+        if header.throttle_ms > 0 {
+            return Ok(Step::Answer(vec![without_partitions(header, ErrorCode::None)]));
+        }
+        fetch.budget = fetch.budget.min(quota_bytes_max);
         Ok(match fetch.proceed(kafka, cx, header) {
             Some(answer) => Step::Answer(answer),
             None => Step::Wait(fetch),
@@ -155,7 +160,11 @@ impl Fetch {
                 let target =
                     topic.and_then(|topic| route_read(cx.view, kafka.config.node, topic, partition.index));
                 match target {
-                    Ok(_) if partition.offset < 0 => partition.error = ErrorCode::OffsetOutOfRange,
+                    Ok(_) if partition.offset < 0 => {
+                        let fenced = topic
+                            .and_then(|topic| check_epoch(topic, partition.index, partition.current_epoch));
+                        partition.error = fenced.err().unwrap_or(ErrorCode::OffsetOutOfRange);
+                    }
                     Ok((target, leads)) => (partition.target, partition.follows) = (Some(target), !leads),
                     Err(code) => partition.error = code,
                 }
@@ -163,7 +172,9 @@ impl Fetch {
                 fetch.partitions.push(partition);
             }
             r.skip_tags(v)?;
-            fetch.topics.push((key, count));
+            if count > 0 {
+                fetch.topics.push((key, count));
+            }
         }
         if v.number >= 7 {
             Vec::<ForgottenTopic>::decode(r, v)?;
@@ -239,7 +250,9 @@ impl Fetch {
             }
             Err(ReadError { error, ends }) => {
                 partition.error = error.into();
-                if let Some(ends) = ends {
+                if let Some(ends) = ends.filter(|_| {
+                    matches!(partition.error, ErrorCode::OffsetOutOfRange | ErrorCode::OffsetNotAvailable)
+                }) {
                     partition.high_watermark = ends.high_watermark.wire();
                     partition.log_start = ends.log_start.wire();
                 }
@@ -449,12 +462,14 @@ fn non_negative(wire: i32) -> usize {
     usize::try_from(wire).unwrap_or(0)
 }
 
-/// Encodes a response that has an error code and no partitions.
+/// Encodes a response without partitions, for a request that failed as a whole or is throttled.
 fn without_partitions(header: &Header, code: ErrorCode) -> Bytes {
     let mut w = begin_response(ApiKey::Fetch, header.v, header.correlation, 32);
-    w.i32(0);
-    w.i16(code.wire());
-    w.i32(0);
+    w.i32(header.throttle_ms);
+    if header.v.number >= 7 {
+        w.i16(code.wire());
+        w.i32(0);
+    }
     w.long_len(Some(0), header.v);
     w.no_tags(header.v);
     w.finish_frame(0)

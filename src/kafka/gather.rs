@@ -32,6 +32,11 @@ pub(super) trait Gather: Call {
 
     fn index(asked: &Self::Question) -> i32;
 
+    /// Whether this version of the API has what the entry asks for.
+    fn is_supported(_: &Self::Question, _version: i16) -> bool {
+        true
+    }
+
     /// Returns the operation for the partition's shard, or `None` if the entry needs no operation.
     fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode>;
 
@@ -109,6 +114,9 @@ impl<G: Gather> Gathering<G> {
         let image: &Image = cx.view;
         let (name, _) = self.topics.last().expect("the caller has put the topic there");
         kafka.authorize(image, header, G::OPERATION, Resource::Topic(name))?;
+        if !G::is_supported(asked, header.v.number) {
+            return Err(ErrorCode::UnsupportedVersion);
+        }
         let topic = image.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
         let (shard, partition) = route(image, kafka.config.node, topic, G::index(asked))?;
         if let Some(op) = request.question(Place { kafka, image, header, topic }, asked)? {

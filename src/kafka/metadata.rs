@@ -12,8 +12,8 @@ use highwater_shards::ids::{PartitionIndex, TopicId};
 
 use super::api::ApiKey;
 use super::errors::ErrorCode;
-use super::listener::Listener;
 use super::features;
+use super::listener::Listener;
 use super::messages::api_versions::{ApiVersion, ApiVersionsRequest, ApiVersionsResponse};
 use super::messages::cluster::{DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse};
 use super::messages::metadata::{
@@ -88,7 +88,12 @@ pub(super) fn start(
         .iter()
         .map(|name| match name.as_str() {
             OFFSETS_TOPIC => new_offsets_topic(cx.view),
-            _ => NewTopic { name: name.clone(), automatic: true, ..NewTopic::default() },
+            _ => NewTopic {
+                name: name.clone(),
+                partitions: Some(kafka.config.auto_create_partitions),
+                automatic: true,
+                ..NewTopic::default()
+            },
         })
         .collect();
     let ask = Request::CreateTopics { topics, validate_only: false, timeout: AUTO_CREATE_TIMEOUT };
@@ -255,6 +260,7 @@ fn partition(
 
 /// The endpoint type in DescribeCluster that stands for brokers instead of controllers (KIP-919).
 const ENDPOINTS_OF_BROKERS: i8 = 1;
+const ENDPOINTS_OF_CONTROLLERS: i8 = 2;
 
 pub(super) fn describe_cluster(
     kafka: &mut Kafka,
@@ -265,11 +271,15 @@ pub(super) fn describe_cluster(
     let request: DescribeClusterRequest = header.body(r)?;
     let brokers = Brokers { image, this: kafka.config.node };
     if request.endpoint_type != ENDPOINTS_OF_BROKERS {
-        kafka.stats.error(ApiKey::DescribeCluster, ErrorCode::MismatchedEndpointType);
+        let code = match request.endpoint_type {
+            ENDPOINTS_OF_CONTROLLERS => ErrorCode::MismatchedEndpointType,
+            _ => ErrorCode::UnsupportedEndpointType,
+        };
+        kafka.stats.error(ApiKey::DescribeCluster, code);
         return Ok(header.answer(&DescribeClusterResponse {
-            error_code: ErrorCode::MismatchedEndpointType.wire(),
+            error_code: code.wire(),
             error_message: Some("this is a broker: ask for the endpoints of brokers (type 1)".to_owned()),
-            endpoint_type: request.endpoint_type,
+
             ..DescribeClusterResponse::default()
         }));
     }

@@ -30,6 +30,7 @@ mod offsets;
 mod operations;
 mod produce;
 mod producer_ids;
+mod quotas;
 mod replicas;
 mod request;
 mod route;
@@ -43,5 +44,6 @@ mod topic_partitions;
 pub mod wire;
 
 pub use listener::{Listener, SecurityProtocol};
+pub use quotas::QuotaUsage;
 pub use request::{Kafka, KafkaConfig};
 pub use session::Session;

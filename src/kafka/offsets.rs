@@ -3,8 +3,6 @@
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
-use std::time::Duration;
-
 use highwater_shards::ids::{LeaderEpoch, Offset};
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError};
 
@@ -17,6 +15,7 @@ use super::messages::offsets::{
     OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopicResult,
 };
 use super::request::Header;
+use super::route::check_epoch;
 use super::security::Operation;
 use highwater_metadata::topic_config::partition_config;
 
@@ -40,23 +39,36 @@ impl Gather for ListOffsetsRequest {
     type Item = ListOffsetsPartitionResponse;
 
     fn take_topics(&mut self) -> impl Iterator<Item = (String, Vec<Self::Question>)> {
-        self.topics.drain(..).map(|topic| (topic.name, topic.partitions))
+        self.topics
+            .drain(..)
+            .filter(|topic| !topic.partitions.is_empty())
+            .map(|topic| (topic.name, topic.partitions))
     }
 
     fn index(asked: &Self::Question) -> i32 {
         asked.partition_index
     }
 
-    fn question(&self, _: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+    fn is_supported(asked: &Self::Question, version: i16) -> bool {
+        match asked.timestamp {
+            place::LARGEST_TIMESTAMP => version >= 7,
+            place::EARLIEST_LOCAL => version >= 8,
+            place::LATEST_TIERED => version >= 9,
+            timestamp => timestamp >= place::EARLIEST,
+        }
+    }
+
+    fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+        let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
         let at = match asked.timestamp {
             place::LATEST => Locate::Latest,
             place::EARLIEST | place::EARLIEST_LOCAL => Locate::Earliest,
             place::LARGEST_TIMESTAMP => Locate::LargestTimestamp,
-            place::LATEST_TIERED => return Ok(None),
-            timestamp @ 0.. => Locate::Timestamp(timestamp),
-            _ => return Err(ErrorCode::UnsupportedVersion),
+            place::LATEST_TIERED => {
+                return check_epoch(at.topic, asked.partition_index, current_epoch).map(|()| None);
+            }
+            timestamp => Locate::Timestamp(timestamp),
         };
-        let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
         Ok(Some(Op::Locate { current_epoch, at }))
     }
 
@@ -106,11 +118,13 @@ impl Gather for OffsetForLeaderEpochRequest {
         asked.partition
     }
 
-    fn question(&self, _: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+    fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
         let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
         // A negative epoch is unknown. It has no end offset, which is not an error.
-        let epoch = LeaderEpoch::from_wire(asked.leader_epoch);
-        Ok(epoch.map(|epoch| Op::EpochEnd { current_epoch, epoch }))
+        match LeaderEpoch::from_wire(asked.leader_epoch) {
+            Some(epoch) => Ok(Some(Op::EpochEnd { current_epoch, epoch })),
+            None => check_epoch(at.topic, asked.partition, current_epoch).map(|()| None),
+        }
     }
 
     fn told(index: i32) -> Self::Item {
@@ -147,7 +161,10 @@ impl Gather for DeleteRecordsRequest {
     type Item = DeleteRecordsPartitionResult;
 
     fn take_topics(&mut self) -> impl Iterator<Item = (String, Vec<Self::Question>)> {
-        self.topics.drain(..).map(|topic| (topic.name, topic.partitions))
+        self.topics
+            .drain(..)
+            .filter(|topic| !topic.partitions.is_empty())
+            .map(|topic| (topic.name, topic.partitions))
     }
 
     fn index(asked: &Self::Question) -> i32 {
@@ -164,7 +181,7 @@ impl Gather for DeleteRecordsRequest {
             HIGH_WATERMARK => None,
             offset => Some(Offset::from_wire(offset).ok_or(ErrorCode::OffsetOutOfRange)?),
         };
-        let timeout = Duration::from_millis(u64::try_from(self.timeout_ms).unwrap_or(0));
+        let timeout = super::admin::timeout(self.timeout_ms);
         Ok(Some(Op::DeleteRecords { before, deadline: at.header.arrived + timeout }))
     }
 

@@ -17,6 +17,7 @@ use super::messages::controller::{
 use super::messages::log_dirs::{AlterReplicaLogDirsRequest, DescribeLogDirsRequest};
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader, Uuid};
 use super::{features, log_dirs};
 
@@ -47,7 +48,7 @@ pub(super) fn start(
         ApiKey::UpdateFeatures => Waiting::Features(header.body(r)?),
         other => unreachable!("{other:?} is dispatched elsewhere"),
     };
-    Ok(match request(kafka, cx.view, &waiting) {
+    Ok(match request(kafka, cx.view, header, &waiting) {
         Ok(Some(request)) => {
             cx.ask(header.whole(), request);
             Step::Wait(waiting)
@@ -57,9 +58,18 @@ pub(super) fn start(
 }
 
 /// Returns the request for the control core, or `None` if there is nothing to do.
-fn request(kafka: &Kafka, image: &Image, waiting: &Waiting) -> Result<Option<Request>, Refusal> {
+fn request(
+    kafka: &Kafka,
+    image: &Image,
+    header: &Header,
+    waiting: &Waiting,
+) -> Result<Option<Request>, Refusal> {
     Ok(Some(Request::Operation(match waiting {
-        Waiting::DescribeLogDirs(_) | Waiting::AlterLogDirs(_) => NodeOperation::DescribeLogDir,
+        Waiting::DescribeLogDirs(_) => NodeOperation::DescribeLogDir,
+        Waiting::AlterLogDirs(_) => {
+            kafka.authorize(image, header, Operation::Alter, Resource::Cluster)?;
+            NodeOperation::DescribeLogDir
+        }
         Waiting::Quorum(_) => NodeOperation::DescribeQuorum,
         Waiting::Unregister(UnregisterBrokerRequest { broker_id }) => {
             let node = Brokers { image, this: kafka.config.node }.node(*broker_id);

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_shards::batch::{Compression, parse_header};
 use highwater_shards::front::{CloseReason, Cx};
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
@@ -103,6 +104,9 @@ impl Produce {
                 let target = match (terms.refusal, topic, records) {
                     (Some(code), _, _) | (None, Err(code), _) => Err(code),
                     (None, Ok(_), None) => Err(ErrorCode::InvalidRecord),
+                    (None, Ok(_), Some(records)) if v.number < ZSTD_FROM && is_zstd(&records) => {
+                        Err(ErrorCode::UnsupportedCompressionType)
+                    }
                     (None, Ok(topic), Some(records)) => {
                         route(image, kafka.config.node, topic, index).map(|to| (to, records))
                     }
@@ -210,11 +214,18 @@ impl Produce {
         }
         if v.number >= 1 {
             let millis = self.throttle.as_micros().div_ceil(1000);
-            w.i32(i32::try_from(millis).expect("a second at most"));
+            w.i32(i32::try_from(millis).expect("a second at most").max(self.header.throttle_ms));
         }
         w.no_tags(v);
         w.finish_frame(0)
     }
+}
+
+/// The first version of Produce that may carry zstd (KIP-110).
+const ZSTD_FROM: i16 = 7;
+
+fn is_zstd(records: &[u8]) -> bool {
+    parse_header(records).is_ok_and(|header| header.attributes.compression() == Some(Compression::Zstd))
 }
 
 impl Terms {

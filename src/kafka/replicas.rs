@@ -4,6 +4,8 @@
 //! Pure. Runs on the shard core that has the client's connection. The control core carries out the changes,
 //! partition by partition. Reassignments in progress are listed from the shard's copy of the metadata.
 
+use std::collections::BTreeSet;
+
 use highwater_shards::front::Cx;
 use highwater_shards::ids::PartitionIndex;
 
@@ -31,8 +33,8 @@ pub(super) enum Waiting {
         allow_replication_factor_change: bool,
     },
     Elect(Asking<OfPartition>),
-    /// A request to elect leaders for all partitions that need one. The reply names the partitions.
-    ElectAll,
+    /// A request to elect leaders for all partitions that need one. The response lists all of these topics.
+    ElectAll(Vec<String>),
 }
 
 /// The result for one partition. Successive results for the same topic are grouped in the response.
@@ -42,6 +44,14 @@ pub(super) struct OfPartition {
     index: i32,
     error_code: i16,
     error_message: Option<String>,
+    /// Whether this stands for no partition, and only makes the response list the topic.
+    is_heading: bool,
+}
+
+impl OfPartition {
+    fn heading(topic: &str) -> Self {
+        Self { topic: topic.to_owned(), is_heading: true, ..Self::default() }
+    }
 }
 
 impl Element for OfPartition {
@@ -62,7 +72,9 @@ fn by_topic<T, P>(
             last = Some(of.topic.clone());
             out.push(topic(of.topic.clone()));
         }
-        push(out.last_mut().expect("one was just pushed"), partition(of));
+        if !of.is_heading {
+            push(out.last_mut().expect("one was just pushed"), partition(of));
+        }
     }
     out
 }
@@ -84,6 +96,7 @@ pub(super) fn reassign(
     let brokers = Brokers { image: cx.view, this: kafka.config.node };
     let (mut asking, mut partitions) = (Asking::new(), Vec::new());
     for topic in &request.topics {
+        asking.put_known(OfPartition::heading(&topic.name));
         for asked in &topic.partitions {
             let of = OfPartition {
                 topic: topic.name.clone(),
@@ -109,7 +122,7 @@ fn reassignment(
     allow_replication_factor_change: bool,
 ) -> Result<Reassignment, Refusal> {
     let partition = partition_ref(topic, asked.partition_index)?;
-    let replicas = asked.replicas.as_ref().map(|ids| replicas(brokers, ids)).transpose()?;
+    let replicas = asked.replicas.as_ref().map(|ids| replicas(brokers, ids));
     let state = brokers.image.topic(topic).and_then(|topic| topic.partition(partition.index));
     if let (Some(state), Some(replicas), false) = (state, &replicas, allow_replication_factor_change)
         && replicas.len() != state.replicas.len() - state.adding.len()
@@ -169,16 +182,19 @@ pub(super) fn elect(
         return Ok(Step::Answer(on_reply(
             kafka,
             header,
-            Waiting::ElectAll,
+            Waiting::ElectAll(Vec::new()),
             Reply::ElectLeaders(Err(refusal.clone())),
         )));
     }
     let Some(topics) = request.topic_partitions else {
         cx.ask(header.whole(), Request::ElectLeaders { kind, partitions: None, timeout });
-        return Ok(Step::Wait(Waiting::ElectAll));
+        return Ok(Step::Wait(Waiting::ElectAll(
+            cx.view.topics().map(|topic| topic.name.to_string()).collect(),
+        )));
     };
     let (mut asking, mut partitions) = (Asking::new(), Vec::new());
     for topic in &topics {
+        asking.put_known(OfPartition::heading(&topic.topic));
         for &index in &topic.partitions {
             let of = OfPartition { topic: topic.topic.clone(), index, ..OfPartition::default() };
             let partition = permitted.clone().and_then(|()| partition_ref(&topic.topic, index));
@@ -222,8 +238,11 @@ pub(super) fn on_reply(kafka: &mut Kafka, header: &Header, waiting: Waiting, rep
             let results = results.into_iter().map(|(_, result)| result).collect();
             header.answer(&elected(asking.fill(kafka, header, results, |_, _, ()| {})))
         }
-        (Waiting::ElectAll, Reply::ElectLeaders(Ok(results))) => {
+        (Waiting::ElectAll(mut topics), Reply::ElectLeaders(Ok(results))) => {
             let (mut asking, mut asked, mut known) = (Asking::new(), Vec::new(), Vec::new());
+            let changed: BTreeSet<_> = results.iter().map(|(partition, _)| &partition.topic).collect();
+            topics.retain(|topic| !changed.contains(topic));
+            topics.iter().for_each(|topic| asking.put_known(OfPartition::heading(topic)));
             for (partition, result) in results {
                 let index = i32::try_from(partition.index.0).unwrap_or(i32::MAX);
                 let of = OfPartition { topic: partition.topic, index, ..OfPartition::default() };

@@ -14,6 +14,7 @@ use super::errors::refused;
 use super::heartbeats::Heartbeats;
 use super::listed::Listed;
 use super::listener::{self, Listener};
+use super::quotas::QuotaUsage;
 use super::security::SecurityConfig;
 use super::security::clients::Clients;
 use super::stats::Stats;
@@ -32,6 +33,10 @@ pub struct KafkaConfig {
     pub security: SecurityConfig,
     /// Whether a Metadata request creates the topics that it names if they do not exist.
     pub auto_create_topics: bool,
+    /// The number of partitions of a topic that a Metadata request creates.
+    pub auto_create_partitions: u32,
+    /// The accounts of client quotas. Every shard of a node must get a clone of the same value.
+    pub quota_usage: QuotaUsage,
     /// Values for the settings that a topic does not set itself.
     pub topic_defaults: TopicDefaults,
     /// Maximum length of a request, in bytes. The driver that reads requests has the same limit.
@@ -63,6 +68,8 @@ impl Default for KafkaConfig {
             listeners: Vec::new(),
             security: SecurityConfig::default(),
             auto_create_topics: true,
+            auto_create_partitions: 1,
+            quota_usage: QuotaUsage::default(),
             topic_defaults: TopicDefaults::default(),
             request_bytes_max: 100 * 1024 * 1024,
             fetch_bytes_max: 55 * 1024 * 1024,
@@ -137,6 +144,8 @@ pub(super) struct Header {
     /// Length of the request, in bytes.
     pub bytes: usize,
     pub arrived: Instant,
+    /// The throttle time that the response announces, because the client is over its quota.
+    pub throttle_ms: i32,
 }
 
 /// How many bits of a [`Token`] hold the index of a partition

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId, TopicId};
+use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex, ShardId, TopicId};
 
 use super::errors::ErrorCode;
 use super::listener::{self, Listener};
@@ -88,6 +88,15 @@ pub fn route_read(
     let id = topic.partition_id(index);
     let shard = image.local_shard(id).ok_or(ErrorCode::NotLeaderOrFollower)?;
     Ok(((shard, id), leads))
+}
+
+/// Compares a client's leader epoch with the partition's, for a request that is answered without the partition's shard.
+pub fn check_epoch(topic: &Topic, index: i32, current: Option<LeaderEpoch>) -> Result<(), ErrorCode> {
+    match current.zip(topic.partition(PartitionIndex(index.cast_unsigned()))) {
+        Some((current, state)) if current < state.leader_epoch => Err(ErrorCode::FencedLeaderEpoch),
+        Some((current, state)) if current > state.leader_epoch => Err(ErrorCode::UnknownLeaderEpoch),
+        _ => Ok(()),
+    }
 }
 
 /// Returns a partition's in-sync followers in `rack` (KIP-392). The list is empty if the leader, `this`, is in `rack`.

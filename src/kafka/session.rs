@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_shards::front::{ClientCertificate, CloseReason, Cx, Front, Throttles};
-use highwater_shards::ids::{PartitionId, ShardId, TopicId};
+use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
 use highwater_shards::time::Instant;
@@ -30,6 +30,7 @@ use super::fetch::Fetch;
 use super::gather::Gathering;
 use super::messages::offsets::{DeleteRecordsRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest};
 use super::produce::Produce;
+use super::quotas::{self, Client, Meter};
 use super::request::{Header, Kafka, LOGIN, NUMBER_MASK, PAUSE_OVER, Parts, Step, parts_of};
 use super::route::Brokers;
 use super::security::login::Login;
@@ -60,8 +61,10 @@ pub struct Session {
     /// Frames of the requests that have not started yet, the oldest first.
     waiting: VecDeque<Bytes>,
     waiting_bytes: usize,
-    /// The end of the producer's throttle time (KIP-219). No request from this client starts before it.
+    /// The end of the client's throttle time (KIP-219). No request from this client starts before it.
     paused_until: Option<Instant>,
+    /// The client's quotas; `None` while the cluster has none.
+    meter: Option<Box<Meter>>,
     /// Whether a request could not be decoded. No request after it starts,
     /// and the connection is closed once all requests before it are answered.
     ends: bool,
@@ -165,6 +168,7 @@ impl Front for Kafka {
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             paused_until: None,
+            meter: None,
             ends: false,
             closed: false,
         }
@@ -367,6 +371,8 @@ impl Kafka {
         let acts_before = cx.acts.len();
         let Err(why) = self.try_take_up(cx, session, frame) else { return };
         cx.acts.truncate(acts_before);
+        // The timer of a pause that this request began was among these actions.
+        session.paused_until = None;
         self.stats.malformed += 1;
         self.log_unserved(cx.now, session.peer, &why);
         session.ends = true;
@@ -416,7 +422,7 @@ impl Kafka {
         let r = &mut Reader::new(frame);
         let Head { api_key, version, correlation } = Head::decode(r)?;
         let api = ApiKey::from_wire(api_key).ok_or(Unreadable::Unsupported { api_key, version })?;
-        let header = Header {
+        let mut header = Header {
             conn: cx.conn,
             api,
             v: api.version(version),
@@ -424,6 +430,7 @@ impl Kafka {
             number: session.next,
             bytes: frame.len(),
             arrived: cx.now,
+            throttle_ms: 0,
         };
         if !api.supports(version) {
             if api != ApiKey::ApiVersions {
@@ -434,6 +441,7 @@ impl Kafka {
             return Ok(());
         }
         let client_id = Head::decode_rest(r, header.v)?;
+        self.charge(cx, session, &mut header, client_id, r)?;
         if api == ApiKey::Produce {
             let produce = Produce::start(self, cx, header, r)?;
             session.produces.push_back(produce);
@@ -451,7 +459,9 @@ impl Kafka {
         let step = match api {
             ApiKey::Produce => unreachable!("taken up above"),
             ApiKey::Fetch => {
-                Fetch::start(self, cx, &header, r)?.map(|fetch| Other::Fetch(Box::new(fetch)).into())
+                let bytes_max = session.meter.as_deref().map_or(usize::MAX, Meter::fetch_bytes_max);
+                Fetch::start(self, cx, &header, r, bytes_max)?
+                    .map(|fetch| Other::Fetch(Box::new(fetch)).into())
             }
             ApiKey::ListOffsets => Gathering::start(self, cx, &header, r)?
                 .map(|offsets| Other::Offsets(Box::new(offsets)).into()),
@@ -487,6 +497,9 @@ impl Kafka {
                 Step::Answer(topic_partitions::describe(self, cx.view, &header, r)?)
             }
             ApiKey::ListConfigResources => Step::Answer(configs::list(self, cx.view, &header, r)?),
+            ApiKey::DescribeClientQuotas => Step::Answer(quotas::describe(self, cx.view, &header, r)?),
+            ApiKey::AlterClientQuotas => quotas::alter(self, cx, &header, r)?
+                .map(|waiting| PendingChange::Quotas(Box::new(waiting)).into()),
             ApiKey::ElectLeaders => replicas::elect(self, cx, &header, r)?.map(replicas),
             ApiKey::AlterPartitionReassignments => replicas::reassign(self, cx, &header, r)?.map(replicas),
             ApiKey::ListPartitionReassignments => Step::Answer(replicas::list(self, cx.view, &header, r)?),
@@ -513,10 +526,46 @@ impl Kafka {
         Ok(())
     }
 
+    /// Charges a request to the client's quotas, and holds back its next requests if it is over one of them.
+    fn charge(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        header: &mut Header,
+        client_id: Option<&str>,
+        r: &Reader<'_>,
+    ) -> Result<(), DecodeError> {
+        if cx.view.quotas.is_empty() || cx.conn.listener() == ConnId::NODES {
+            session.meter = None;
+            return Ok(());
+        }
+        let meter = session.meter.get_or_insert_default();
+        meter.refresh(
+            cx.view,
+            Client {
+                user: self.user(cx.conn),
+                id: client_id.unwrap_or_default(),
+                address: session.peer.ip(),
+            },
+        );
+        let pause = meter.on_request(&self.config, cx.view, header, r.clone())?;
+        if !pause.is_zero() {
+            session.pause(cx, pause);
+            self.stats.pauses += 1;
+        }
+        Ok(())
+    }
+
     fn settle(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, header: &Header, step: Step<Pending>) {
         match step {
             Step::Answer(parts) if session.changes.is_empty() => {
                 self.stats.answered(header.api, cx.now - header.arrived);
+                if let Some(meter) = &session.meter
+                    && header.api == ApiKey::Fetch
+                    && header.throttle_ms == 0
+                {
+                    meter.on_fetched(&self.config, cx.now, parts.iter().map(Bytes::len).sum());
+                }
                 cx.send(parts);
             }
             Step::Answer(parts) => session.changes.push_answered(*header, parts),

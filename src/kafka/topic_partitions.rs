@@ -18,6 +18,7 @@ use super::messages::topic_partitions::{
 };
 use super::request::{Header, Kafka, Parts};
 use super::route::Brokers;
+use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
 /// Maximum number of partitions in one response, as in Kafka.
@@ -46,12 +47,19 @@ pub(super) fn describe(
     let all = image.topics().take_while(|_| named.is_empty()).map(|topic| &*topic.name);
     let mut room = request.response_partition_limit.clamp(1, PAGE_PARTITIONS_MAX).unsigned_abs() as usize;
     for name in all.chain(named.iter().copied()).skip_while(|&name| name < first_topic) {
+        if named.is_empty() && !kafka.allows(image, header, Operation::Describe, Resource::Topic(name)) {
+            continue;
+        }
+        if let Err(denied) = kafka.authorize(image, header, Operation::Describe, Resource::Topic(name)) {
+            response.topics.push(bare(kafka, name, denied.into()));
+            continue;
+        }
         let cursor = |partition_index| Box::new(Cursor { topic_name: name.to_owned(), partition_index });
         if room == 0 {
             response.next_cursor = Some(cursor(0));
             break;
         }
-        let topic_authorized_operations = super::metadata::TOPIC_OPERATIONS;
+        let topic_authorized_operations = kafka.operations(image, header, Resource::Topic(name));
         let Some(topic) = image.topic(name) else {
             let code = if topic_name::check(name).is_ok() {
                 ErrorCode::UnknownTopicOrPartition

@@ -14,6 +14,7 @@ use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};
 use super::key_values::StoreOp;
 use super::listeners::Advertised;
+use super::quotas::QuotaChange;
 use super::security::SecurityChange;
 
 /// Number of producer ids in a block: the most that one [`Command::ReserveProducerIds`] can reserve.
@@ -179,6 +180,8 @@ pub enum Command {
     },
     /// Changes users or ACLs. This requires [`FeatureLevel::SECURITY`].
     Security(SecurityChange),
+    /// Changes the quotas of clients. This requires [`FeatureLevel::KAFKA_SETTINGS`].
+    AlterQuotas(Vec<QuotaChange>),
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -381,6 +384,7 @@ impl Command {
             Self::CreateStaged { topic, .. } => 10 + topic.weight(),
             Self::GrowStaged { more, .. } => 10 + more.weight(),
             Self::ChangeGroups { changes, .. } => 8 + changes.iter().map(GroupChange::weight).sum::<usize>(),
+            Self::AlterQuotas(all) => all.iter().map(QuotaChange::weight).sum(),
             Self::Store(op) => op.weight(),
             Self::Security(change) => change.weight(),
             Self::SetListeners { listeners, .. } => {

@@ -19,6 +19,7 @@ use super::listeners::Advertised;
 use crate::groups::{GroupUpdate, StoredGroup};
 use crate::key_values::KeyValues;
 use crate::placement::NodeLoad;
+use crate::quotas::{Entity, Rates};
 use crate::security::Security;
 
 /// A node's start counter: each start has a higher incarnation than the last.
@@ -121,6 +122,8 @@ pub struct Image {
     pub store: KeyValues,
     /// Users and ACLs.
     pub security: Security,
+    /// The quotas of clients.
+    pub quotas: OrdMap<Entity, Rates>,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// Topics whose names contain '.' or '_', indexed by the name with '_' in place of each '.'. Two names that differ

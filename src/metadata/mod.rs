@@ -14,6 +14,7 @@ pub mod listeners;
 pub mod node_config;
 pub mod operation;
 pub mod placement;
+pub mod quotas;
 pub mod request;
 pub mod security;
 pub mod snapshot;

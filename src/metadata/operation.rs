@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use highwater_shards::ids::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
 
 /// An operator's request to a running node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,7 +43,7 @@ pub struct LogDir {
 }
 
 /// The Raft group of the metadata log, as one node sees it. Positions are numbers of entries.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Quorum {
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
@@ -55,7 +56,7 @@ pub struct Quorum {
 }
 
 /// A voter or learner. Only the leader knows the progress of other members.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct QuorumMember {
     /// The member's id.
     pub node: NodeId,

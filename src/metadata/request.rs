@@ -10,10 +10,11 @@ use highwater_shards::ids::{NodeId, PartitionIndex, ProducerEpoch, ProducerId, T
 pub use super::command::{ConfigChange, ConfigOp, ElectionKind};
 use super::groups::request::{GroupReply, GroupRequest};
 use super::key_values::{StoreOp, StoreRefusal};
+use super::operation::{NodeOperation, Report};
+use super::quotas::QuotaChange;
 use super::security::SecurityChange;
 use super::security::acl::{Acl, ResourceType};
 use super::security::login::{LoginCheck, Verdict};
-use super::operation::{NodeOperation, Report};
 
 /// A request to the control core from a client session, an embedder or the admin HTTP server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,6 +48,13 @@ pub enum Request {
     AlterConfigs {
         /// The changes, grouped by resource.
         resources: Vec<AlterConfig>,
+        /// Whether to only validate the request and change nothing.
+        validate_only: bool,
+    },
+    /// Changes the quotas of clients.
+    AlterQuotas {
+        /// The changes, at most one per entity.
+        changes: Vec<QuotaChange>,
         /// Whether to only validate the request and change nothing.
         validate_only: bool,
     },
@@ -150,6 +158,8 @@ pub enum Reply {
     CreatePartitions(Vec<Result<(), Refusal>>),
     /// One result per resource.
     AlterConfigs(Vec<Result<(), Refusal>>),
+    /// One result per entity.
+    AlterQuotas(Vec<Result<(), Refusal>>),
     /// An unused producer id with epoch 0, or the refusal.
     NewProducerId(Result<(ProducerId, ProducerEpoch), Refusal>),
     /// Whether the node was changed.

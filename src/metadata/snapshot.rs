@@ -18,6 +18,7 @@ use super::image::{
 };
 use super::key_values::KeyValues;
 use super::listeners::Advertised;
+use super::quotas::{Entity, Rates};
 use super::security::Security;
 
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 6 };
@@ -62,6 +63,7 @@ struct Level5 {
     listeners: BTreeMap<NodeId, Vec<Advertised>>,
     drained: Vec<NodeId>,
     security: Security,
+    quotas: Vec<(Entity, Rates)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -183,6 +185,7 @@ pub fn encode(image: &Image) -> Vec<u8> {
         listeners: image.nodes.values().map(|node| (node.id, node.listeners.clone())).collect(),
         drained: image.nodes.values().filter(|node| node.drained).map(|node| node.id).collect(),
         security: image.security.clone(),
+        quotas: image.quotas.clone().into_iter().collect(),
     };
     envelope::seal(SNAPSHOT, &(rest, level_5))
 }
@@ -210,6 +213,7 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
     let mut image = Image::default();
     image.store = KeyValues::restore(store);
     image.security = level_5.security;
+    image.quotas = level_5.quotas.into_iter().collect();
     image.revision = snapshot.revision;
     image.cluster_id = snapshot.cluster_id.into();
     image.controller = snapshot.controller;

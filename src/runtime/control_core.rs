@@ -31,7 +31,7 @@ use super::{Command, NodeError, Snapshot};
 use crate::control::membership::change::Change;
 use crate::control::{Control, Input, LocalId, Output};
 use crate::metadata::image::Image;
-use crate::metadata::operation::NodeOperation;
+use crate::metadata::operation::{NodeOperation, Report};
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::security::login::Verdict;
 use crate::raft;
@@ -480,8 +480,13 @@ impl Loop {
                 self.report(operator, Reply::Operation(Err(operations::busy())))
             }
             NodeOperation::DescribeQuorum => {
-                let status = self.cluster.view().raft.map(|(status, _)| status);
-                self.report(operator, Reply::Operation(operations::quorum(status)));
+                let quorum = self.cluster.quorum();
+                self.operations.spawn_local(async {
+                    (
+                        operator,
+                        Reply::Operation(quorum.await.map(Report::Quorum).ok_or_else(operations::busy)),
+                    )
+                });
             }
             NodeOperation::DescribeLogDir => {
                 let (reply, snapshot) = oneshot::channel();

@@ -1,14 +1,12 @@
 //! Makes the reports that [`Request::Operation`](crate::metadata::request::Request::Operation) asks for. Control core.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use highwater_shards::reactor::clock;
 use tokio::sync::oneshot;
 
 use super::Snapshot;
 use crate::control::membership::change::Changed;
-use crate::metadata::operation::{LogDir, Quorum, QuorumMember, Report};
+use crate::metadata::operation::{LogDir, Report};
 use crate::metadata::request::{Refusal, Why};
 
 /// Maximum number of operations in progress. Further ones are refused.
@@ -33,31 +31,6 @@ pub(super) async fn log_dir(snapshot: oneshot::Receiver<Snapshot>, path: PathBuf
     };
     let dir = tokio::task::spawn_blocking(look).await.map_err(|_| busy())?;
     dir.map(Report::LogDir).map_err(|error| Refusal::new(Why::StorageFailed, error.to_string()))
-}
-
-pub(super) fn quorum(status: Option<crate::raft::Status>) -> Result<Report, Refusal> {
-    let status = status.ok_or_else(busy)?;
-    let member = |&node| {
-        let (last, silent) = if node == status.node {
-            (status.last_log, Some(&Duration::ZERO))
-        } else {
-            (status.progress.get(&node).and_then(|progress| progress.matched), status.silent.get(&node))
-        };
-        QuorumMember {
-            node,
-            is_voter: status.voters.contains(&node),
-            log_end: last.map(|index| index + 1),
-            heard_ms: silent
-                .and_then(|time| i64::try_from(time.as_millis()).ok())
-                .map(|ms| clock::wall_ms() - ms),
-        }
-    };
-    Ok(Report::Quorum(Quorum {
-        leader: status.leader,
-        term: status.term,
-        committed: status.committed.map_or(0, |index| index + 1),
-        members: status.members.keys().map(member).collect(),
-    }))
 }
 
 pub(super) async fn removal(changed: oneshot::Receiver<Changed>) -> Result<Report, Refusal> {

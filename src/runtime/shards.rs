@@ -49,6 +49,7 @@ pub(super) fn shard_setups(
         listeners: listeners::of_sessions(config),
         security: config.security.clients.of_sessions(entropy()?),
         auto_create_topics: kafka.auto_create_topics,
+        auto_create_partitions: config.auto_create_partitions(),
         topic_defaults: config.topic_defaults(),
         request_bytes_max: usize::try_from(kafka.request_bytes_max).unwrap_or(usize::MAX),
         fetch_bytes_max: bounded(kafka.fetch_bytes_max),

@@ -94,6 +94,8 @@ impl Wire for KafkaWire {
             Request::ElectLeaders { .. } => Reply::ElectLeaders(Err(refusal())),
             Request::SetFeatureLevel { .. } => Reply::SetFeatureLevel(Err(refusal())),
             Request::Security(_) | Request::Login(_) => unreachable!("simulated clients do not log in"),
+            Request::AlterQuotas { changes, .. } => Reply::AlterQuotas(vec![Err(refusal()); changes.len()]),
+            Request::Operation(_) => Reply::Operation(Err(refusal())),
             Request::Store(_) => Reply::Store(Err(refusal())),
             Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
         }

@@ -23,10 +23,11 @@ const TIMED_BYTES_MIN: usize = 1024 * 1024;
 /// Returns the largest timestamp of the batch's records, in ms since the epoch, or -1 if they have none.
 ///
 /// The timestamp is in the header, unless the producer left that field at -1, as Sarama
-/// before 1.45.1 always does. In this case it is computed from the records, as in Kafka. If
+/// before 1.45.1 always does, or at 0, as librdkafka does for records without timestamps.
+/// In these cases it is computed from the records, as in Kafka. If
 /// compressed records are damaged or too large, only the part that was decompressed counts.
 pub fn max_timestamp_ms(header: &BatchHeader, batch: &[u8]) -> i64 {
-    if header.max_timestamp_ms >= 0 || header.records == 0 {
+    if header.max_timestamp_ms > 0 || header.records == 0 {
         return header.max_timestamp_ms;
     }
     let most = batch.len().saturating_mul(TIMED_BYTES_PER_BYTE).clamp(TIMED_BYTES_MIN, UNPACKED_BYTES_MAX);

@@ -133,6 +133,15 @@ pub(super) const KEYS: &[Key] = &[
         ["Whether a topic is created when a client first asks for it.",]
     ),
     key!(
+        "kafka.auto_create_partitions",
+        Or("auto", count("a number", 1, 10_000)),
+        |c| c.kafka.auto_create_partitions,
+        [
+            "Partitions of such a topic. `auto`: 1, as in Kafka, so that its records are read in order; but",
+            "cluster.topic_defaults.partitions if that differs from its default.",
+        ]
+    ),
+    key!(
         "kafka.routing",
         words::<Routing>(),
         |c| c.kafka.routing,

@@ -1,9 +1,10 @@
-//! Plans changes to the settings of topics, nodes and the cluster.
+//! Plans changes to the settings of topics, nodes and the cluster, and to the quotas of clients.
 //!
 //! Control core, pure.
 
 use super::*;
 use highwater_metadata::node_config;
+use highwater_metadata::quotas::QuotaChange;
 use highwater_metadata::topic_config::{self, feature_level, feature_level_of_value};
 
 pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_>) {
@@ -45,6 +46,20 @@ pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_
     }
     pack.finish(plan);
     plan.raise_level(levels.into_iter(), basis.image);
+}
+
+pub(super) fn alter_quotas(plan: &mut Plan, changes: &[QuotaChange], basis: &Basis<'_>) {
+    let mut once = Once::new(changes.iter().map(|change| &change.entity));
+    let mut pack = Pack::new(Command::AlterQuotas);
+    let supported = check_level(FeatureLevel::KAFKA_SETTINGS, "quotas", basis.image);
+    for (slot, change) in changes.iter().enumerate() {
+        match once.check(&change.entity, "an entity").and(supported.clone()) {
+            Ok(()) => pack.add(plan, slot, change.clone(), change.weight(), 0),
+            Err(refusal) => plan.refuse(slot, refusal),
+        }
+    }
+    pack.finish(plan);
+    plan.raise_level(changes.iter().map(|_| FeatureLevel::KAFKA_SETTINGS), basis.image);
 }
 
 fn can_be_set(resource: &ConfigResource, key: &str, image: &Image) -> bool {

@@ -81,6 +81,11 @@ impl Terms {
                     Reply::AlterConfigs(results.each(|_| ()))
                 })
             }
+            Request::AlterQuotas { changes, validate_only } => {
+                (REQUEST_TIMEOUT, *validate_only, changes.len(), |results| {
+                    Reply::AlterQuotas(results.each(|_| ()))
+                })
+            }
             Request::ChangeNode { timeout, .. } => {
                 (*timeout, false, 1, |results| Reply::ChangeNode(results.only()))
             }
@@ -193,6 +198,7 @@ impl Plan {
             Request::DeleteTopics { topics, .. } => delete_topics(&mut plan, topics, basis),
             Request::CreatePartitions { topics, .. } => create::partitions(&mut plan, topics, basis),
             Request::AlterConfigs { resources, .. } => configs::alter(&mut plan, resources, basis),
+            Request::AlterQuotas { changes, .. } => configs::alter_quotas(&mut plan, changes, basis),
             Request::ChangeNode { node, change, .. } => change_node(&mut plan, *node, *change, basis),
             Request::Reassign { partitions, .. } => partitions::reassign(&mut plan, partitions, basis),
             Request::ElectLeaders { kind, .. } => partitions::elect(&mut plan, *kind, basis),
@@ -294,6 +300,7 @@ impl Plan {
             Outcome::Secured(result) => all(vec![result], Done::Secured),
             Outcome::Grown(results)
             | Outcome::TopicConfigSet(results)
+            | Outcome::QuotasAltered(results)
             | Outcome::Elected(results)
             | Outcome::Reassigned(results) => all(results, |()| Done::Changed),
             // The change that the request asked for follows in a later step.

@@ -24,6 +24,7 @@ pub mod log_dirs;
 pub mod metadata;
 pub mod offsets;
 pub mod produce;
+pub mod quotas;
 pub mod replicas;
 pub mod security;
 #[cfg(test)]

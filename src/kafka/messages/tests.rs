@@ -63,6 +63,12 @@ impl<T: Arbitrary> Arbitrary for Box<T> {
     }
 }
 
+impl Arbitrary for f64 {
+    fn arbitrary(random: &mut Random, v: Version) -> Self {
+        Self::from(i32::arbitrary(random, v)) / 7.0
+    }
+}
+
 impl Arbitrary for bool {
     fn arbitrary(random: &mut Random, _: Version) -> Self {
         random.below(2) == 1
@@ -126,10 +132,10 @@ const NOT_OURS: [&str; 6] = [
 
 /// Prints the fields of a value, without those that only the types of `kafka-protocol` print.
 fn fields(value: &impl Debug) -> String {
-    // Where Kafka gives structures of a request and of its response the same name, ours has a prefix.
-    NOT_OURS.iter().fold(format!("{value:?}").replace("Requested", ""), |text, extra| {
-        text.replace(&format!(", {extra}"), "")
-    })
+    // Where Kafka gives several structures the same name, ours have a prefix.
+    let text =
+        format!("{value:?}").replace("Requested", "").replace("Altered", "").replace("_match", "match");
+    NOT_OURS.iter().fold(text, |text, extra| text.replace(&format!(", {extra}"), ""))
 }
 
 fn same<Ours, Theirs>(api: ApiKey, versions: std::ops::RangeInclusive<i16>)
@@ -264,6 +270,13 @@ fn every_message_of_every_version_is_kafkas_in_both_directions() {
         DescribeTopicPartitionsRequest,
         DescribeTopicPartitionsResponse,
     >();
+    same_call::<
+        super::quotas::DescribeClientQuotasRequest,
+        DescribeClientQuotasRequest,
+        DescribeClientQuotasResponse,
+    >();
+    same_call::<super::quotas::AlterClientQuotasRequest, AlterClientQuotasRequest, AlterClientQuotasResponse>(
+    );
     same_call::<admin::CreateTopicsRequest, CreateTopicsRequest, CreateTopicsResponse>();
     same_call::<admin::DeleteTopicsRequest, DeleteTopicsRequest, DeleteTopicsResponse>();
     same_call::<admin::CreatePartitionsRequest, CreatePartitionsRequest, CreatePartitionsResponse>();

@@ -5,7 +5,7 @@
 use super::{Operation, Resource};
 use crate::api::ApiKey;
 use crate::errors::ErrorCode;
-use crate::messages::{replicas, security};
+use crate::messages::{configs, controller, log_dirs, quotas, replicas, security};
 use crate::request::{Header, Kafka, Parts};
 use highwater_metadata::image::Image;
 
@@ -33,6 +33,12 @@ pub(crate) fn refusal(kafka: &mut Kafka, image: &Image, header: &Header) -> Opti
         ApiKey::ListPartitionReassignments => {
             cluster!(Describe, replicas::ListPartitionReassignmentsResponse)
         }
+        ApiKey::DescribeLogDirs => cluster!(Describe, log_dirs::DescribeLogDirsResponse),
+        ApiKey::DescribeQuorum => cluster!(Describe, controller::DescribeQuorumResponse),
+        ApiKey::UpdateFeatures => cluster!(Alter, controller::UpdateFeaturesResponse),
+        ApiKey::UnregisterBroker => cluster!(Alter, controller::UnregisterBrokerResponse),
+        ApiKey::DescribeClientQuotas => cluster!(DescribeConfigs, quotas::DescribeClientQuotasResponse),
+        ApiKey::ListConfigResources => cluster!(DescribeConfigs, configs::ListConfigResourcesResponse),
         ApiKey::DescribeAcls => cluster!(Describe, security::DescribeAclsResponse),
         ApiKey::DescribeUserScramCredentials => {
             cluster!(Describe, security::DescribeUserScramCredentialsResponse)
@@ -50,6 +56,10 @@ pub(crate) fn refusal(kafka: &mut Kafka, image: &Image, header: &Header) -> Opti
         | ApiKey::DeleteTopics
         | ApiKey::CreatePartitions
         | ApiKey::DescribeConfigs
+        | ApiKey::AlterConfigs
+        | ApiKey::AlterClientQuotas
+        | ApiKey::AlterReplicaLogDirs
+        | ApiKey::DescribeTopicPartitions
         | ApiKey::IncrementalAlterConfigs
         | ApiKey::ElectLeaders
         | ApiKey::CreateAcls

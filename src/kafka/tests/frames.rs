@@ -22,9 +22,9 @@ fn exchange(request: &str, answer: Option<Answer>) -> Bytes {
 fn a_python_clients_first_request_is_understood() {
     // ApiVersions 0, as kafka-python and aiokafka begin: client id "kafka-python", no body.
     let answer = exchange("0012 0000 00000001 000c 6b61666b612d707974686f6e", None);
-    assert_eq!(&answer[..10], &bytes("00000001 0000 0000001e")[..]);
+    assert_eq!(&answer[..10], &bytes(&format!("00000001 0000 {:08x}", ApiKey::ALL.len()))[..]);
     assert_eq!(&answer[10..22], &bytes("0000 0000 000d 0001 0004 0012")[..]);
-    assert_eq!(answer.len(), 10 + 30 * 6);
+    assert_eq!(answer.len(), 10 + ApiKey::ALL.len() * 6);
 }
 
 #[test]
@@ -33,8 +33,9 @@ fn librdkafkas_first_request_is_understood() {
     let answer =
         exchange("0012 0003 00000001 0007 72646b61666b61 00 0b 6c696272646b61666b61 06 322e302e32 00", None);
     // The header of the answer has no tags although its body is flexible.
-    assert_eq!(&answer[..7], &bytes("00000001 0000 1f")[..]);
-    assert_eq!(&answer[answer.len() - 5..], &bytes("00000000 00")[..]);
+    assert_eq!(&answer[..7], &bytes(&format!("00000001 0000 {:02x}", ApiKey::ALL.len() + 1))[..]);
+    // The throttle time follows the APIs, and then three tagged fields with the features.
+    assert_eq!(&answer[7 + 7 * ApiKey::ALL.len()..][..5], &bytes("00000000 03")[..]);
 }
 
 #[test]

@@ -5,7 +5,8 @@ use super::model::Model;
 use super::*;
 use crate::messages::tests::{Arbitrary, Random};
 use crate::messages::{
-    admin, api_versions, cluster, coordinator, fetch, groups, metadata, offsets, produce, security,
+    admin, api_versions, cluster, configs, controller, coordinator, fetch, groups, log_dirs, metadata,
+    offsets, produce, quotas, security, topic_partitions,
 };
 
 /// Returns a complete frame for every API in every version.
@@ -45,6 +46,16 @@ fn every_request(random: &mut Random) -> Vec<(ApiKey, i16, Bytes)> {
     of::<offsets::DeleteRecordsRequest>(random, &mut all);
     of::<offsets::InitProducerIdRequest>(random, &mut all);
     of::<offsets::OffsetForLeaderEpochRequest>(random, &mut all);
+    of::<configs::AlterConfigsRequest>(random, &mut all);
+    of::<configs::ListConfigResourcesRequest>(random, &mut all);
+    of::<log_dirs::AlterReplicaLogDirsRequest>(random, &mut all);
+    of::<log_dirs::DescribeLogDirsRequest>(random, &mut all);
+    of::<controller::DescribeQuorumRequest>(random, &mut all);
+    of::<controller::UpdateFeaturesRequest>(random, &mut all);
+    of::<controller::UnregisterBrokerRequest>(random, &mut all);
+    of::<topic_partitions::DescribeTopicPartitionsRequest>(random, &mut all);
+    of::<quotas::DescribeClientQuotasRequest>(random, &mut all);
+    of::<quotas::AlterClientQuotasRequest>(random, &mut all);
     of::<cluster::DescribeConfigsRequest>(random, &mut all);
     of::<admin::CreatePartitionsRequest>(random, &mut all);
     of::<cluster::IncrementalAlterConfigsRequest>(random, &mut all);

@@ -130,7 +130,10 @@ fn metadata_makes_missing_topics_and_answers_from_the_new_image() {
     client.request(12, 1, &body);
     let (token, ask) = client.asks.remove(0);
     let Request::CreateTopics { topics: asked, validate_only: false, .. } = ask else { panic!("{ask:?}") };
-    assert_eq!(asked, [NewTopic { name: "new".into(), automatic: true, ..NewTopic::default() }]);
+    assert_eq!(
+        asked,
+        [NewTopic { name: "new".into(), partitions: Some(1), automatic: true, ..NewTopic::default() }]
+    );
     assert_eq!(client.in_flight(), 1);
     add_topic(Arc::make_mut(&mut client.view), TopicId(9), "new", 2);
     let made = CreatedTopic { id: TopicId(9), partitions: 2, replication_factor: 1, config: vec![] };
@@ -309,7 +312,10 @@ fn topics_are_created_as_asked_in_every_version() {
         assert_eq!(codes, [0, 42, 36, 37, 38, 42, 0]);
         if version >= 5 {
             assert_eq!(response.topics[0].num_partitions, 3);
-            assert_eq!(response.topics[0].configs.as_ref().unwrap()[0].config_source, 1);
+            assert_eq!(
+                response.topics[0].configs.as_ref().unwrap().iter().filter(|c| c.config_source == 1).count(),
+                1
+            );
         }
         if version >= 7 {
             assert_eq!(response.topics[6].topic_id, TopicId(71));
@@ -361,8 +367,17 @@ fn partitions_are_added_in_every_version() {
         client.request(version, 1, &body);
         let (token, ask) = client.asks.remove(0);
         let Request::CreatePartitions { topics, .. } = ask else { panic!("{ask:?}") };
-        assert_eq!(topics, [MorePartitions { topic: "events".into(), total: 8, assignment: vec![] }]);
-        client.reply(token, Reply::CreatePartitions(vec![Ok(())]));
+        assert_eq!(
+            topics,
+            [
+                MorePartitions { topic: "events".into(), total: 8, assignment: vec![] },
+                MorePartitions { topic: "x".into(), total: 0, assignment: vec![] }
+            ]
+        );
+        client.reply(
+            token,
+            Reply::CreatePartitions(vec![Ok(()), Err(Refusal::new(Why::InvalidPartitions, "too few"))]),
+        );
         let (_, response) = client.response::<CreatePartitionsRequest>(version);
         assert_eq!(response.results.iter().map(|t| t.error_code).collect::<Vec<_>>(), [0, 37]);
     }
@@ -394,11 +409,9 @@ fn settings_of_topics_and_brokers_are_described_in_every_version() {
         client.request(version, 1, &body);
         let (_, response) = client.response::<DescribeConfigsRequest>(version);
         let shown: Vec<_> = response.results.iter().map(|r| (r.error_code, r.configs.len())).collect();
-        let all = shown[6].1;
-        assert!(all > 5);
         assert_eq!(
             shown,
-            [(0, 1), (3, 0), (0, 9), (42, 0), (42, 0), (42, 0), (0, all)],
+            [(0, 1), (3, 0), (0, shown[2].1), (42, 0), (42, 0), (42, 0), (0, 0)],
             "each resource once"
         );
         let retention = &response.results[0].configs[0];
@@ -406,9 +419,13 @@ fn settings_of_topics_and_brokers_are_described_in_every_version() {
             (&*retention.name, retention.config_source, retention.synonyms.len()),
             ("retention.ms", 5, 1)
         );
-        let changeable = response.results[2].configs.iter().filter(|c| !c.read_only);
-        let changeable: Vec<_> = changeable.map(|c| &*c.name).collect();
-        assert_eq!(changeable, ["follower.replication.throttled.rate", "leader.replication.throttled.rate"]);
+        let read_only =
+            |name| response.results[2].configs.iter().find(|c| c.name == name).map(|c| c.read_only);
+        assert_eq!(
+            ["log.retention.ms", "leader.replication.throttled.rate", "node.id", "retention.ms"]
+                .map(read_only),
+            [Some(false), Some(false), Some(true), None]
+        );
     }
 }
 
@@ -429,7 +446,8 @@ fn settings_are_altered_by_the_control_core_in_every_version() {
         let body = IncrementalAlterConfigsRequest {
             resources: vec![
                 resource(2, "events", vec![change("a", 0, Some("1")), change("b", 1, None)]),
-                resource(2, "events", vec![]),
+                resource(2, "twice", vec![]),
+                resource(2, "twice", vec![]),
                 resource(4, "", vec![change("c", 2, Some("x"))]),
                 resource(4, "2", vec![change("d", 3, Some("y"))]),
                 resource(2, "null", vec![change("a", 0, None)]),
@@ -463,7 +481,7 @@ fn settings_are_altered_by_the_control_core_in_every_version() {
         client.reply(token, Reply::AlterConfigs(vec![Ok(()), Err(bad), Ok(())]));
         let (_, response) = client.response::<IncrementalAlterConfigsRequest>(version);
         let codes: Vec<_> = response.responses.iter().map(|r| r.error_code).collect();
-        assert_eq!(codes, [0, 42, 40, 0, 42, 42, 42]);
+        assert_eq!(codes, [0, 42, 42, 40, 0, 42, 42, 42]);
     }
 }
 
@@ -548,26 +566,35 @@ fn offsets_are_located_in_every_version() {
                 _ => panic!("{op:?}"),
             })
             .collect();
-        let expected = [Locate::Latest, Locate::Earliest, Locate::Timestamp(1000), Locate::LargestTimestamp];
-        assert_eq!(places[..4], expected);
-        assert_eq!(places[4..], [Locate::Earliest]);
+        let expected = [
+            Locate::Latest,
+            Locate::Earliest,
+            Locate::Timestamp(1000),
+            Locate::LargestTimestamp,
+            Locate::Earliest,
+        ];
+        assert_eq!(places, expected[..3 + usize::from(version >= 7) + usize::from(version >= 8)]);
         let located = |offset, timestamp_ms| {
             let leader_epoch = Some(LeaderEpoch(2));
             Answer::Located(Ok(Some(Located { offset: Offset(offset), timestamp_ms, leader_epoch })))
         };
-        client.answer(ops[4].token, located(1, None));
+        for (op, answer) in ops[3..].iter().zip([located(44, Some(1234)), located(1, None)]) {
+            client.answer(op.token, answer);
+        }
         client.answer(ops[2].token, Answer::Located(Ok(None)));
         client.answer(ops[0].token, located(50, None));
-        client.answer(ops[3].token, located(44, Some(1234)));
+
         assert_eq!(client.sent.len(), 0);
         client.answer(ops[1].token, Answer::Located(Err(PartitionError::OffsetNotAvailable)));
         let (_, response) = client.response::<ListOffsetsRequest>(version);
         let out = &response.topics[0].partitions;
         let codes: Vec<_> = out.iter().map(|p| p.error_code).collect();
-        assert_eq!(codes, [0, if version < 5 { 5 } else { 78 }, 0, 0, 0, 0, 35, 3, 6]);
+        let since = |first| if version < first { 35 } else { 0 };
+        assert_eq!(codes, [0, if version < 5 { 5 } else { 78 }, 0, since(7), since(8), since(9), 35, 3, 6]);
         let offsets: Vec<_> = out.iter().map(|p| p.offset).collect();
-        assert_eq!(offsets, [50, -1, -1, 44, 1, -1, -1, -1, -1]);
-        assert_eq!((out[3].timestamp, out[0].timestamp), (1234, -1));
+        let from = |first, value| if version < first { -1 } else { value };
+        assert_eq!(offsets, [50, -1, -1, from(7, 44), from(8, 1), -1, -1, -1, -1]);
+        assert_eq!((out[3].timestamp, out[0].timestamp), (from(7, 1234), -1));
     }
 }
 

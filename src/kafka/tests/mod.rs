@@ -11,6 +11,7 @@ mod login;
 mod metadata;
 mod model;
 mod produce;
+mod quotas;
 mod racks;
 mod replicas;
 mod rights;

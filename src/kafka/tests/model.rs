@@ -11,6 +11,7 @@ use crate::messages::fetch::FetchRequest;
 use crate::messages::produce::ProduceRequest;
 use crate::messages::tests::Random;
 use highwater_metadata::groups::request::GroupError;
+use highwater_metadata::operation::{LogDir, Report};
 use highwater_metadata::request::{CreatedTopic, DeletedTopic, Refusal, TopicRef, Why};
 
 pub struct Model {
@@ -188,6 +189,8 @@ fn reply(request: Request) -> Reply {
         Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
         Request::Security(changes) => Reply::Security(changes.iter().map(|_| Ok(Vec::new())).collect()),
         Request::Login(_) => panic!("the listener has no SASL"),
+        Request::AlterQuotas { changes, .. } => Reply::AlterQuotas(vec![Ok(()); changes.len()]),
+        Request::Operation(_) => Reply::Operation(Ok(Report::LogDir(LogDir::default()))),
         Request::NewProducerId => Reply::NewProducerId(Ok((ProducerId(1), ProducerEpoch(0)))),
         Request::ChangeNode { .. } | Request::SetFeatureLevel { .. } | Request::Store(_) => {
             panic!("Kafka's protocol has nothing that asks for this")

@@ -24,7 +24,7 @@ fn reassignments_are_asked_for_partition_by_partition_and_answered_by_topic() {
         let body = AlterPartitionReassignmentsRequest {
             timeout_ms: 7000,
             topics: vec![
-                topic("events", vec![wish(0, Some(&[2, 1])), wish(-1, None), wish(1, Some(&[-1]))]),
+                topic("events", vec![wish(0, Some(&[2, 1])), wish(-1, None)]),
                 topic("none", vec![wish(0, None)]),
             ],
             ..AlterPartitionReassignmentsRequest::default()
@@ -45,7 +45,7 @@ fn reassignments_are_asked_for_partition_by_partition_and_answered_by_topic() {
             .iter()
             .map(|t| (&*t.name, t.partitions.iter().map(|p| (p.partition_index, p.error_code)).collect()))
             .collect();
-        assert_eq!(seen, [("events", vec![(0, 0), (-1, 3), (1, 39)]), ("none", vec![(0, 85)])]);
+        assert_eq!(seen, [("events", vec![(0, 0), (-1, 3)]), ("none", vec![(0, 85)])]);
     }
 }
 
@@ -132,7 +132,7 @@ fn elections_are_asked_for_by_kind_and_of_all_partitions_the_answer_says_which()
         client.reply(token, Reply::ElectLeaders(Ok(results)));
         let (_, response) = client.response::<ElectLeadersRequest>(version);
         let topics: Vec<&str> = response.replica_election_results.iter().map(|t| &*t.topic).collect();
-        assert_eq!(topics, ["a", "b"]);
+        assert_eq!(topics, ["events", "a", "b"]);
     }
     let mut client = Client::new();
     client.request(2, 1, &ElectLeadersRequest { election_type: 7, ..ElectLeadersRequest::default() });

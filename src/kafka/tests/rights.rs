@@ -4,8 +4,8 @@ use std::fmt::Debug;
 
 use super::*;
 use crate::messages::{
-    admin, api_versions, cluster, consumer_describe, consumer_heartbeat, coordinator, groups, metadata,
-    offsets, replicas, security,
+    admin, api_versions, cluster, configs, consumer_describe, consumer_heartbeat, controller, coordinator,
+    groups, log_dirs, metadata, offsets, quotas, replicas, security, topic_partitions,
 };
 use crate::security::Operation::{self, *};
 use crate::security::{Resource, SecurityConfig};
@@ -167,6 +167,45 @@ fn check(api: ApiKey, v: i16) -> ApiKey {
                 m!(cluster::IncrementalAlterConfigsRequest, resources = [asked]),
             )
         }),
+        ApiKey::AlterConfigs => of_settings(|number, name, resource| {
+            let asked = m!(configs::AlterConfigsResource, resource_type = number, resource_name = name);
+            needs(v, &[(AlterConfigs, resource)], m!(configs::AlterConfigsRequest, resources = [asked]))
+        }),
+        ApiKey::ListConfigResources => {
+            needs(v, &[(DescribeConfigs, CLUSTER)], m!(configs::ListConfigResourcesRequest))
+        }
+        // Before version 3, a refusal is an empty response.
+        ApiKey::DescribeLogDirs => {
+            needs(v.max(3), &[(Describe, CLUSTER)], m!(log_dirs::DescribeLogDirsRequest))
+        }
+        ApiKey::AlterReplicaLogDirs => {
+            let dir = m!(
+                log_dirs::AlterReplicaLogDir,
+                topics = [m!(log_dirs::AlterReplicaLogDirTopic, partitions = [0])]
+            );
+            needs(v, &[(Alter, CLUSTER)], m!(log_dirs::AlterReplicaLogDirsRequest, dirs = [dir]))
+        }
+        ApiKey::DescribeClientQuotas => {
+            needs(v, &[(DescribeConfigs, CLUSTER)], m!(quotas::DescribeClientQuotasRequest))
+        }
+        ApiKey::AlterClientQuotas => {
+            needs(v, &[(AlterConfigs, CLUSTER)], m!(quotas::AlterClientQuotasRequest, entries = one()))
+        }
+        ApiKey::DescribeQuorum => needs(v, &[(Describe, CLUSTER)], m!(controller::DescribeQuorumRequest)),
+        ApiKey::UpdateFeatures => needs(v, &[(Alter, CLUSTER)], m!(controller::UpdateFeaturesRequest)),
+        ApiKey::UnregisterBroker => needs(v, &[(Alter, CLUSTER)], m!(controller::UnregisterBrokerRequest)),
+        ApiKey::DescribeTopicPartitions => {
+            assert_eq!(
+                Client::with_rights(&[]).ask(&m!(topic_partitions::DescribeTopicPartitionsRequest)).topics,
+                []
+            );
+            let topic = m!(topic_partitions::TopicRequest, name = "events");
+            needs(
+                v,
+                &[(Describe, EVENTS)],
+                m!(topic_partitions::DescribeTopicPartitionsRequest, topics = [topic]),
+            )
+        }
         ApiKey::ElectLeaders => {
             let topic = m!(replicas::TopicPartitions, topic = "events", partitions = [0]);
             needs(v, &[(Alter, CLUSTER)], m!(replicas::ElectLeadersRequest, topic_partitions = vec![topic]))

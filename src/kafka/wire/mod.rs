@@ -89,7 +89,7 @@ impl DecodeError {
 type Result<T> = std::result::Result<T, DecodeError>;
 
 /// Reads one frame from front to back. Byte strings are slices of the frame, not copies.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Reader<'a> {
     frame: &'a Bytes,
     at: usize,

@@ -93,6 +93,20 @@ impl Wire for u16 {
     }
 }
 
+impl Wire for f64 {
+    fn size_min(_: Version) -> usize {
+        8
+    }
+
+    fn decode(r: &mut Reader<'_>, _: Version) -> Result<Self> {
+        r.array().map(Self::from_be_bytes)
+    }
+
+    fn encode(&self, w: &mut Writer, _: Version) {
+        w.raw(&self.to_be_bytes());
+    }
+}
+
 impl Wire for bool {
     fn size_min(_: Version) -> usize {
         1

@@ -52,6 +52,8 @@ pub enum Outcome {
     Grown(Vec<Result<(), Refusal>>),
     /// One result per topic of [`Command::SetTopicConfig`].
     TopicConfigSet(Vec<Result<(), Refusal>>),
+    /// One result per entity of [`Command::AlterQuotas`].
+    QuotasAltered(Vec<Result<(), Refusal>>),
     /// Result of [`Command::SetClusterConfig`].
     ClusterConfigSet(Result<(), Refusal>),
     /// The first of the reserved producer ids.
@@ -158,6 +160,9 @@ impl Image {
             ),
             Command::SetTopicConfig(all) => {
                 Outcome::TopicConfigSet(all.iter().map(|set| self.set_topic_config(set, delta)).collect())
+            }
+            Command::AlterQuotas(all) => {
+                Outcome::QuotasAltered(all.iter().map(|change| self.change_quotas(change, delta)).collect())
             }
             Command::SetClusterConfig(changes) => {
                 Outcome::ClusterConfigSet(self.set_cluster_config(changes, delta))

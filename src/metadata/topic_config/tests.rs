@@ -185,3 +185,29 @@ fn changes_are_made_together_or_not_at_all() {
     let one_bad = [set("retention.ms", ConfigOp::Set("5".into())), set(ISR_MIN, ConfigOp::Set("0".into()))];
     assert!(change(&old, &one_bad, built_in).is_err());
 }
+
+#[test]
+fn kafkas_flush_settings_select_the_durability() {
+    let replicated = (DURABILITY, "replicated");
+    let cases: [(&[_], &[_], _); 7] = [
+        (&[], &[(FLUSH_MS, "1000")], true),
+        (&[], &[(FLUSH_MESSAGES, "1000")], false),
+        (&[replicated], &[], false),
+        (&[replicated], &[(FLUSH_MESSAGES, "1")], true),
+        (&[replicated], &[(FLUSH_MS, "0")], true),
+        (&[replicated, (FLUSH_MESSAGES, "1")], &[], true),
+        (&[(FLUSH_MESSAGES, "1")], &[replicated], false),
+    ];
+    for (cluster, own, is_fsync) in cases {
+        let (mut image, defaults) = (Image::default(), TopicDefaults::default());
+        image.cluster_config = topic(cluster).config;
+        let acts = partition_config(&topic(own), &image, &defaults).durability == Durability::Fsync;
+        let entries = describe(&topic(own), &image, &defaults);
+        let shows = |name, value| entries.iter().any(|entry| entry.name == name && entry.value == value);
+        assert_eq!(
+            [acts, shows(DURABILITY, "fsync"), shows(FLUSH_MESSAGES, "1")],
+            [is_fsync; 3],
+            "{cluster:?} {own:?}"
+        );
+    }
+}

@@ -11,6 +11,7 @@ use highwater_shards::time::Instant;
 
 use super::lease::on_asking;
 use super::orders::CALL_ORDER;
+use super::quorum::{self, CALL_QUORUM};
 use super::{CALL_QUERY, Cluster, Effect, OnChanged, Running, State};
 use crate::config::HostPort;
 use crate::control::forming::wire::{
@@ -60,6 +61,8 @@ impl Cluster {
                     return Ok(on_change(running, call, image));
                 } else if call.kind == CALL_ORDER {
                     self.on_order(call);
+                } else if call.kind == CALL_QUORUM {
+                    quorum::on_call(&running.raft.status(), call);
                 } else if call.kind == CALL_LEASE {
                     return Ok(on_asking(running, call).map(Effect::Input).into_iter().collect());
                 } else if let (CALL_QUERY, Some(on_query)) = (call.kind, &self.on_query) {

@@ -10,6 +10,7 @@ mod gossip;
 mod lease;
 mod members;
 mod orders;
+mod quorum;
 mod streams;
 
 use std::cell::Cell;

@@ -99,10 +99,20 @@ impl Checkers {
                     }
                 }
             }
-            (_, Reply::CreateTopics(_) | Reply::Group(_) | Reply::Security(_) | Reply::Login(_)) => {}
             (
                 _,
-                Reply::CreatePartitions(results) | Reply::AlterConfigs(results) | Reply::Reassign(results),
+                Reply::CreateTopics(_)
+                | Reply::Group(_)
+                | Reply::Operation(_)
+                | Reply::Security(_)
+                | Reply::Login(_),
+            ) => {}
+            (
+                _,
+                Reply::CreatePartitions(results)
+                | Reply::AlterConfigs(results)
+                | Reply::AlterQuotas(results)
+                | Reply::Reassign(results),
             ) => {
                 for result in results {
                     match result {

@@ -200,6 +200,7 @@ impl Config {
         let segment_bytes =
             u32::try_from(*r.pick(&[700_u64, 1500, 4000, 4000, 16_000, 400_000])).expect("small");
         let drawn = LogConfig {
+            compaction_lag_ms_max: None,
             segment_bytes,
             segment_ms: if r.flip() { ms(r) } else { i64::MAX / 4 },
             delete: !compact || r.chance(300),

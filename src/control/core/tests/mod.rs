@@ -292,7 +292,10 @@ fn refusals(reply: &Reply) -> Vec<Option<Why>> {
         Reply::Security(slots) => all(slots),
         Reply::Login(verdict) => panic!("{verdict:?}"),
         Reply::DeleteTopics(slots) => all(slots),
-        Reply::CreatePartitions(slots) | Reply::AlterConfigs(slots) | Reply::Reassign(slots) => all(slots),
+        Reply::CreatePartitions(slots)
+        | Reply::AlterConfigs(slots)
+        | Reply::AlterQuotas(slots)
+        | Reply::Reassign(slots) => all(slots),
         Reply::ElectLeaders(slots) => match slots {
             Ok(slots) => all(&slots.iter().map(|(_, slot)| slot.clone()).collect::<Vec<_>>()),
             Err(refusal) => vec![Some(refusal.why)],
@@ -301,6 +304,7 @@ fn refusals(reply: &Reply) -> Vec<Option<Why>> {
         Reply::ChangeNode(slot) | Reply::SetFeatureLevel(slot) | Reply::Store(slot) => {
             all(std::slice::from_ref(slot))
         }
+        Reply::Operation(result) => vec![result.as_ref().err().map(|refusal| refusal.why)],
         Reply::Group(reply) => panic!("{reply:?}"),
     }
 }

@@ -414,7 +414,7 @@ fn setting_that_a_node_does_not_know_is_refused_until_the_node_is_upgraded() {
     world.commit_of_another(other(1, FeatureLevel::FIRST));
     world.run();
     assert_eq!(ask(&mut world, set()), [Some(Why::InvalidConfig)]);
-    assert_eq!(ask(&mut world, unset()), [Some(Why::InvalidConfig)]);
+    assert_eq!(ask(&mut world, unset()), [None], "there is nothing to delete");
     assert_eq!(ask(&mut world, with("early")), [None, Some(Why::InvalidConfig)]);
     assert_eq!(world.control.image().feature_level, FeatureLevel::FIRST);
     world.commit_of_another(other(2, FeatureLevel::HIGHEST));
@@ -436,4 +436,20 @@ fn setting_that_a_node_does_not_know_is_refused_until_the_node_is_upgraded() {
     let revision = world.control.image().revision;
     assert_eq!(ask(&mut world, read()), [None]);
     assert!(world.control.image().revision > revision, "a read goes through the log");
+    let of_topic =
+        |name, value: &str| alter(ConfigResource::Topic("t".into()), name, ConfigOp::Set(value.into()));
+    assert_eq!(ask(&mut world, of_topic("compression.type", "producer")), [None]);
+    let changes = vec![highwater_metadata::quotas::QuotaChange { entity: [].into(), rates: [].into() }];
+    let new = [
+        of_topic("compression.type", "lz4"),
+        of_topic("flush.messages", "1"),
+        Request::AlterQuotas { changes, validate_only: false },
+    ];
+    assert_eq!(new.clone().map(|request| ask(&mut world, request)[0]), [Some(Why::InvalidConfig); 3]);
+    world.commit_of_another(other(5, FeatureLevel::HIGHEST));
+    world.run();
+    for request in new {
+        assert_eq!(ask(&mut world, request), [None]);
+        assert_eq!(world.control.image().feature_level, FeatureLevel::KAFKA_SETTINGS);
+    }
 }

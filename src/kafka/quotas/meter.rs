@@ -1,0 +1,168 @@
+//! Finds the quotas of one connection, and charges its requests to them. A client over its quota gets its response at
+//! once, and its connection is then not read for the throttle time (KIP-219).
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
+use highwater_metadata::image::Image;
+use highwater_metadata::quotas::{Entity, EntityType, Quota, Rates};
+use highwater_shards::time::Instant;
+use imbl::OrdMap;
+
+use super::QUOTAS;
+use crate::api::ApiKey;
+use crate::messages::admin::{CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest};
+use crate::request::{Header, KafkaConfig};
+use crate::wire::{DecodeError, Reader};
+
+/// What a request costs, in percent of a second. Shards work in batches and do not time single requests.
+const REQUEST_PERCENT: f64 = 0.005;
+/// Maximum pause for the request and connection quotas. Responses do not announce it, so it stays below timeouts.
+const UNANNOUNCED_MAX: Duration = Duration::from_secs(1);
+
+/// The sender of a request.
+#[derive(Clone, Copy)]
+pub(crate) struct Client<'a> {
+    pub user: &'a str,
+    pub id: &'a str,
+    pub address: IpAddr,
+}
+
+/// A quota that applies to a connection.
+#[derive(Clone, Copy, Debug)]
+struct Allowance {
+    /// The same for all connections that share the quota.
+    account: u64,
+    per_second: f64,
+}
+
+/// The quotas of one connection, with the metadata and names for which they were looked up.
+#[derive(Debug, Default)]
+pub(crate) struct Meter {
+    quotas: OrdMap<Entity, Rates>,
+    user: String,
+    client_id: String,
+    /// Indexed by [`Quota`].
+    allowances: [Option<Allowance>; QUOTAS.len()],
+}
+
+impl Meter {
+    /// Looks the quotas up again if they or the client's names have changed.
+    pub fn refresh(&mut self, image: &Image, client: Client<'_>) {
+        if self.quotas.ptr_eq(&image.quotas) && self.user == client.user && self.client_id == client.id {
+            return;
+        }
+        *self = Self {
+            quotas: image.quotas.clone(),
+            user: client.user.to_owned(),
+            client_id: client.id.to_owned(),
+            ..Self::default()
+        };
+        let address = client.address.to_canonical().to_string();
+        let name = |kind| match kind {
+            EntityType::User => client.user,
+            EntityType::ClientId => client.id,
+            EntityType::Ip => &address,
+        };
+        // A name goes before the default, and the default before no mention; the user counts more than the client id.
+        let choices = |kind| [Some((kind, Some(name(kind).to_owned()))), Some((kind, None)), None];
+        let pairs = choices(EntityType::User)
+            .into_iter()
+            .flat_map(|user| choices(EntityType::ClientId).map(|id| [user.clone(), id]));
+        for parts in pairs.chain(choices(EntityType::Ip).map(|ip| [ip, None])) {
+            let entity: Entity = parts.into_iter().flatten().collect();
+            for (&quota, rate) in image.quotas.get(&entity).into_iter().flatten() {
+                let names: Vec<_> = entity.keys().map(|&kind| (kind, name(kind))).collect();
+                // A new rate opens a new account, without the debt of the old one.
+                let account = BuildHasherDefault::<DefaultHasher>::new().hash_one((quota, rate, names));
+                self.allowances[quota as usize]
+                    .get_or_insert(Allowance { account, per_second: rate.value() });
+            }
+        }
+    }
+
+    /// Charges a request whose body `r` reads, and sets its throttle time. Returns how long the connection pauses.
+    pub fn on_request(
+        &self,
+        config: &KafkaConfig,
+        image: &Image,
+        header: &mut Header,
+        mut r: Reader<'_>,
+    ) -> Result<Duration, DecodeError> {
+        let now = header.arrived;
+        let charge = |quota, amount| self.charge(config, now, quota, amount);
+        let announced = match header.api {
+            ApiKey::Produce => charge(Quota::Produce, header.bytes as f64),
+            ApiKey::Fetch => charge(Quota::Fetch, 0.0),
+            _ if self.allowances[Quota::Mutations as usize].is_none() => Duration::ZERO,
+            _ => match mutations(config, image, header, &mut r)? {
+                0 => Duration::ZERO,
+                count => charge(Quota::Mutations, count as f64),
+            },
+        };
+        header.throttle_ms = i32::try_from(announced.as_millis()).unwrap_or(i32::MAX);
+        let mut other = charge(Quota::Requests, REQUEST_PERCENT);
+        if header.number == 0 {
+            other = other.max(charge(Quota::Connections, 1.0));
+        }
+        Ok(announced.max(other.min(UNANNOUNCED_MAX)))
+    }
+
+    /// Returns the record bytes that one Fetch response may have: one second of the quota.
+    pub fn fetch_bytes_max(&self) -> usize {
+        self.allowances[Quota::Fetch as usize].map_or(usize::MAX, |allowance| allowance.per_second as usize)
+    }
+
+    /// Charges a Fetch response. If that exceeds the quota, the next request is throttled.
+    pub fn on_fetched(&self, config: &KafkaConfig, now: Instant, bytes: usize) {
+        self.charge(config, now, Quota::Fetch, bytes as f64);
+    }
+
+    fn charge(&self, config: &KafkaConfig, now: Instant, quota: Quota, amount: f64) -> Duration {
+        let charge =
+            |Allowance { account, per_second }| config.quota_usage.charge(now, account, amount / per_second);
+        self.allowances[quota as usize].map_or(Duration::ZERO, charge)
+    }
+}
+
+/// Returns the number of partitions that a request asks to create or delete (KIP-599).
+fn mutations(
+    config: &KafkaConfig,
+    image: &Image,
+    header: &Header,
+    r: &mut Reader<'_>,
+) -> Result<usize, DecodeError> {
+    let has = |name: &str| image.topic(name).map_or(0, |topic| topic.partitions.len());
+    let count = |wire: i32| usize::try_from(wire).ok().filter(|&count| count <= PARTITIONS_PER_TOPIC_MAX);
+    Ok(match header.api {
+        ApiKey::CreateTopics => {
+            let request: CreateTopicsRequest = header.body(r)?;
+            let new = request.topics.iter().filter(|topic| !request.validate_only && has(&topic.name) == 0);
+            new.map(|topic| match topic.assignments.len() {
+                0 => count(topic.num_partitions).unwrap_or(config.topic_defaults.partitions as usize),
+                assigned => assigned,
+            })
+            .sum()
+        }
+        ApiKey::CreatePartitions => {
+            let request: CreatePartitionsRequest = header.body(r)?;
+            let grown = request.topics.iter().filter(|_| !request.validate_only);
+            grown.filter_map(|topic| count(topic.count)?.checked_sub(has(&topic.name))).sum()
+        }
+        ApiKey::DeleteTopics => {
+            let DeleteTopicsRequest { topics, topic_names, .. } = header.body(r)?;
+            let by_id =
+                topics.iter().filter_map(|topic| Some(image.topic_by_id(topic.topic_id)?.partitions.len()));
+            topics
+                .iter()
+                .flat_map(|topic| &topic.name)
+                .chain(&topic_names)
+                .map(|name| has(name))
+                .chain(by_id)
+                .sum()
+        }
+        _ => 0,
+    })
+}

@@ -1,0 +1,62 @@
+//! How much of their quotas the clients of a node have used.
+//!
+//! A client's connections may be on any shards, so all shards share this table of atomics. Only requests that have a
+//! quota touch it. An account is one number: the time at which the quota has paid for everything charged so far (the
+//! generic cell rate algorithm). Once that time has passed, the account's slot is free.
+
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use highwater_shards::time::Instant;
+
+/// Number of buckets. If more than [`WAYS`] accounts of one bucket are in use at once, the further ones share a slot.
+const BUCKETS: usize = 8192;
+const WAYS: usize = 8;
+/// A client that was idle may use this much of its quota at once.
+const BURST: Duration = Duration::from_secs(1);
+/// Maximum throttle time. Debt beyond it is forgiven.
+const THROTTLE_MAX: Duration = Duration::from_secs(300);
+
+#[derive(Default)]
+struct Slot {
+    account: AtomicU64,
+    paid_at_nanos: AtomicU64,
+}
+
+/// The quota accounts of one node. Clones share them. The memory is allocated when the first client is charged.
+#[derive(Clone, Default)]
+pub struct QuotaUsage(Arc<OnceLock<Box<[[Slot; WAYS]]>>>);
+
+impl fmt::Debug for QuotaUsage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QuotaUsage").finish_non_exhaustive()
+    }
+}
+
+impl QuotaUsage {
+    /// Charges `seconds` of its quota to the account with this hash. Returns how long its clients have to pause.
+    pub(super) fn charge(&self, now: Instant, account: u64, seconds: f64) -> Duration {
+        let buckets = self.0.get_or_init(|| (0..BUCKETS).map(|_| Default::default()).collect());
+        let bucket = &buckets[account as usize % BUCKETS];
+        let now = now.since(Instant::ZERO).as_nanos() as u64;
+        // Two shards may claim one slot at once. One request is then charged to the wrong account.
+        let claim = || {
+            bucket
+                .iter()
+                .find(|slot| slot.paid_at_nanos.load(Relaxed) <= now)
+                .inspect(|slot| slot.account.store(account, Relaxed))
+        };
+        let slot = bucket
+            .iter()
+            .find(|slot| slot.account.load(Relaxed) == account)
+            .or_else(claim)
+            .unwrap_or(&bucket[0]);
+        let latest = now + (BURST + THROTTLE_MAX).as_nanos() as u64;
+        let charged = |paid_at: u64| paid_at.max(now).saturating_add((seconds * 1e9) as u64).min(latest);
+        let (Ok(before) | Err(before)) =
+            slot.paid_at_nanos.fetch_update(Relaxed, Relaxed, |at| Some(charged(at)));
+        Duration::from_nanos(charged(before) - now).saturating_sub(BURST)
+    }
+}

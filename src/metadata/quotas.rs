@@ -1,0 +1,114 @@
+//! Client quotas (KIP-546): the rates that users, client ids and addresses may reach on each node.
+//!
+//! Control core, pure. These types are a file format: variants are only added at the end.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::delta::Delta;
+use crate::image::{FeatureLevel, Image};
+use crate::request::{Refusal, Why};
+
+/// Maximum number of entities with quotas in a cluster.
+pub const ENTITIES_MAX: usize = 50_000;
+/// Maximum length of a name in an entity, in bytes.
+pub const NAME_BYTES_MAX: usize = 1024;
+
+/// A property by which clients are told apart.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub enum EntityType {
+    /// The name with which the client logged in.
+    User,
+    /// The `client.id` in its requests.
+    ClientId,
+    /// The address from which it connects.
+    Ip,
+}
+
+/// The clients that a quota applies to. `None` is the default: it matches every name, and gives each its own quota.
+pub type Entity = BTreeMap<EntityType, Option<String>>;
+
+/// What a quota limits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub enum Quota {
+    /// Bytes of Produce requests per second.
+    Produce,
+    /// Bytes of Fetch responses per second.
+    Fetch,
+    /// Time spent on requests, in percent of one core.
+    Requests,
+    /// Partitions created or deleted per second.
+    Mutations,
+    /// New connections per second.
+    Connections,
+}
+
+/// The value of a quota. It holds the bits of a floating-point number, so that commands can be compared.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub struct Rate(u64);
+
+impl Rate {
+    /// Returns `None` unless `value` is positive and finite.
+    pub fn new(value: f64) -> Option<Self> {
+        (value > 0.0 && value.is_finite()).then_some(Self(value.to_bits()))
+    }
+
+    /// Returns the number, in the unit of its [`Quota`].
+    pub fn value(self) -> f64 {
+        f64::from_bits(self.0)
+    }
+}
+
+/// The quotas of one entity.
+pub type Rates = BTreeMap<Quota, Rate>;
+
+/// Changes to the quotas of one entity.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QuotaChange {
+    /// The clients whose quotas change.
+    pub entity: Entity,
+    /// The new values; `None` removes a quota.
+    pub rates: BTreeMap<Quota, Option<Rate>>,
+}
+
+impl QuotaChange {
+    /// Returns an upper bound of the encoded length, in bytes.
+    pub fn weight(&self) -> usize {
+        80 + self.entity.values().flatten().map(String::len).sum::<usize>()
+    }
+}
+
+impl Image {
+    pub(crate) fn change_quotas(&mut self, change: &QuotaChange, delta: &mut Delta) -> Result<(), Refusal> {
+        if self.feature_level < FeatureLevel::KAFKA_SETTINGS {
+            return Err(Refusal::new(
+                Why::InvalidRequest,
+                "the cluster's feature level is too low for quotas",
+            ));
+        }
+        if change.entity.values().flatten().any(|name| name.is_empty() || name.len() > NAME_BYTES_MAX) {
+            return Err(Refusal::new(
+                Why::InvalidRequest,
+                format!("a name in a quota has 1 to {NAME_BYTES_MAX} bytes"),
+            ));
+        }
+        let mut rates = self.quotas.remove(&change.entity).unwrap_or_default();
+        for (&quota, rate) in &change.rates {
+            match rate {
+                Some(rate) => rates.insert(quota, *rate),
+                None => rates.remove(&quota),
+            };
+        }
+        if !rates.is_empty() {
+            if self.quotas.len() >= ENTITIES_MAX {
+                let words =
+                    format!("{ENTITIES_MAX} entities have quotas, which is the limit: use a default instead");
+                return Err(Refusal::new(Why::LimitReached, words));
+            }
+            self.quotas.insert(change.entity.clone(), rates);
+        }
+        delta.cluster = true;
+        Ok(())
+    }
+}
