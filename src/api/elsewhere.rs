@@ -1,23 +1,24 @@
-//! Operations on partitions that other nodes lead. One thread per remote node sends them to its Kafka port.
+//! Operations on partitions that other nodes lead. One thread per remote node sends them as Kafka requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex};
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex};
 use highwater_shards::mail::{
     Acks, Answer, Appended, Locate, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token,
 };
 use highwater_shards::reactor::outside::Answers as _;
 
 use super::inbox::Inbox;
-use crate::client::Client;
+use super::site::Site;
 use crate::error::Failure;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use crate::runtime::NodeClient;
 
 /// The last version of Produce and Fetch that identifies topics by name instead of id.
 const BY_NAME: i16 = 12;
@@ -35,23 +36,18 @@ pub(super) struct Job {
 
 /// A link to one remote node. Dropping the link ends its thread.
 pub(super) struct Link {
-    address: String,
     jobs: mpsc::Sender<Job>,
 }
 
 impl Link {
-    pub fn start(address: String, topic: Arc<str>, inbox: Arc<Inbox>) -> Self {
+    pub fn start(node: NodeId, site: Arc<Site>, topic: Arc<str>, inbox: Arc<Inbox>) -> Self {
         let (jobs, queue) = mpsc::channel();
-        let road = Road { address: address.clone(), topic, inbox, client: None };
+        let road = Road { node, site, topic, inbox, client: None };
         let started = std::thread::Builder::new().name("engine-link".into()).spawn(move || road.run(&queue));
         if let Err(error) = started {
-            tracing::error!(%error, "the engine cannot start a thread for the node at {address}");
+            tracing::error!(%error, "the engine cannot start a thread for node {node}");
         }
-        Self { address, jobs }
-    }
-
-    pub fn leads_to(&self, address: &str) -> bool {
-        self.address == address
+        Self { jobs }
     }
 
     pub fn send(&self, job: Job) {
@@ -61,10 +57,11 @@ impl Link {
 }
 
 struct Road {
-    address: String,
+    node: NodeId,
+    site: Arc<Site>,
     topic: Arc<str>,
     inbox: Arc<Inbox>,
-    client: Option<Client<std::net::TcpStream>>,
+    client: Option<NodeClient>,
 }
 
 impl Road {
@@ -96,11 +93,11 @@ impl Road {
     /// Calls the node, and connects to it first if that is necessary. After a failure the next call connects again.
     fn call<T>(
         &mut self,
-        call: impl FnOnce(&mut Client<std::net::TcpStream>) -> Result<T, Failure>,
+        call: impl FnOnce(&mut NodeClient) -> Result<T, Failure>,
     ) -> Result<T, PartitionError> {
         let client = match &mut self.client {
             Some(client) => client,
-            None => match Client::connect(&self.address, TIMEOUT) {
+            None => match self.site.connect(self.node, TIMEOUT) {
                 Ok(client) => self.client.insert(client),
                 Err(failure) => {
                     tracing::debug!("{}", failure.message);

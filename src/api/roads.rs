@@ -1,5 +1,5 @@
 //! Routes a handle's operations to partition leaders: to local shards without a socket, and to other
-//! nodes over their Kafka port.
+//! nodes over their cluster port.
 
 #![expect(clippy::disallowed_types, reason = "driver: several threads may open a way to the same node")]
 
@@ -57,13 +57,10 @@ impl Roads {
             self.here[usize::from(shard.0)].submit(token, partition, op);
             return Ok(true);
         }
-        let Some(info) = image.nodes.get(&leader) else { return Ok(false) };
         let mut elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = format!("{}:{}", info.client.host, info.client.port);
-        if elsewhere.get(&leader).is_none_or(|link| !link.leads_to(&at)) {
-            elsewhere.insert(leader, Link::start(at, Arc::clone(&self.topic), Arc::clone(&self.inbox)));
-        }
-        elsewhere[&leader].send(Job { index, token, op });
+        let start =
+            || Link::start(leader, Arc::clone(&self.site), Arc::clone(&self.topic), Arc::clone(&self.inbox));
+        elsewhere.entry(leader).or_insert_with(start).send(Job { index, token, op });
         Ok(true)
     }
 }

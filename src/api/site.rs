@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, ProducerEpoch, ProducerId};
 use highwater_shards::reactor::outside::Gate;
@@ -9,10 +10,12 @@ use tokio::sync::watch;
 
 use super::Client;
 use super::alarm::Alarm;
-use crate::handle::{Error, Result};
+use crate::error::Failure;
+use crate::handle::{Error, Result, block_on};
 use crate::metadata::image::{Image, Topic};
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::topic_config::{TopicDefaults, partition_config};
+use crate::runtime::{Command, KafkaRoute, NodeClient, ask};
 
 /// The id under which an idempotent producer writes.
 pub(super) type Identity = (ProducerId, ProducerEpoch);
@@ -51,13 +54,10 @@ impl Site {
         self.images.has_changed().is_err()
     }
 
-    /// Returns the Kafka addresses of the cluster's nodes, the local node first.
-    pub fn nodes(&self) -> impl Iterator<Item = String> + use<> {
-        let image = self.image();
-        let mut nodes: Vec<_> =
-            image.nodes.values().map(|info| (info.id != self.node, Arc::clone(info))).collect();
-        nodes.sort_by_key(|(is_other, _)| *is_other);
-        nodes.into_iter().map(|(_, info)| format!("{}:{}", info.client.host, info.client.port))
+    /// Opens a Kafka connection to a node, which may be this one. It blocks, and `timeout` limits each step.
+    pub fn connect(&self, node: NodeId, timeout: Duration) -> std::result::Result<NodeClient, Failure> {
+        let route = block_on(ask(&self.client.commands, |reply| Command::Connect { node, reply }));
+        route.unwrap_or_else(|| KafkaRoute::Failed("this node has stopped".into())).into_client(node, timeout)
     }
 
     /// Returns a topic's current partition count, which may grow.

@@ -13,7 +13,7 @@ use crate::error::{ExitStatus, Failure};
 /// At most this many addresses of `--bootstrap` are tried, and at most this many IP addresses of each host name.
 pub(super) const ADDRESSES_MAX: usize = 16;
 /// Extra time to wait for a response, beyond the timeout in the request.
-const ANSWER_GRACE: Duration = Duration::from_secs(5);
+pub const ANSWER_GRACE: Duration = Duration::from_secs(5);
 
 /// A blocking byte stream.
 pub trait Transport: Read + Write + Send + Debug {}

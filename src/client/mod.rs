@@ -14,7 +14,7 @@ use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
 use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsRequest};
 use access::{ADDRESSES_MAX, open, why_unreachable};
-pub use access::{Access, Login, Transport};
+pub use access::{ANSWER_GRACE, Access, Login, Transport};
 
 /// Maximum size of a response in bytes, enough for the metadata of a large cluster.
 const ANSWER_BYTES_MAX: usize = 64 << 20;

@@ -18,6 +18,7 @@ mod memory;
 mod names;
 mod others;
 mod parts;
+mod peers;
 #[cfg(feature = "cli")]
 pub(crate) mod reload;
 mod render;
@@ -46,6 +47,7 @@ pub use layers::{
 };
 pub use listeners::{ClientAuth, Listener, Tls, TlsFiles};
 pub use memory::Memory;
+pub use peers::{Congestion, Encryption, PeerSecurity, Quic, Tcp, Transport};
 pub use render::{render_effective, render_reference};
 pub use secret::{SECRET_BYTES_MAX, SECRET_BYTES_MIN, Secret, read_password};
 pub use shape::HostPort;
@@ -111,6 +113,12 @@ pub struct Cluster {
     pub seeds: Vec<HostPort>,
     /// Whether the node may vote, lead partitions and hold replicas.
     pub roles: Roles,
+    /// The protocol for calls between nodes.
+    pub transport: Transport,
+    /// The pool and the timeouts of connections between nodes.
+    pub tcp: Tcp,
+    /// Settings of `transport: quic`.
+    pub quic: Quic,
     /// Settings of the Raft group that replicates the metadata.
     pub raft: Raft,
     /// Settings of partition replication from leaders to followers.
@@ -210,6 +218,10 @@ pub struct Security {
     pub cluster_secret: Option<Secret>,
     /// A file that holds the cluster's secret and nothing else. It is read at start.
     pub cluster_secret_file: Option<PathBuf>,
+    /// A file with a secret that is accepted as well, while the secret is replaced.
+    pub cluster_secret_next_file: Option<PathBuf>,
+    /// Encryption and certificates between nodes.
+    pub peer: PeerSecurity,
     /// The certificate for clients and the admin port.
     pub tls: Tls,
     /// Logins and ACLs of Kafka clients.
@@ -416,6 +428,9 @@ impl Default for Config {
                 cluster_addr_advertised: None,
                 seeds: Vec::new(),
                 roles: Roles::ALL,
+                transport: Transport::default(),
+                tcp: Tcp::default(),
+                quic: Quic::default(),
                 raft: Raft {
                     voters: None,
                     heartbeat_interval: Duration::from_millis(75),
@@ -458,6 +473,8 @@ impl Default for Config {
                 cluster_secret_file: None,
                 tls: Tls::default(),
                 clients: ClientSecurity::default(),
+                cluster_secret_next_file: None,
+                peer: PeerSecurity::default(),
             },
             cores: Cores::default(),
             storage: Storage {
@@ -654,6 +671,7 @@ impl Config {
             ));
         }
         self.cluster_contradictions(&mut out);
+        self.peer_contradictions(&mut out);
         self.listener_contradictions(&mut out);
         self.security.clients.contradictions(&mut out);
         out

@@ -1,4 +1,4 @@
-//! The frames of an authenticated connection. Each carries a chunk of a request or response, and ends with a tag.
+//! The frames of an authenticated connection. Each carries a chunk of a request or response.
 //!
 //! Pure. A frame's bytes, little endian:
 //!
@@ -12,7 +12,7 @@
 //! | 16 | 4 | length of the whole body |
 //! | 20 | 4 | offset of the chunk in the body |
 //! | 24 | | the chunk |
-//! | | 16 | tag |
+//! | | 16 | tag, unless TLS or QUIC protects the connection |
 //!
 //! Each class sends one body at a time. Its chunks come in order, and chunks of more urgent classes may
 //! come between them.
@@ -123,8 +123,10 @@ pub fn seal(header: &Header, chunk: &[u8], key: &mut FrameKey, out: &mut Vec<u8>
     let start = out.len();
     out.extend_from_slice(&header.encode());
     out.extend_from_slice(chunk);
-    let tag = key.sign(&out[start..]);
-    out.extend_from_slice(&tag);
+    if key.has_tags() {
+        let tag = key.sign(&out[start..]);
+        out.extend_from_slice(&tag);
+    }
 }
 
 /// A frame whose tag was verified.
@@ -144,9 +146,12 @@ pub fn open<'a>(bytes: &'a [u8], key: &mut FrameKey) -> Result<Option<Opened<'a>
     if chunk_len > CHUNK_MAX {
         return Err(FrameError::TooLong);
     }
-    let Some(frame) = bytes.get(..chunk_len + FRAME_OVERHEAD) else { return Ok(None) };
+    let overhead = if key.has_tags() { FRAME_OVERHEAD } else { HEADER_LEN };
+    let Some(frame) = bytes.get(..chunk_len + overhead) else { return Ok(None) };
     let (signed, tag) = frame.split_at(HEADER_LEN + chunk_len);
-    key.verify(signed, tag)?;
+    if key.has_tags() {
+        key.verify(signed, tag)?;
+    }
     let (header, chunk) = signed.split_first_chunk().expect("the header is part of it");
     Ok(Some(Opened { header: Header::decode(header)?, chunk, used: frame.len() }))
 }

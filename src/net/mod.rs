@@ -2,17 +2,18 @@
 //!
 //! Driver; everything here runs on the control core's thread, inside a `LocalSet`. This file
 //! is the interface. Callers use a [`Network`], and the called node gets an [`Incoming`].
-//! Neither depends on sockets, so tests can use a network of their own, and TLS or QUIC can
-//! be added below. This module makes no decisions for the protocols that use it.
+//! Neither depends on sockets, so tests can use a network of their own.
+//! This module makes no decisions for the protocols that use it.
 //!
-//! [`peers::Peers`] is the network over TCP, with pooled connections and keepalive. It can be used on its own:
+//! [`peers::Peers`] is the network over TCP, TLS or QUIC, with pooled connections and keepalive.
+//! It can be used on its own:
 //!
 //! ```
 //! use std::time::Duration;
 //!
 //! use highwater_metadata::image::{Endpoint, Incarnation};
 //! use highwater_net::auth::{DiskId, PeerIdentity, Secret, VERSION};
-//! use highwater_net::peers::{Config, Peers};
+//! use highwater_net::peers::{Config, Options, Peers};
 //! use highwater_net::{Class, Network as _};
 //! use highwater_shards::ids::NodeId;
 //!
@@ -21,7 +22,8 @@
 //!     let start = |id: u32, listener| {
 //!         let (node, disk) = (NodeId(id), DiskId(id.into()));
 //!         let me = PeerIdentity { node, disk, cluster: None, incarnation: Incarnation(1), version: VERSION };
-//!         Secret::new(b"16 bytes or more of secret").map(|secret| Peers::start(Config::default(), secret, me, listener))
+//!         let secret = Secret::new(b"16 bytes or more of secret");
+//!         secret.map(|secret| Peers::start_with(Config::default(), Options::default(), secret, me, listener))
 //!     };
 //!     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
 //!     let at = Endpoint { host: "127.0.0.1".into(), port: listener.local_addr()?.port() };
@@ -50,6 +52,8 @@ mod outbox;
 pub mod peers;
 mod refusals;
 pub mod stats;
+#[cfg(feature = "tls")]
+pub mod tls;
 
 use std::fmt;
 use std::future::Future;

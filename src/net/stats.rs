@@ -43,6 +43,12 @@ pub struct PeerStats {
     pub frames_out: u64,
     /// Number of open connections between this node and the peer, whichever of them opened it.
     pub connections: u64,
+    /// Number of these connections that are not encrypted.
+    pub connections_unencrypted: u64,
+    /// Number of these connections that are QUIC streams.
+    pub connections_quic: u64,
+    /// Number of the peer's calls that arrived as 0-RTT data.
+    pub early_calls: u64,
     /// Number of connections that this node has opened to the peer since its start, including reconnects.
     pub dialed: u64,
     /// Number of times that this node reconnected to the peer after a connection ended.
@@ -55,6 +61,8 @@ pub struct PeerStats {
     pub streams_accepted: u64,
     /// Number of streams between shards that this node failed to open to the peer.
     pub streams_failed: u64,
+    /// Number of streams between shards, and of Kafka connections, that were opened without encryption.
+    pub streams_unencrypted: u64,
     /// Statistics of this node's calls in each class, indexed by [`Class`].
     pub classes: [ClassStats; 3],
 }
@@ -81,13 +89,16 @@ pub(super) struct PeerCounters {
     pub bytes_out: Cell<u64>,
     pub frames_in: Cell<u64>,
     pub frames_out: Cell<u64>,
-    pub connections: Cell<u64>,
+    /// Open connections, indexed by [`Transport`].
+    connections: [Cell<u64>; 3],
+    pub early_calls: Cell<u64>,
     pub dialed: Cell<u64>,
     pub reconnects: Cell<u64>,
     pub dial_failures: Cell<u64>,
     pub streams_dialed: Cell<u64>,
     pub streams_accepted: Cell<u64>,
     pub streams_failed: Cell<u64>,
+    pub streams_unencrypted: Cell<u64>,
     classes: RefCell<[ClassStats; 3]>,
 }
 
@@ -95,7 +106,35 @@ pub(super) fn add(counter: &Cell<u64>, n: u64) {
     counter.set(counter.get() + n);
 }
 
+/// The protocol that carries the frames of a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Transport {
+    Tcp,
+    Tls,
+    Quic,
+}
+
+/// Counts something as open until this value is dropped.
+pub(super) struct Open<'a>(&'a Cell<u64>);
+
+impl<'a> Open<'a> {
+    pub fn new(count: &'a Cell<u64>) -> Self {
+        add(count, 1);
+        Self(count)
+    }
+}
+
+impl Drop for Open<'_> {
+    fn drop(&mut self) {
+        self.0.set(self.0.get() - 1);
+    }
+}
+
 impl PeerCounters {
+    pub fn open(&self, transport: Transport) -> Open<'_> {
+        Open::new(&self.connections[transport as usize])
+    }
+
     pub fn called(&self, class: Class, took: Duration, error: Option<&CallError>) {
         let stats = &mut self.classes.borrow_mut()[class as usize];
         match error {
@@ -119,13 +158,17 @@ impl PeerCounters {
             bytes_out: self.bytes_out.get(),
             frames_in: self.frames_in.get(),
             frames_out: self.frames_out.get(),
-            connections: self.connections.get(),
+            connections: self.connections.iter().map(Cell::get).sum(),
+            connections_unencrypted: self.connections[Transport::Tcp as usize].get(),
+            connections_quic: self.connections[Transport::Quic as usize].get(),
+            early_calls: self.early_calls.get(),
             dialed: self.dialed.get(),
             reconnects: self.reconnects.get(),
             dial_failures: self.dial_failures.get(),
             streams_dialed: self.streams_dialed.get(),
             streams_accepted: self.streams_accepted.get(),
             streams_failed: self.streams_failed.get(),
+            streams_unencrypted: self.streams_unencrypted.get(),
             classes: self.classes.borrow().clone(),
         }
     }

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 
 pub use super::ask;
 use super::certificates::Certificates;
-use super::cluster::{GossipSetup, PeersSetup, Setup};
+use super::cluster::{PeersSetup, Setup};
 use super::control_core::{self, ControlCore};
 use super::data_dir::DataDir;
 use super::logins::LoginSetup;
@@ -31,7 +31,6 @@ use crate::control::{Control, ControlConfig};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::command::RegisterNode;
 use crate::metadata::image::{self, Capabilities, Endpoint, Image, Incarnation};
-use crate::net::auth::Secret;
 use crate::raft::{self, DiskId, RaftConfig, RaftError};
 use crate::runtime::fronts::Protocol;
 use crate::store::{self, Identity, StoreConfig};
@@ -145,7 +144,7 @@ pub fn boot_with(
     let admin = config.admin.addr.map(listen_admin).transpose()?;
     let peers = match config.cluster.mode {
         Mode::Standalone => None,
-        Mode::Cluster => Some(listen_peers(config)?),
+        Mode::Cluster => Some(PeersSetup::listen(config)?),
     };
     let executors = executors.unwrap_or(match config.cores.runtime {
         Runtime::Uring => Executors::None,
@@ -291,24 +290,6 @@ fn cluster_setup(
         shards,
         seed: u64::from_ne_bytes(entropy()?),
     })
-}
-
-fn listen_peers(config: &Config) -> Result<PeersSetup, NodeError> {
-    let address = config.cluster.cluster_addr;
-    let failed = |error: std::io::Error| NodeError::Peers { address, reason: error.to_string() };
-    let secret = config.security.secret().map_err(NodeError::Secret)?;
-    let secret = secret
-        .ok_or_else(|| NodeError::Secret("a node of a cluster needs `security.cluster_secret`".into()))?;
-    let secret = Secret::new(secret.bytes()).map_err(|error| NodeError::Secret(error.to_string()))?;
-    let listener = std::net::TcpListener::bind(address).map_err(failed)?;
-    listener.set_nonblocking(true).map_err(failed)?;
-    let address = config.cluster.swim_addr();
-    let socket = super::swim::bind(address)
-        .map_err(|error| NodeError::Gossip { address, reason: error.to_string() })?;
-    let advertised = config.cluster.swim_advertised();
-    let data_dir = config.storage.data_dir.clone();
-    let gossip = GossipSetup { socket, advertised, config: config.cluster.swim.clone(), data_dir };
-    Ok(PeersSetup { secret, listener, gossip })
 }
 
 fn listen_admin(address: SocketAddr) -> Result<std::net::TcpListener, NodeError> {

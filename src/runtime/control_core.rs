@@ -98,6 +98,8 @@ pub(super) fn run(
         let cluster = Cluster::new(setup, pin)?;
         #[cfg(feature = "metrics")]
         let cluster = relay.start(cluster);
+        #[cfg(feature = "tls")]
+        cluster.use_certificate(&core.certificates);
         core.certificates.start_reloading();
         #[cfg(feature = "metrics")]
         if let Some((listener, commands)) = admin {
@@ -251,6 +253,8 @@ impl Loop {
     }
 
     fn hand_out_certificates(&mut self) {
+        #[cfg(feature = "tls")]
+        self.cluster.use_certificate(&self.core.certificates);
         for (listener, tls) in self.core.certificates.news() {
             for at in 0..self.backlog.len() {
                 self.tell(
@@ -528,6 +532,10 @@ impl Loop {
                 });
                 let effects = self.cluster.change(self.now(), change, self.core.control.image(), reply)?;
                 self.carry_out(effects)
+            }
+            Command::Connect { node, reply } => {
+                let effect = self.cluster.open_kafka(node, self.core.control.image(), reply);
+                self.carry_out(effect.into_iter().collect())
             }
             Command::Keys { change, reply } => {
                 // The requester may be gone.

@@ -29,10 +29,10 @@ mod loop_stats;
 pub(crate) mod metrics;
 #[cfg(feature = "node")]
 mod node;
-#[cfg(feature = "metrics")]
-mod page;
 #[cfg(feature = "node")]
 mod operations;
+#[cfg(feature = "metrics")]
+mod page;
 #[cfg(feature = "node")]
 mod reserve;
 #[cfg(feature = "node")]
@@ -46,9 +46,11 @@ pub mod signals;
 pub mod swim;
 
 #[cfg(feature = "node")]
+pub(crate) use self::cluster::NodeClient;
+#[cfg(feature = "node")]
 pub use self::{
     certificates::CertificateStats,
-    cluster::{GossipView, KeyChange, KeySecret, MemberInfo, Order},
+    cluster::{GossipView, KafkaRoute, KeyChange, KeySecret, MemberInfo, Order},
     data_dir::DataDirError,
     loop_stats::LoopStats,
     node::{COMMANDS_MAX, Command, NodeError, Snapshot, ask},

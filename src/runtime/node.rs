@@ -23,7 +23,7 @@ use crate::raft::{RaftError, RaftStats, Status};
 use crate::store::StoreError;
 
 use super::certificates::CertificateStats;
-use super::cluster::{GossipView, KeyChange, Order};
+use super::cluster::{GossipView, KafkaRoute, KeyChange, Order};
 use super::data_dir::DataDirError;
 use super::loop_stats::LoopStats;
 
@@ -51,6 +51,13 @@ pub enum Command {
         change: Change,
         /// Receives the outcome of the change.
         reply: oneshot::Sender<Changed>,
+    },
+    /// Opens a connection to the Kafka front of a node, which may be this one.
+    Connect {
+        /// The node to connect to.
+        node: NodeId,
+        /// Receives the connection, or the reason why there is none.
+        reply: oneshot::Sender<KafkaRoute>,
     },
     /// Changes the gossip keys of this node. The reply is a message for the operator.
     Keys {

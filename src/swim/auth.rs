@@ -4,7 +4,7 @@
 //!
 //! | bytes | |
 //! |---|---|
-//! | 1 | version and addressing: `0x11` to one boot of one member, `0x12` to any member that receives it (joins only) |
+//! | 1 | version and addressing: `0x11` to one boot of one member, `0x13` the same but encrypted, `0x12` to any member (joins only) |
 //! | 1 | number of the key |
 //! | 8 | sender's id |
 //! | 8 | sender's boot |
@@ -13,7 +13,14 @@
 //! | 16 | tag: HMAC-SHA256, cut to 16 bytes, of cluster, receiver's id and boot (not sent), and all bytes before |
 //!
 //! Numbers are little endian.
+//!
+//! In an encrypted datagram, all bytes between the key's number and the tag are encrypted with AES-256-CTR. The tag
+//! is computed before that and is the initial counter: the SIV construction (Rogaway, Shrimpton 2006). It needs no
+//! unique nonce, which matters because sequence numbers repeat after a member has forgotten another one.
+//!
+//! A join is never encrypted, because its receiver is not known yet. Its body is only a random number.
 
+use super::encryption::{self, Encryption};
 use super::identity::Id;
 use super::keyring::{Keyring, TAG_BYTES};
 
@@ -21,7 +28,11 @@ pub(super) const HEADER_BYTES: usize = 26;
 /// Length of a datagram's header and tag together, in bytes.
 pub(super) const FRAME_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 
-const TO_ONE: u8 = 0x11;
+/// Length of the part of the header that is never encrypted, in bytes.
+const CLEAR_BYTES: usize = 2;
+
+pub(super) const TO_ONE: u8 = 0x11;
+const TO_ONE_ENCRYPTED: u8 = 0x13;
 pub(super) const TO_ANY: u8 = 0x12;
 
 /// Why a received datagram was discarded.
@@ -30,7 +41,8 @@ pub(super) const TO_ANY: u8 = 0x12;
 pub enum Reject {
     /// The datagram is too short or too long.
     Size,
-    /// The datagram's first byte names an unknown protocol version or addressing mode.
+    /// The datagram's first byte names an unknown protocol version or addressing mode, or the datagram is not
+    /// encrypted although that is required.
     Version,
     /// The datagram is sealed with a key that is not installed.
     Key,
@@ -97,24 +109,32 @@ pub(super) fn key_of(datagram: &[u8]) -> Option<u8> {
     datagram.get(1).copied()
 }
 
-/// Checks size, version, key and tag of a datagram, in this order. At most one MAC is computed.
+/// Checks size, version, key and tag of a datagram, in this order. At most one MAC is computed. An encrypted
+/// datagram is decrypted into `plaintext`.
 pub(super) fn open<'a>(
     keys: &mut Keyring,
     own: Id,
     own_boot: u64,
     bytes_max: usize,
     datagram: &'a [u8],
+    plaintext: &'a mut Vec<u8>,
 ) -> Result<Opened<'a>, Reject> {
     if datagram.len() <= FRAME_BYTES || datagram.len() > bytes_max {
         return Err(Reject::Size);
     }
     let to_any = match datagram[0] {
-        TO_ONE => false,
+        TO_ONE if keys.encryption != Some(Encryption::Required) => false,
+        TO_ONE_ENCRYPTED if keys.encryption.is_some() => false,
         TO_ANY => true,
         _ => return Err(Reject::Version),
     };
     let key = keys.find(datagram[1]).ok_or(Reject::Key)?;
-    let (sealed, tag) = datagram.split_at(datagram.len() - TAG_BYTES);
+    let (mut sealed, tag) = datagram.split_last_chunk::<TAG_BYTES>().ok_or(Reject::Size)?;
+    if datagram[0] == TO_ONE_ENCRYPTED {
+        sealed.clone_into(plaintext);
+        keys.apply_cipher(key, tag, &mut plaintext[CLEAR_BYTES..]);
+        sealed = plaintext;
+    }
     let (to, to_boot) = if to_any { (Id::NOBODY, 0) } else { (own, own_boot) };
     if !keys.verify(key, to.0, to_boot, sealed, tag) {
         return Err(Reject::Tag);
@@ -146,9 +166,12 @@ pub(super) fn begin(datagram: &mut Vec<u8>) {
     datagram.resize(HEADER_BYTES, 0);
 }
 
-/// Completes a datagram: fills in its header and appends the tag.
+/// Completes a datagram: fills in its header, encrypts it if the receiver agrees, and appends the tag.
 pub(super) fn seal(keys: &Keyring, own: Id, own_boot: u64, to: To, datagram: &mut Vec<u8>) {
     let (version, to, to_boot, number) = match to {
+        To::One { id, boot, number } if encryption::applies(keys.encryption, boot) => {
+            (TO_ONE_ENCRYPTED, id, boot, number)
+        }
         To::One { id, boot, number } => (TO_ONE, id, boot, number),
         To::Any => (TO_ANY, Id::NOBODY, 0, 0),
     };
@@ -158,6 +181,9 @@ pub(super) fn seal(keys: &Keyring, own: Id, own_boot: u64, to: To, datagram: &mu
     datagram[10..18].copy_from_slice(&own_boot.to_le_bytes());
     datagram[18..26].copy_from_slice(&number.to_le_bytes());
     let tag = keys.tag(to.0, to_boot, datagram);
+    if version == TO_ONE_ENCRYPTED {
+        keys.apply_cipher(0, &tag, &mut datagram[CLEAR_BYTES..]);
+    }
     datagram.extend_from_slice(&tag);
 }
 

@@ -164,6 +164,8 @@ pub struct SwimStats {
     pub bytes_received: u64,
     /// Datagrams queued for the driver to send.
     pub datagrams_sent: u64,
+    /// Datagrams that were queued without encryption, excluding joins.
+    pub datagrams_unencrypted: u64,
     /// Total size of the datagrams queued for the driver to send.
     pub bytes_sent: u64,
     /// Outgoing datagrams that were dropped, because the output queue was full.

@@ -4,15 +4,23 @@
 //! Control core, pure. To rotate keys, install the new secret on every member, then use it on every
 //! member. Remove the old one when [`Keyring::received`] shows that no more datagrams arrive under it.
 //!
-//! A secret is kept only as the state of its MAC, which is overwritten
-//! when it is dropped. There is no other copy, and nothing prints it.
+//! A secret is kept only as the states of its MAC and its cipher, which are overwritten
+//! when they are dropped. There is no other copy, and nothing prints it.
 
+use aes::Aes256Enc;
+use ctr::cipher::{InnerIvInit as _, StreamCipher as _};
+use ctr::{Ctr128BE, CtrCore};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
+use zeroize::Zeroizing;
+
+use super::Encryption;
 
 const KEYS_MAX: usize = 4;
 const SECRET_BYTES_MIN: usize = 16;
 const CLUSTER_BYTES_MAX: usize = 255;
+/// The MAC of this text is the cipher's key. The text is shorter than any datagram, so no tag reveals the key.
+const CIPHER_LABEL: &[u8] = b"cipher key";
 
 /// Length of a datagram's tag in bytes: half of what HMAC-SHA256 yields, as RFC 2104 allows.
 pub(super) const TAG_BYTES: usize = 16;
@@ -22,6 +30,8 @@ pub struct Keyring {
     cluster: Box<[u8]>,
     /// The installed keys. The first is the primary key, used for sending.
     keys: Vec<Key>,
+    /// `None` if the member does not offer encryption to others.
+    pub(super) encryption: Option<Encryption>,
 }
 
 struct Key {
@@ -29,6 +39,7 @@ struct Key {
     /// The MAC state, initialized with the secret and the cluster name. It is boxed, so that moving the keyring
     /// leaves no copy of it in memory.
     mac: Box<Hmac<Sha256>>,
+    cipher: Box<Aes256Enc>,
     received: u64,
 }
 
@@ -62,9 +73,16 @@ impl Keyring {
         if cluster.len() > CLUSTER_BYTES_MAX {
             return Err(KeyError::Cluster(cluster.len()));
         }
-        let mut ring = Self { cluster: cluster.as_bytes().into(), keys: Vec::with_capacity(KEYS_MAX) };
+        let mut ring =
+            Self { cluster: cluster.as_bytes().into(), keys: Vec::with_capacity(KEYS_MAX), encryption: None };
         ring.install(id, secret)?;
         Ok(ring)
+    }
+
+    /// Makes a member that starts with this keyring offer encryption. Otherwise its datagrams are only authenticated.
+    #[must_use]
+    pub fn with_encryption(self, encryption: Encryption) -> Self {
+        Self { encryption: Some(encryption), ..self }
     }
 
     /// Installs another key, which is accepted on incoming datagrams from now on.
@@ -82,7 +100,10 @@ impl Keyring {
             Box::new(Hmac::<Sha256>::new_from_slice(secret).expect("HMAC takes secrets of any length"));
         mac.update(&[self.cluster.len() as u8]);
         mac.update(&self.cluster);
-        self.keys.push(Key { id, mac, received: 0 });
+        let key = Hmac::clone(&mac).chain_update(CIPHER_LABEL).finalize();
+        let key = Zeroizing::new(<[u8; 32]>::from(key.into_bytes()));
+        let cipher = Box::new(Aes256Enc::new((&*key).into()));
+        self.keys.push(Key { id, mac, cipher, received: 0 });
         Ok(())
     }
 
@@ -133,6 +154,12 @@ impl Keyring {
         let authentic = self.mac(key, to, to_boot, datagram).verify_truncated_left(tag).is_ok();
         self.keys[key].received += u64::from(authentic);
         authentic
+    }
+
+    /// Encrypts or decrypts `bytes` with AES-256-CTR. The counter starts at `tag`.
+    pub(super) fn apply_cipher(&self, key: usize, tag: &[u8; TAG_BYTES], bytes: &mut [u8]) {
+        let core = CtrCore::inner_iv_init(&*self.keys[key].cipher, tag.into());
+        Ctr128BE::from_core(core).apply_keystream(bytes);
     }
 
     fn mac(&self, key: usize, to: u64, to_boot: u64, datagram: &[u8]) -> Hmac<Sha256> {

@@ -1,5 +1,6 @@
 //! Cluster membership and failure detection: SWIM (Das, Gupta, Motivala 2002)
 //! with Lifeguard (Dadgar, Phillips, Currey 2018), over authenticated datagrams.
+//! [`Keyring::with_encryption`] encrypts them as well.
 //!
 //! Control core, pure: datagrams, time and entropy are arguments, and the caller drains the datagrams
 //! to send. [`Membership`] does not depend on the rest of the system, so it can be used on its own:
@@ -65,6 +66,7 @@
 
 mod auth;
 mod config;
+mod encryption;
 mod events;
 pub mod forge;
 mod health;
@@ -82,6 +84,7 @@ mod wire;
 
 pub use self::auth::Reject;
 pub use self::config::{ConfigError, Extensions, SwimConfig};
+pub use self::encryption::Encryption;
 pub use self::events::{Event, Input, MemberView, Output, SwimStats};
 pub use self::identity::{Incarnation, Status};
 pub use self::keyring::{KeyError, Keyring};

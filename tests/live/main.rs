@@ -12,6 +12,7 @@
 
 mod bad_input;
 mod bulk;
+mod capture;
 mod clocks;
 mod cluster;
 mod disk;
@@ -25,6 +26,7 @@ mod memory;
 mod network;
 mod node;
 mod partitions;
+mod peers;
 mod process;
 mod rack;
 mod reassign;

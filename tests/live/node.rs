@@ -103,6 +103,13 @@ impl Home {
         self
     }
 
+    /// Replaces the value of `key` for every later start.
+    pub fn change(&mut self, key: &str, value: &str) {
+        let flag =
+            self.flags.iter_mut().find(|flag| flag.starts_with(&format!("{key}="))).expect("the key is set");
+        *flag = format!("{key}={value}");
+    }
+
     /// Makes journal files so small that a test needs several of them.
     pub fn small_journal(self) -> Self {
         self.set("storage.journal_file_bytes", "8MiB")

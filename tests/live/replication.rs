@@ -2,7 +2,8 @@
 //! killed with kill -9, paused and restarted, and links are cut. No acked record may be lost, and no record
 //! that a consumer saw may vanish.
 //!
-//! `HIGHWATER_TORTURE_SECONDS` is how long the faults last (default 20). Links are only cut if the system
+//! `HIGHWATER_TORTURE_SECONDS` is how long the faults last (default 20), and half of it over QUIC.
+//! Links are only cut if the system
 //! allows network namespaces.
 
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ use crate::records::{Producer, Record, batch, read_batches};
 use crate::wire::{Conn, NONE, topic_configs, topic_name};
 
 pub const TOPIC: &str = "ledger";
-const LANES: i32 = 4;
+pub const LANES: i32 = 4;
 /// In runs of more than this many seconds, writers pause for [`PACE`] after each batch, so that the records
 /// of hours fit on the disk.
 const LONG: u64 = 60;
@@ -259,21 +260,22 @@ fn seconds() -> u64 {
 }
 
 /// Three nodes that are stopped and started again.
-struct Cluster {
+pub struct Cluster {
     // Fields are dropped in this order: nodes end before their homes are removed, and the network is removed last.
     nodes: Vec<Option<Node>>,
-    homes: Vec<Home>,
+    pub homes: Vec<Home>,
     network: Option<Network>,
 }
 
 impl Cluster {
     /// Starts the nodes, and creates a topic of which each node holds a replica.
-    fn start(name: &str, network: Option<Network>) -> Self {
+    pub fn start(name: &str, network: Option<Network>, settings: &[(&str, &str)]) -> Self {
         let homes = match &network {
             Some(network) => partitions::homes(network, name),
             None => Fleet::new(name, 3).homes,
         };
         let small = |home: Home| {
+            let home = settings.iter().fold(home, |home, (key, value)| home.set(key, value));
             home.set("storage.journal_file_bytes", "2MiB")
                 .set("cluster.topic_defaults.batch_bytes_max", "1MiB")
                 .set("storage.checkpoint_bytes", "8MiB")
@@ -287,7 +289,7 @@ impl Cluster {
         cluster
     }
 
-    fn spawn(&mut self, which: usize) {
+    pub fn spawn(&mut self, which: usize) {
         let home = &self.homes[which];
         self.nodes[which] = Some(match &self.network {
             Some(network) => network.inside(which + 1, || home.spawn()),
@@ -295,7 +297,7 @@ impl Cluster {
         });
     }
 
-    fn take(&mut self, which: usize) -> Node {
+    pub fn take(&mut self, which: usize) -> Node {
         self.nodes[which].take().expect("all run")
     }
 
@@ -305,7 +307,7 @@ impl Cluster {
 }
 
 /// Runs writers and readers of all partitions while `faults` runs. Afterwards checks the records on every node.
-fn under_load(cluster: &mut Cluster, faults: impl FnOnce(&mut Cluster)) {
+pub fn under_load(cluster: &mut Cluster, faults: impl FnOnce(&mut Cluster)) {
     let clients = cluster.clients();
     let mut writers: Vec<Writer> = (0..LANES).map(|lane| Writer::new(lane, clients[0])).collect();
     let (stop, acked) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -354,20 +356,31 @@ fn under_load(cluster: &mut Cluster, faults: impl FnOnce(&mut Cluster)) {
 
 #[test]
 fn records_survive_the_loss_of_any_node_and_are_served_by_another() {
-    let mut cluster = Cluster::start("replicas", None);
+    let mut cluster = Cluster::start("replicas", None, &[]);
     under_load(&mut cluster, |_| std::thread::sleep(Duration::from_secs(1)));
 }
 
 #[test]
 fn nothing_acked_is_lost_and_nothing_shown_vanishes_under_kills_pauses_restarts_and_cut_links() {
-    let mut cluster = Cluster::start("torture", Network::try_new(3));
+    torture("tcp", seconds());
+}
+
+#[test]
+fn nothing_is_lost_under_the_same_faults_with_calls_over_quic() {
+    torture("quic", seconds() / 2);
+}
+
+fn torture(transport: &str, seconds: u64) {
+    let settings = [("cluster.transport", transport), ("security.peer_encryption", "required")];
+    let mut cluster = Cluster::start("torture", Network::try_new(3), &settings);
+    assert_eq!(crate::peers::total(&cluster.homes, "peer_connections_quic") > 0, transport == "quic");
     let mut state = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .map_or(1, |time| u64::from(time.subsec_nanos()));
     under_load(&mut cluster, |cluster| {
         let kinds = if cluster.network.is_some() { 6 } else { 4 };
         let mut faults = [0; 6];
-        let end = Instant::now() + Duration::from_secs(seconds());
+        let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
             state = mix(state.wrapping_add(0x9e37_79b9_7f4a_7c15));
             let which = usize::try_from(state % 3).unwrap();

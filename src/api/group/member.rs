@@ -4,7 +4,6 @@
 #![expect(clippy::disallowed_methods, reason = "driver: a thread that reads the clock")]
 
 use std::collections::BTreeMap;
-use std::net::TcpStream;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -12,7 +11,6 @@ use tokio::sync::{mpsc as events, oneshot};
 
 use super::membership::{Membership, Step};
 use crate::api::site::Site;
-use crate::client::Client;
 use crate::error::Failure;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::errors::ErrorCode;
@@ -22,6 +20,7 @@ use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
     OffsetFetchRequestGroup, OffsetFetchRequestTopics,
 };
+use crate::runtime::NodeClient;
 
 /// Timeout for a request to a node.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,7 +62,7 @@ pub(super) struct Member {
     pub id: String,
     pub news: events::UnboundedSender<News>,
     membership: Membership,
-    coordinator: Option<Client<TcpStream>>,
+    coordinator: Option<NodeClient>,
     /// When the next heartbeat is due.
     due: Instant,
     commits: BTreeMap<u32, u64>,
@@ -235,18 +234,16 @@ impl Member {
         }
     }
 
-    fn coordinator(&mut self) -> std::result::Result<&mut Client<TcpStream>, Refused> {
+    fn coordinator(&mut self) -> std::result::Result<&mut NodeClient, Refused> {
         if self.coordinator.is_none() {
-            let mut nodes = self.site.nodes();
-            let found = nodes.find_map(|at| {
-                let mut node = Client::connect(&at, TIMEOUT).ok()?;
+            let Some(slot) = self.site.image().slot_of_group(&self.group) else {
+                // This request creates the offsets topic. Version 3 is the last that asks for one group.
                 let asked =
                     FindCoordinatorRequest { key: self.group.clone(), ..FindCoordinatorRequest::default() };
-                // The last version that asks for one group.
-                let found = node.call_up_to(1, 3, &asked).ok()?;
-                (found.error_code == 0).then(|| format!("{}:{}", found.host, found.port))
-            });
-            self.coordinator = Some(Client::connect(&found.ok_or(Refused::Elsewhere)?, TIMEOUT)?);
+                self.site.connect(self.site.node, TIMEOUT)?.call_up_to(1, 3, &asked)?;
+                return Err(Refused::Elsewhere);
+            };
+            self.coordinator = Some(self.site.connect(slot.coordinator.ok_or(Refused::Elsewhere)?, TIMEOUT)?);
         }
         self.coordinator.as_mut().ok_or(Refused::Elsewhere)
     }

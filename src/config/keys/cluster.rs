@@ -1,6 +1,7 @@
 //! The keys of the section `cluster`.
 
 use super::*;
+use crate::config::{Congestion, Transport};
 
 pub(super) const KEYS: &[Key] = &[
     key!(
@@ -71,6 +72,58 @@ pub(super) const KEYS: &[Key] = &[
             "What this node may become: `voter` (agrees on metadata), `replica-eligible` (keeps partitions),",
             "`leader-eligible` (leads partitions that it keeps).",
         ]
+    ),
+    key!(
+        "cluster.transport",
+        words::<Transport>(),
+        |c| c.cluster.transport,
+        [
+            "`tcp`, or `quic` for calls to nodes that have it too, on the UDP port of gossip. Records always use TCP.",
+        ]
+    ),
+    key!(
+        "cluster.tcp.connections_per_peer",
+        count("a number of connections", 1, 3),
+        |c| c.cluster.tcp.connections_per_peer,
+        [
+            "Pooled connections for calls to each node. Snapshots get the second, and metadata entries the third.",
+        ]
+    ),
+    key!(
+        "cluster.tcp.connect_timeout_ms",
+        ms(100, 600_000),
+        |c| c.cluster.tcp.connect_timeout,
+        ["Time limit for resolving a name, connecting and authenticating.",]
+    ),
+    key!(
+        "cluster.tcp.idle_timeout_ms",
+        ms(1000, 86_400_000),
+        |c| c.cluster.tcp.idle_timeout,
+        ["A pooled connection is closed after this time without calls.",]
+    ),
+    key!(
+        "cluster.tcp.keepalive_ms",
+        ms(100, 3_600_000),
+        |c| c.cluster.tcp.keepalive,
+        ["Silence after which the other end is probed.",]
+    ),
+    key!(
+        "cluster.tcp.keepalive_timeout_ms",
+        ms(200, 7_200_000),
+        |c| c.cluster.tcp.keepalive_timeout,
+        ["Silence after which a connection is closed and opened again.",]
+    ),
+    key!(
+        "cluster.tcp.congestion",
+        Or("auto", words::<Congestion>()),
+        |c| c.cluster.tcp.congestion,
+        ["`cubic`, `bbr`, or `auto` for the host's default. Choose `bbr` for long links that lose packets.",]
+    ),
+    key!(
+        "cluster.quic.congestion",
+        words::<Congestion>(),
+        |c| c.cluster.quic.congestion,
+        ["`cubic` or `bbr`.",]
     ),
     key!(
         "cluster.raft.voters",

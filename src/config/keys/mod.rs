@@ -94,6 +94,8 @@ const CENTURY_MS: u64 = 36_525 * 86_400_000;
 /// The purpose of each section, in the order of the reference file.
 pub const SECTIONS: &[(&str, &str)] = &[
     ("cluster", "Who this node is and what it serves."),
+    ("cluster.tcp", "Connections between nodes. The times apply to QUIC as well."),
+    ("cluster.quic", "Calls between nodes with `transport: quic`."),
     ("cluster.raft", "How the nodes agree on who they are, on topics and on settings."),
     ("cluster.replication", "How records get from the leader of a partition to its other replicas."),
     ("cluster.groups", "Consumer groups."),

@@ -1,6 +1,7 @@
 //! The keys of the section `security`.
 
 use super::*;
+use crate::config::Encryption;
 
 pub(super) const KEYS: &[Key] = &[
     key!(
@@ -17,6 +18,45 @@ pub(super) const KEYS: &[Key] = &[
         Or("none", FilePath),
         |c| c.security.cluster_secret_file,
         ["A file that holds the secret and nothing else, such as `head -c 32 /dev/urandom | base64` prints.",]
+    ),
+    key!(
+        "security.cluster_secret_next_file",
+        Or("none", FilePath),
+        |c| c.security.cluster_secret_next_file,
+        [
+            "A secret that is accepted as well, if this file exists. To replace the secret, finish each step on all nodes:",
+            "put the new secret here, swap the two files, remove this file.",
+        ]
+    ),
+    key!(
+        "security.peer_encryption",
+        words::<Encryption>(),
+        |c| c.security.peer.encryption,
+        [
+            "`on`: encrypt all traffic with nodes that can. `required`: also refuse nodes that cannot, such as older",
+            "releases. `off`: encrypt only if the other node asks for it.",
+        ]
+    ),
+    key!(
+        "security.peer_ca_file",
+        Or("none", FilePath),
+        |c| c.security.peer.ca_file,
+        [
+            "Optional: the CAs that sign the nodes' certificates. Nodes without a certificate are refused only with",
+            "`peer_encryption: required`.",
+        ]
+    ),
+    key!(
+        "security.peer_cert_file",
+        Or("none", FilePath),
+        |c| c.security.peer.cert_file,
+        ["This node's certificate for other nodes, with a URI SAN such as highwater://CLUSTER/node/ID.",]
+    ),
+    key!(
+        "security.peer_key_file",
+        Or("none", FilePath),
+        |c| c.security.peer.key_file,
+        ["The private key of peer_cert_file, not encrypted.",]
     ),
     key!(
         "security.tls.cert_file",

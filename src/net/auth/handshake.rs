@@ -6,8 +6,9 @@
 use highwater_shards::ids::NodeId;
 use hmac::Mac;
 
-use super::hello::{self, Hello, PeerIdentity, Purpose, Role};
+use super::hello::{self, Hello, Offer, PeerIdentity, Purpose, Role};
 use super::session::{self, Keys, TAG_LEN};
+use super::terms::Terms;
 use super::{DiskId, HELLO_LEN, NONCE_LEN, PROOF_OF_ACCEPTOR, PROOF_OF_DIALER, Secret};
 use highwater_metadata::image::Incarnation;
 
@@ -82,6 +83,10 @@ pub enum Refusal {
     NotRegistered = 6,
     /// The connection is for a stream to a shard that the acceptor does not have.
     NoSuchShard = 7,
+    /// One node requires encryption, and the other cannot encrypt.
+    NoEncryption = 8,
+    /// One node requires a certificate of its CA, and the other has none.
+    NoCertificate = 9,
     /// The peer sent a reason code that only newer versions define.
     Unknown = 255,
 }
@@ -97,6 +102,8 @@ impl Refusal {
             5 => Some(Self::TooManyConnections),
             6 => Some(Self::NotRegistered),
             7 => Some(Self::NoSuchShard),
+            8 => Some(Self::NoEncryption),
+            9 => Some(Self::NoCertificate),
             _ => Some(Self::Unknown),
         }
     }
@@ -111,6 +118,8 @@ impl Refusal {
             Self::TooManyConnections => "too many connections",
             Self::NotRegistered => "not registered",
             Self::NoSuchShard => "no such shard",
+            Self::NoEncryption => "no encryption",
+            Self::NoCertificate => "no certificate",
             Self::Unknown => "unknown",
         }
     }
@@ -131,10 +140,11 @@ pub struct Judged {
     pub purpose: Purpose,
     /// Why the connection is refused, or `None` if both ends accept it.
     pub refusal: Option<Refusal>,
+    pub(crate) terms: Terms,
     me: PeerIdentity,
     /// The node that the dialer meant to reach.
     meant: Option<NodeId>,
-    dialed: bool,
+    pub(crate) dialed: bool,
 }
 
 impl Judged {
@@ -189,6 +199,14 @@ impl Judged {
                 let acceptor = if self.dialed { node } else { me };
                 format!("node {acceptor} has no such shard; the connecting node retries")
             }
+            Refusal::NoEncryption => format!(
+                "one of node {node} and this node {me} has `security.peer_encryption: required`, and the other \
+                 cannot encrypt: upgrade it to a build with the feature `tls`"
+            ),
+            Refusal::NoCertificate => format!(
+                "one of node {node} and this node {me} requires a certificate, and the other has none: set \
+                 `security.peer_cert_file` there, or `security.peer_encryption: on` until all nodes have one"
+            ),
             Refusal::Unknown => {
                 format!(
                     "node {node} refuses the connection for a reason that only a newer version of Highwater \
@@ -229,6 +247,9 @@ fn judge(
     if is_stream && !(are_of_one && known.registered == Some(peer.incarnation)) {
         return Some(Refusal::NotRegistered);
     }
+    if purpose == Purpose::Kafka && !are_of_one {
+        return Some(Refusal::NotRegistered);
+    }
     None
 }
 
@@ -251,6 +272,11 @@ impl Dialer {
         Self { me, to, purpose, mine, its: [0; HELLO_LEN], proof: [0; PROOF_LEN], peer: None }
     }
 
+    pub(crate) fn offering(mut self, offer: Offer) -> Self {
+        offer.write(&mut self.mine);
+        self
+    }
+
     /// Returns the first message of the handshake.
     pub fn hello(&self) -> &[u8; HELLO_LEN] {
         &self.mine
@@ -262,12 +288,26 @@ impl Dialer {
         secret: &Secret,
         its: &[u8; HELLO_LEN],
     ) -> Result<[u8; PROOF_LEN], HandshakeError> {
-        let hello = hello::decode(its, Role::Acceptor).ok_or(HandshakeError::NotAPeer)?;
-        self.its = *its;
-        self.peer = Some(hello.identity);
+        self.hear(its)?;
         let mac = secret.over(PROOF_OF_DIALER, &self.mine, &self.its);
         self.proof = mac.finalize().into_bytes().into();
         Ok(self.proof)
+    }
+
+    /// Returns the proof that goes with the hello on a QUIC stream.
+    #[cfg(feature = "quic")]
+    pub(crate) fn prove_over_quic(&mut self, secret: &Secret) -> [u8; PROOF_LEN] {
+        self.proof =
+            secret.mac(super::PROOF_OVER_QUIC).chain_update(self.mine).finalize().into_bytes().into();
+        self.proof
+    }
+
+    /// Takes the acceptor's hello.
+    pub(crate) fn hear(&mut self, its: &[u8; HELLO_LEN]) -> Result<(), HandshakeError> {
+        let hello = hello::decode(its, Role::Acceptor).ok_or(HandshakeError::NotAPeer)?;
+        self.its = *its;
+        self.peer = Some(hello.identity);
+        Ok(())
     }
 
     /// Handles the acceptor's decision, and returns the outcome and the final handshake message. Always send that
@@ -288,14 +328,15 @@ impl Dialer {
         mac.update(code);
         mac.verify_slice(its_proof).map_err(|_| HandshakeError::WrongSecret)?;
         let mut keys = session::keys(secret, &self.mine, &self.its, &self.proof, its_proof, true);
-        let own = judge(&self.me, &peer, self.to, peer.node, self.purpose, knows);
+        let terms = Terms::new(secret, &self.mine, &self.its);
+        let own = judge(&self.me, &peer, self.to, peer.node, self.purpose, knows).or(terms.refusal);
         let mut open = [0; OPEN_LEN];
         open[0] = own.map_or(WELCOME, |refusal| refusal as u8);
         let tag = keys.send.sign(&open[..CODE_LEN]);
         open[CODE_LEN..].copy_from_slice(&tag);
         let refusal = own.or(Refusal::from_code(code[0]));
         let Self { me, to: meant, purpose, .. } = self;
-        Ok((Judged { peer, keys, purpose, refusal, me, meant, dialed: true }, open))
+        Ok((Judged { peer, keys, purpose, refusal, terms, me, meant, dialed: true }, open))
     }
 }
 
@@ -314,6 +355,11 @@ impl Acceptor {
     ) -> Result<Self, HandshakeError> {
         hello::decode(its, Role::Dialer).ok_or(HandshakeError::NotAPeer)?;
         Ok(Self { mine: hello::encode(me, Role::Acceptor, None, Purpose::Calls, nonce), its: *its })
+    }
+
+    pub(crate) fn offering(mut self, offer: Offer) -> Self {
+        offer.write(&mut self.mine);
+        self
     }
 
     /// Returns what the connection is for, as stated by the dialer, which is not authenticated yet.
@@ -337,10 +383,35 @@ impl Acceptor {
     ) -> Result<(Judged, [u8; VERDICT_LEN]), HandshakeError> {
         let mac = secret.over(PROOF_OF_DIALER, &self.its, &self.mine);
         mac.verify_slice(proof).map_err(|_| HandshakeError::WrongSecret)?;
+        Ok(self.decide(secret, proof, knows, obstacle))
+    }
+
+    /// Does the same as [`Self::verdict`] on a QUIC stream.
+    #[cfg(feature = "quic")]
+    pub(crate) fn verdict_over_quic(
+        &self,
+        secret: &Secret,
+        proof: &[u8; PROOF_LEN],
+        knows: Knows<'_>,
+        obstacle: Option<Refusal>,
+    ) -> Result<(Judged, [u8; VERDICT_LEN]), HandshakeError> {
+        let mac = secret.mac(super::PROOF_OVER_QUIC).chain_update(self.its);
+        mac.verify_slice(proof).map_err(|_| HandshakeError::WrongSecret)?;
+        Ok(self.decide(secret, proof, knows, obstacle))
+    }
+
+    fn decide(
+        &self,
+        secret: &Secret,
+        proof: &[u8; PROOF_LEN],
+        knows: Knows<'_>,
+        obstacle: Option<Refusal>,
+    ) -> (Judged, [u8; VERDICT_LEN]) {
+        let terms = Terms::new(secret, &self.its, &self.mine);
         let me = hello::decode(&self.mine, Role::Acceptor).expect("made by this node").identity;
         let Hello { identity: peer, to, purpose } =
             hello::decode(&self.its, Role::Dialer).expect("it was decoded once already");
-        let refusal = judge(&me, &peer, to, me.node, purpose, knows).or(obstacle);
+        let refusal = judge(&me, &peer, to, me.node, purpose, knows).or(terms.refusal).or(obstacle);
         let mut verdict = [0; VERDICT_LEN];
         verdict[0] = refusal.map_or(WELCOME, |refusal| refusal as u8);
         let mut mac = secret.over(PROOF_OF_ACCEPTOR, &self.its, &self.mine);
@@ -348,6 +419,6 @@ impl Acceptor {
         mac.update(&verdict[..CODE_LEN]);
         verdict[CODE_LEN..].copy_from_slice(&mac.finalize().into_bytes());
         let keys = session::keys(secret, &self.its, &self.mine, proof, &verdict[CODE_LEN..], false);
-        Ok((Judged { peer, keys, purpose, refusal, me, meant: to, dialed: false }, verdict))
+        (Judged { peer, keys, purpose, refusal, terms, me, meant: to, dialed: false }, verdict)
     }
 }

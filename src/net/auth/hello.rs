@@ -7,16 +7,20 @@
 //! | 0 | 8 | magic, `HWPEERS` and a zero |
 //! | 8 | 2 | the highest version that the node speaks; both nodes use the lower of the two |
 //! | 10 | 1 | role: 1 dialer, 2 acceptor |
-//! | 11 | 1 | flags: 1 the node has a cluster, 2 the dialer names the node it means, 4 the connection is for a stream |
+//! | 11 | 1 | flags: 1 the node has a cluster, 2 the dialer names the node it means, 4 for a stream, 8 for Kafka requests, 16 the node has a certificate; the top two bits: encryption is 0 impossible, 1 off, 2 on, 3 required |
 //! | 12 | 4 | the sender's node id |
 //! | 16 | 4 | the node id that the dialer means to reach |
 //! | 20 | 2 | of a stream: the dialer's shard |
 //! | 22 | 2 | of a stream: the acceptor's shard |
 //! | 24 | 8 | incarnation |
 //! | 32 | 16 | disk id |
-//! | 48 | 24 | cluster id, 22 characters and zeros |
+//! | 48 | 22 | cluster id |
+//! | 70 | 2 | the UDP port on which the node accepts QUIC, or 0 |
 //! | 72 | 32 | nonce |
+//!
+//! Version 1 ignores the port and the flags from 8 on, and sends zeros there.
 
+use highwater_gossip::Encryption;
 use highwater_shards::ids::{NodeId, ShardId};
 
 pub use highwater_metadata::cluster_id::ClusterId;
@@ -25,7 +29,9 @@ pub use highwater_metadata::image::DiskId;
 use highwater_metadata::image::Incarnation;
 
 /// The highest version of the protocol that this node speaks.
-pub const VERSION: u16 = 1;
+pub const VERSION: u16 = 2;
+/// The first version that knows [`Purpose::Kafka`].
+pub(crate) const VERSION_KAFKA: u16 = 2;
 /// Length of a hello message in every protocol version, in bytes.
 pub const HELLO_LEN: usize = 104;
 /// Length of the random nonce in a hello, in bytes.
@@ -35,6 +41,12 @@ const MAGIC: &[u8; 8] = b"HWPEERS\0";
 const HAS_CLUSTER: u8 = 1;
 const MEANS_ONE: u8 = 2;
 const FOR_STREAM: u8 = 4;
+const FOR_KAFKA: u8 = 8;
+const HAS_CERTIFICATE: u8 = 16;
+const ENCRYPTION_SHIFT: u8 = 6;
+/// The encryption settings, indexed by their number in the flags.
+const ENCRYPTIONS: [Option<Encryption>; 4] =
+    [None, Some(Encryption::Off), Some(Encryption::On), Some(Encryption::Required)];
 
 /// The identity that a node claims. A peer's identity is authenticated once the handshake has succeeded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,6 +75,38 @@ pub enum Purpose {
         /// The acceptor's shard.
         to: ShardId,
     },
+    /// After the handshake, the connection carries the dialer's Kafka requests to any shard of the acceptor.
+    Kafka,
+}
+
+/// What a node offers for the traffic after the handshake. The default offers nothing, like version 1.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Offer {
+    /// `None` if the node cannot use TLS.
+    pub encryption: Option<Encryption>,
+    /// Whether the node has a certificate of a private CA.
+    pub has_certificate: bool,
+    pub quic_port: Option<u16>,
+}
+
+impl Offer {
+    /// Adds the offer to an encoded hello.
+    pub(super) fn write(self, hello: &mut [u8; HELLO_LEN]) {
+        let encryption = ENCRYPTIONS.iter().position(|one| *one == self.encryption).expect("all are listed");
+        hello[11] |= (encryption as u8) << ENCRYPTION_SHIFT;
+        if self.has_certificate {
+            hello[11] |= HAS_CERTIFICATE;
+        }
+        hello[70..72].copy_from_slice(&self.quic_port.unwrap_or(0).to_le_bytes());
+    }
+
+    pub(super) fn read(hello: &[u8; HELLO_LEN]) -> Self {
+        Self {
+            encryption: ENCRYPTIONS[usize::from(hello[11] >> ENCRYPTION_SHIFT)],
+            has_certificate: hello[11] & HAS_CERTIFICATE != 0,
+            quic_port: Some(u16::from_le_bytes(array(hello, 70))).filter(|port| *port != 0),
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,6 +146,9 @@ pub(super) fn encode(
         hello[20..22].copy_from_slice(&from.0.to_le_bytes());
         hello[22..24].copy_from_slice(&to.0.to_le_bytes());
     }
+    if purpose == Purpose::Kafka {
+        hello[11] |= FOR_KAFKA;
+    }
     hello[24..32].copy_from_slice(&me.incarnation.0.to_le_bytes());
     hello[32..48].copy_from_slice(&me.disk.0.to_le_bytes());
     if let Some(cluster) = me.cluster {
@@ -125,6 +172,7 @@ pub(super) fn decode(hello: &[u8; HELLO_LEN], role: Role) -> Option<Hello> {
         _ => Some(ClusterId::from_text(&hello[48..48 + DIGITS])?),
     };
     let purpose = match flags & FOR_STREAM {
+        0 if flags & FOR_KAFKA != 0 => Purpose::Kafka,
         0 => Purpose::Calls,
         _ => Purpose::Stream {
             from: ShardId(u16::from_le_bytes(array(hello, 20))),

@@ -25,16 +25,20 @@
 //! their last byte and no further, so the first bytes of the shards are never read as part of the handshake.
 //!
 //! For a stream, there is one more condition: each end has to find the other node with its current incarnation in
-//! the cluster's committed metadata. The metadata also gives the registration epoch of that node. The handshake
-//! guarantees who is at the other end of a stream, but it does not protect the bytes that follow. Anybody between
-//! the nodes could read or change them. The CRC-32C of records detects damage, but not an attacker.
+//! the cluster's committed metadata. The metadata also gives the registration epoch of that node.
 //!
-//! The protocol authenticates but does not encrypt, so anybody between the nodes can read the frames.
-//! Encryption and forward secrecy need TLS.
+//! The hellos also say whether each node can and wants to encrypt (`terms`). If they agree, TLS 1.3 begins on the same
+//! socket after the last message, and frames have no tags. Otherwise anybody between the nodes can read the frames,
+//! and can read or change the bytes of a stream.
+//!
+//! On a QUIC stream, TLS has already authenticated both ends and excludes replays. So the dialer sends its hello
+//! together with a proof that covers only this hello, the acceptor answers with its hello and its verdict, and there
+//! is no last message.
 
 mod handshake;
 mod hello;
 pub mod session;
+mod terms;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -46,6 +50,10 @@ pub use handshake::{
     Acceptor, Dialer, HandshakeError, Judged, Known, Knows, OPEN_LEN, PROOF_LEN, Refusal, VERDICT_LEN,
 };
 pub use hello::{ClusterId, DiskId, HELLO_LEN, NONCE_LEN, PeerIdentity, Purpose, VERSION};
+pub(crate) use hello::{Offer, VERSION_KAFKA};
+pub use highwater_gossip::Encryption;
+#[cfg(feature = "tls")]
+pub(crate) use terms::Credential;
 
 /// Minimum length of a secret, in bytes. 32 random bytes are better.
 pub const SECRET_LEN_MIN: usize = 16;
@@ -61,6 +69,13 @@ const KEY_OF_DIALER: &Label = b"highwater peers: from d ";
 const GOSSIP_KEY: &Label = b"highwater gossip: secret";
 const GOSSIP_NUMBER: &Label = b"highwater gossip: number";
 const KEY_OF_ACCEPTOR: &Label = b"highwater peers: from a ";
+const TLS_BINDING: &Label = b"highwater peers: binding";
+#[cfg(feature = "tls")]
+pub(crate) const TLS_KEY: &Label = b"highwater peers: tls key";
+#[cfg(feature = "quic")]
+pub(crate) const QUIC_TOKEN: &Label = b"highwater quic: initial ";
+#[cfg(feature = "quic")]
+const PROOF_OVER_QUIC: &Label = b"highwater quic: dialer  ";
 
 /// The secret that all nodes of a cluster share. It is wiped when it is dropped, and can be neither copied nor printed.
 pub struct Secret {
@@ -92,21 +107,22 @@ impl Secret {
     /// Derives the gossip `(key id, key)` from this secret, so that all nodes get the same pair. Neither value
     /// reveals anything about the secret.
     pub fn gossip_key(&self) -> (u8, Zeroizing<[u8; 32]>) {
-        let labelled = |label: &Label| {
-            let mut mac = (*self.keyed).clone();
-            mac.update(label);
-            Zeroizing::new(<[u8; 32]>::from(mac.finalize().into_bytes()))
-        };
-        (labelled(GOSSIP_NUMBER)[0], labelled(GOSSIP_KEY))
+        (self.derive(GOSSIP_NUMBER)[0], self.derive(GOSSIP_KEY))
+    }
+
+    /// Derives the key for one purpose.
+    pub(crate) fn derive(&self, label: &Label) -> Zeroizing<[u8; 32]> {
+        Zeroizing::new(self.mac(label).finalize().into_bytes().into())
+    }
+
+    /// Starts a MAC over `label`.
+    pub(crate) fn mac(&self, label: &Label) -> Hmac<Sha256> {
+        (*self.keyed).clone().chain_update(label)
     }
 
     /// Starts a MAC over `label` and both hellos.
     fn over(&self, label: &Label, dialer: &[u8; HELLO_LEN], acceptor: &[u8; HELLO_LEN]) -> Hmac<Sha256> {
-        let mut mac = (*self.keyed).clone();
-        mac.update(label);
-        mac.update(dialer);
-        mac.update(acceptor);
-        mac
+        self.mac(label).chain_update(dialer).chain_update(acceptor)
     }
 }
 

@@ -16,7 +16,8 @@ pub const TAG_LEN: usize = 16;
 /// The key for one direction of a connection, and the number of the next frame.
 /// It is wiped when it is dropped, and can be neither copied nor printed.
 pub struct FrameKey {
-    keyed: Box<Hmac<Sha256>>,
+    /// `None` if frames have no tags.
+    keyed: Option<Box<Hmac<Sha256>>>,
     next: u64,
 }
 
@@ -26,6 +27,10 @@ pub struct FrameKey {
 pub struct BadTag;
 
 impl FrameKey {
+    pub(crate) fn has_tags(&self) -> bool {
+        self.keyed.is_some()
+    }
+
     /// Returns the tag for `frame`, which has to be the next frame that is sent.
     pub fn sign(&mut self, frame: &[u8]) -> [u8; TAG_LEN] {
         let full = self.mac(frame).finalize().into_bytes();
@@ -47,7 +52,7 @@ impl FrameKey {
     }
 
     fn mac(&self, frame: &[u8]) -> Hmac<Sha256> {
-        let mut mac = (*self.keyed).clone();
+        let mut mac = self.keyed.as_deref().expect("the frames have tags").clone();
         mac.update(&self.next.to_le_bytes());
         mac.update(frame);
         mac
@@ -60,6 +65,13 @@ pub struct Keys {
     pub send: FrameKey,
     /// Verifies the frames that this end receives.
     pub receive: FrameKey,
+}
+
+impl Keys {
+    /// Returns the keys of an encrypted connection, whose frames need no tags.
+    pub(crate) fn untagged() -> Self {
+        Self { send: FrameKey { keyed: None, next: 0 }, receive: FrameKey { keyed: None, next: 0 } }
+    }
 }
 
 /// Derives the keys of a connection from the secret and the whole handshake, for the dialer or for the acceptor.
@@ -80,7 +92,7 @@ pub(super) fn keys(
         let mut mac = (*root).clone();
         mac.update(label);
         let key: Zeroizing<[u8; 32]> = Zeroizing::new(mac.finalize().into_bytes().into());
-        FrameKey { keyed: keyed(&key[..]), next: 0 }
+        FrameKey { keyed: Some(keyed(&key[..])), next: 0 }
     };
     let (from_dialer, from_acceptor) = (expand(KEY_OF_DIALER), expand(KEY_OF_ACCEPTOR));
     if is_dialer {

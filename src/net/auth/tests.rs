@@ -328,19 +328,15 @@ fn nothing_is_allocated_before_the_dialer_has_proven_the_secret() {
 
 #[test]
 fn the_handshake_stays_as_it_is_on_the_wire() {
-    let play = Play::good();
+    let released = |id| PeerIdentity { version: 1, ..node(id, CLUSTER) };
+    let play = Play { dialer: released(1), acceptor: released(2), ..Play::good() };
     let mut bytes = Vec::new();
     let _ = play.run_altered(|_, message| bytes.extend_from_slice(message));
     let sum =
         |bytes: &[u8]| bytes.iter().fold(0u64, |sum, b| sum.wrapping_mul(31).wrapping_add(u64::from(*b)));
     assert_eq!(bytes[..24], *b"HWPEERS\0\x01\0\x01\x03\x01\0\0\0\x02\0\0\0\0\0\0\0");
-    let of_stream = hello::encode(
-        &node(1, CLUSTER),
-        hello::Role::Dialer,
-        Some(NodeId(2)),
-        stream().purpose,
-        &[7; NONCE_LEN],
-    );
+    let of_stream =
+        hello::encode(&released(1), hello::Role::Dialer, Some(NodeId(2)), stream().purpose, &[7; NONCE_LEN]);
     assert_eq!(of_stream[..24], *b"HWPEERS\0\x01\0\x01\x07\x01\0\0\0\x02\0\0\0\x05\0\x03\x02");
     assert_eq!(of_stream[24..], bytes[24..HELLO_LEN]);
     assert_eq!(bytes.len(), 2 * HELLO_LEN + PROOF_LEN + VERDICT_LEN + OPEN_LEN);

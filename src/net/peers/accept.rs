@@ -6,26 +6,29 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_shards::reactor::clock;
+use highwater_shards::reactor::tls::Tls;
 use highwater_shards::time::LogLimit;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use super::channel::Channel;
 use super::connection::{self, Handler, Liveness, Pipe};
 use super::handshake;
-use super::link::Closed;
-use super::{Inner, tcp};
+use super::{BAD_TLS, Inner};
 use crate::auth::{Acceptor, HandshakeError, Judged, PeerIdentity, Purpose, Refusal};
 use crate::frame::{FrameError, Header, Message, Type};
 use crate::outbox::Outgoing;
 use crate::refusals::Who;
+use crate::stats::add;
 use crate::{BODY_MAX, Class, Incoming, REFUSAL_MAX};
 
 /// Pause after a failed accept. Mostly it fails because no file descriptors are left.
@@ -49,7 +52,7 @@ pub(super) struct Unproven {
 
 struct Proven {
     from: IpAddr,
-    peer: Rc<PeerIdentity>,
+    peer: PeerIdentity,
     task: AbortHandle,
 }
 
@@ -175,14 +178,16 @@ impl Inner {
         }
     }
 
-    fn note_inbound(&self, from: IpAddr, reason: &'static str, why: &str) {
+    pub(super) fn note_inbound(&self, from: IpAddr, reason: &'static str, why: &str) {
         self.note_refusal(Who::Inbound(from), reason, &format!("from {from}: {why}"));
     }
 
     /// Returns why a new connection for this purpose has to be refused, whoever the peer is.
-    fn obstacle(&self, from: IpAddr, purpose: Purpose) -> Option<Refusal> {
-        if let Purpose::Stream { to, .. } = purpose {
-            return self.stream_obstacle(to);
+    pub(super) fn obstacle(&self, from: IpAddr, purpose: Purpose) -> Option<Refusal> {
+        match purpose {
+            Purpose::Stream { to, .. } => return self.stream_obstacle(to),
+            Purpose::Kafka => return self.kafka_obstacle(),
+            Purpose::Calls => {}
         }
         let inbound = self.inbound.borrow();
         let limits = &self.config.limits;
@@ -190,79 +195,106 @@ impl Inner {
             && inbound.count(from).proven < limits.inbound_per_address_max;
         (!has_room).then_some(Refusal::TooManyConnections)
     }
+
+    /// Reports the outcome of an inbound handshake, and returns whether both ends accept the connection.
+    pub(super) fn on_judged(&self, from: IpAddr, judged: &Judged) -> bool {
+        match (judged.refusal, judged.why()) {
+            (Some(refusal), Some(why)) if refusal.is_passing() => {
+                self.count_refusal(refusal.name(), &format!("from {from}: {why}"));
+            }
+            (Some(refusal), Some(why)) => self.note_inbound(from, refusal.name(), &why),
+            _ => {
+                for ((node, _), kept) in &*self.links.borrow() {
+                    if *node == judged.peer.node {
+                        kept.link.heard_of();
+                    }
+                }
+            }
+        }
+        judged.refusal.is_none()
+    }
+
+    /// Starts the task that answers the calls of an authenticated peer, once `channel` is ready.
+    pub(super) fn admit(
+        self: &Rc<Self>,
+        from: IpAddr,
+        peer: PeerIdentity,
+        channel: impl Future<Output = io::Result<Channel>> + 'static,
+    ) {
+        let mut inbound = self.inbound.borrow_mut();
+        let (id, inner) = (inbound.next, Rc::clone(self));
+        inbound.next += 1;
+        let task = tokio::task::spawn_local(async move {
+            let channel = tokio::time::timeout(inner.config.handshake_timeout, channel).await;
+            match channel.unwrap_or_else(|late| Err(late.into())) {
+                Ok(channel) => answer(&inner, channel, from, peer).await,
+                Err(error) => {
+                    let why = format!("the TLS handshake with node {} failed: {error}", peer.node);
+                    inner.note_inbound(from, BAD_TLS, &why);
+                }
+            }
+            inner.inbound.borrow_mut().remove_proven(id);
+        });
+        inbound.proven.insert(id, Proven { from, peer, task: task.abort_handle() });
+        inbound.recount(from, |count| count.proven += 1);
+    }
 }
 
 /// Runs the handshake with an unknown peer. The memory for this future is the cost of an unauthenticated connection.
 async fn greet(inner: Rc<Inner>, mut stream: TcpStream, from: IpAddr, id: u64) {
+    let credentials = inner.credentials();
     let hear = |hello: &_| {
         // The nonce is drawn only now, so that a connection without a hello costs no entropy.
         let nonce = handshake::nonce().map_err(|_| HandshakeError::Unfinished)?;
-        Acceptor::new(&inner.me.get(), hello, &nonce)
+        Ok(Acceptor::new(&inner.me.get(), hello, &nonce)?.offering(credentials.offer))
     };
     let judge = |acceptor: &Acceptor, proof: &_| {
         let obstacle = inner.obstacle(from, acceptor.purpose());
-        acceptor.verdict(&inner.secret, proof, &|node| inner.known(node), obstacle)
+        credentials.verdict(|secret| acceptor.verdict(secret, proof, &|node| inner.known(node), obstacle))
     };
     let result = handshake::accept(&mut stream, hear, judge).await;
     match result {
         Err(error) => inner.note_inbound(from, error.name(), &error.to_string()),
-        Ok(judged) => match (judged.refusal, judged.why()) {
-            (Some(refusal), Some(why)) if refusal.is_passing() => {
-                inner.count_refusal(refusal.name(), &format!("from {from}: {why}"));
+        Ok(judged) => {
+            if inner.on_judged(from, &judged) {
+                welcome(&inner, stream, from, credentials.tls(&judged), *judged);
             }
-            (Some(refusal), Some(why)) => inner.note_inbound(from, refusal.name(), &why),
-            _ => welcome(&inner, stream, from, id, judged),
-        },
+        }
     }
     // This comes last, because it aborts the current task.
     inner.inbound.borrow_mut().remove_unproven(id);
 }
 
-fn welcome(inner: &Rc<Inner>, stream: TcpStream, from: IpAddr, id: u64, judged: Box<Judged>) {
-    if let Err(error) = tcp::set_up(&stream, judged.purpose, false) {
+fn welcome(inner: &Rc<Inner>, stream: TcpStream, from: IpAddr, tls: Option<Tls>, judged: Judged) {
+    if let Err(error) = inner.set_up(&stream, judged.purpose, false) {
         return tracing::debug!(%from, "a peer's connection broke right after its handshake: {error}");
     }
-    let peer = Rc::new(judged.peer);
-    for ((node, _), kept) in &*inner.links.borrow() {
-        if *node == peer.node {
-            kept.link.heard_of();
-        }
+    match judged.purpose {
+        Purpose::Calls => inner.admit(from, judged.peer, Channel::over_tcp(stream, tls, judged.keys)),
+        Purpose::Stream { .. } => inner.give_stream(stream, from, &judged, tls),
+        Purpose::Kafka => inner.give_kafka(stream, judged.peer.node, tls),
     }
-    if judged.purpose != Purpose::Calls {
-        return inner.give_stream(stream, from, &judged);
-    }
-    let mut inbound = inner.inbound.borrow_mut();
-    let task = tokio::task::spawn_local(answer(Rc::clone(inner), stream, id, Rc::clone(&peer), judged))
-        .abort_handle();
-    inbound.proven.insert(id, Proven { from, peer, task });
-    inbound.recount(from, |count| count.proven += 1);
 }
 
 /// Answers a peer's calls until its connection ends.
-async fn answer(inner: Rc<Inner>, stream: TcpStream, id: u64, peer: Rc<PeerIdentity>, judged: Box<Judged>) {
+async fn answer(inner: &Rc<Inner>, channel: Channel, from: IpAddr, peer: PeerIdentity) {
     let node = peer.node;
     let counters = inner.counters_of(node);
-    counters.connections.set(counters.connections.get() + 1);
-    let closed = Closed(&counters);
     let pipe = Rc::new(Pipe::new(inner.config.limits.queued_bytes_max));
     let mut answerer = Answerer {
-        peer,
+        peer: Rc::new(peer),
         pipe: Rc::clone(&pipe),
         open: [const { Cell::new(0) }; 3].into(),
         charges: Default::default(),
-        inner: Rc::clone(&inner),
+        early_kinds: channel.early_kinds,
+        inner: Rc::clone(inner),
     };
     let liveness = Liveness { ping_after: None, silence_max: inner.config.silence_max * 2 };
-    let ended = connection::run(stream, judged.keys, &pipe, &counters, liveness, &mut answerer).await;
+    let ended = connection::run(channel, &pipe, &counters, liveness, &mut answerer).await;
     tracing::debug!(peer = %node, "connection from a peer ended: {ended}");
-    if let connection::Ended::Frame(error) = ended {
-        let from = inner.inbound.borrow().proven.get(&id).map(|proven| proven.from);
-        if let Some(from) = from {
-            inner.note_inbound(from, super::BAD_FRAME, &format!("node {node}: {error}"));
-        }
+    if let Some(reason) = ended.violation() {
+        inner.note_inbound(from, reason, &format!("node {node}: {ended}"));
     }
-    drop(closed);
-    inner.inbound.borrow_mut().remove_proven(id);
 }
 
 /// A guard that counts a received request's bytes against this node's limit until it is dropped.
@@ -286,6 +318,8 @@ struct Answerer {
     open: Rc<[Cell<usize>; 3]>,
     /// The memory accounting guard ([`Charge`]) of each partly received body, indexed by [`Class`].
     charges: [Option<Charge>; 3],
+    /// See [`Channel::early_kinds`].
+    early_kinds: Option<&'static [u16]>,
 }
 
 impl Handler for Answerer {
@@ -317,6 +351,19 @@ impl Handler for Answerer {
             );
             return Ok(());
         };
+        if let Some(kinds) = self.early_kinds {
+            if !kinds.contains(&kind) {
+                put(
+                    &self.pipe,
+                    class,
+                    kind,
+                    call,
+                    Err("this call must not be sent as 0-RTT data".to_owned()),
+                );
+                return Ok(());
+            }
+            add(&self.inner.counters_of(self.peer.node).early_calls, 1);
+        }
         let pipe: Weak<Pipe> = Rc::downgrade(&self.pipe);
         let open = Rc::clone(&self.open);
         open[class as usize].set(open[class as usize].get() + 1);

@@ -11,7 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::auth::session::{FrameKey, Keys};
+use super::channel::Channel;
+use crate::auth::session::FrameKey;
 use crate::frame::{self, Assembler, FRAME_MAX, FrameError, Header, Message, Opened, Type};
 use crate::outbox::Outbox;
 use crate::stats::{PeerCounters, add};
@@ -69,15 +70,27 @@ pub(super) enum Ended {
     Frame(#[from] FrameError),
 }
 
+impl Ended {
+    /// Returns the reason for metrics if the connection ended because of invalid bytes.
+    pub fn violation(&self) -> Option<&'static str> {
+        match self {
+            Self::Frame(_) => Some(super::BAD_FRAME),
+            Self::Io(error) if error.kind() == io::ErrorKind::InvalidData => Some(super::BAD_TLS),
+            _ => None,
+        }
+    }
+}
+
 /// Runs the connection until it ends.
-pub(super) async fn run<S: AsyncRead + AsyncWrite + Unpin>(
-    stream: S,
-    keys: Keys,
+pub(super) async fn run(
+    channel: Channel,
     pipe: &Pipe,
     counters: &PeerCounters,
     liveness: Liveness,
     handler: &mut impl Handler,
 ) -> Ended {
+    let Channel { stream, keys, transport, .. } = channel;
+    let _open = counters.open(transport);
     let (read, write) = tokio::io::split(stream);
     let ended = tokio::select! {
         biased;
@@ -148,7 +161,11 @@ async fn receive<S: AsyncRead>(
             pipe.bell.notify_one();
             continue;
         };
-        let len = read?;
+        let len = match read {
+            // Nodes close TLS sessions without `close_notify`. The frames show whether a message is complete.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
+            read => read?,
+        };
         if len == 0 {
             return Err(Ended::Closed);
         }

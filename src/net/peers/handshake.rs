@@ -8,14 +8,15 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use highwater_shards::ids::NodeId;
 
 use crate::auth::{
-    Acceptor, Dialer, HELLO_LEN, HandshakeError, Judged, Knows, NONCE_LEN, OPEN_LEN, PROOF_LEN, PeerIdentity,
-    Purpose, Secret, VERDICT_LEN,
+    Acceptor, Dialer, HELLO_LEN, HandshakeError, Judged, Knows, NONCE_LEN, OPEN_LEN, Offer, PROOF_LEN,
+    PeerIdentity, Purpose, Secret, VERDICT_LEN,
 };
 
 /// The dialer's inputs to a handshake: the cluster secret, the local identity, and the expected identities of peers.
 pub(super) struct Own<'a> {
     pub secret: &'a Secret,
     pub me: PeerIdentity,
+    pub offer: Offer,
     pub knows: Knows<'a>,
 }
 
@@ -34,7 +35,7 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     purpose: Purpose,
     nonce: &[u8; NONCE_LEN],
 ) -> Result<Box<Judged>, HandshakeError> {
-    let mut dialer = Dialer::new(own.me, to, purpose, nonce);
+    let mut dialer = Dialer::new(own.me, to, purpose, nonce).offering(own.offer);
     send(stream, dialer.hello()).await?;
     let mut hello = [0; HELLO_LEN];
     receive(stream, &mut hello).await?;

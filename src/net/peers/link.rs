@@ -12,14 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::RngCore;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::channel::Channel;
 use super::connection::{self, Ended, Handler, Liveness, Pipe};
 use super::{Config, Limits};
 use crate::auth::DiskId;
-use crate::auth::session::Keys;
 use crate::frame::{FrameError, Header, Message, Type};
 use crate::outbox::Outgoing;
 use crate::stats::{PeerCounters, add};
@@ -142,18 +141,9 @@ impl Link {
     }
 
     /// Runs the connection until it ends, and then fails all pending calls.
-    pub async fn run(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin,
-        keys: Keys,
-        liveness: Liveness,
-    ) -> Ended {
+    pub async fn run(&self, channel: Channel, liveness: Liveness) -> Ended {
         add(&self.counters.dialed, 1);
-        self.counters.connections.set(self.counters.connections.get() + 1);
-        // This value counts the connection as closed when the future ends or is dropped.
-        let _closed = Closed(&self.counters);
-        let ended =
-            connection::run(stream, keys, &self.pipe, &self.counters, liveness, &mut Caller(self)).await;
+        let ended = connection::run(channel, &self.pipe, &self.counters, liveness, &mut Caller(self)).await;
         self.fail_all(&ended.to_string());
         ended
     }
@@ -217,15 +207,6 @@ impl Drop for GivenUp<'_> {
             state.calls[self.class as usize] -= 1;
             self.link.pipe.outbox.borrow_mut().cancel(self.class, self.call);
         }
-    }
-}
-
-/// Counts a connection as closed when this value is dropped.
-pub(super) struct Closed<'a>(pub &'a PeerCounters);
-
-impl Drop for Closed<'_> {
-    fn drop(&mut self) {
-        self.0.connections.set(self.0.connections.get() - 1);
     }
 }
 

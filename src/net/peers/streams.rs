@@ -1,5 +1,6 @@
 //! Streams between shards. They are opened over the same port and with the same handshake as connections for calls, and
-//! are then handed to the shards as plain sockets.
+//! are then handed to the shards as sockets. The shards make the TLS handshake, because a node may open a
+//! thousand streams at once.
 //!
 //! Runs on the control core's thread. Each end accepts a stream only if the committed metadata has the other node
 //! with its current incarnation. The shard gets the other node's registration epoch, which is also in the metadata.
@@ -16,9 +17,11 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
 use highwater_shards::ids::{NodeId, RegistrationEpoch, ShardId};
+use highwater_shards::reactor::tls::Tls;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc};
 
+use super::dial::Dialed;
 use super::{CallError, Inner, Peers};
 use crate::auth::{Judged, Purpose, Refusal};
 use crate::stats::add;
@@ -55,6 +58,8 @@ pub struct Stream {
     pub remote_shard: ShardId,
     /// Whether this node opened the stream.
     pub dialed: bool,
+    /// The settings of the TLS handshake that comes first, if the nodes agreed on one.
+    pub tls: Option<Tls>,
 }
 
 #[derive(Default)]
@@ -122,7 +127,7 @@ impl Inner {
         };
         let _place = places.acquire().await.expect("nobody closes it");
         let purpose = Purpose::Stream { from, to: shard };
-        let (stream, judged, _) = match self.dial(at, Some(to), purpose).await {
+        let Dialed { stream, judged, tls, .. } = match self.dial(at, Some(to), purpose).await {
             Ok(dialed) => dialed,
             Err(error) => return Err(self.undialed(at, &error)),
         };
@@ -131,7 +136,8 @@ impl Inner {
         let epoch =
             epoch.ok_or_else(|| CallError::Unreachable("the node's registration has changed".into()))?;
         let socket = stream.into_std().map_err(broken)?.into();
-        Ok(Stream { socket, node: to, epoch, local_shard: from, remote_shard: shard, dialed: true })
+        self.count_stream(to, tls.as_ref());
+        Ok(Stream { socket, node: to, epoch, local_shard: from, remote_shard: shard, dialed: true, tls })
     }
 
     /// Returns the current incarnation of a node according to the metadata.
@@ -156,15 +162,16 @@ impl Inner {
     }
 
     /// Hands an inbound stream to its shard, or closes the stream if the handover is no longer possible.
-    pub(super) fn give_stream(&self, socket: TcpStream, from: IpAddr, judged: &Judged) {
+    pub(super) fn give_stream(&self, socket: TcpStream, from: IpAddr, judged: &Judged, tls: Option<Tls>) {
         let Purpose::Stream { from: remote_shard, to: local_shard } = judged.purpose else {
             unreachable!("only streams are given away")
         };
         let node = judged.peer.node;
+        self.count_stream(node, tls.as_ref());
         let given = || {
             let epoch = self.registered_as(node, judged.peer.incarnation)?;
             let socket = socket.into_std().ok()?.into();
-            let stream = Stream { socket, node, epoch, local_shard, remote_shard, dialed: false };
+            let stream = Stream { socket, node, epoch, local_shard, remote_shard, dialed: false, tls };
             let streams = self.streams.borrow();
             streams.taker.as_ref()?.accepted.try_send(stream).ok()
         };
@@ -177,6 +184,10 @@ impl Inner {
                  streams"
             ),
         }
+    }
+
+    pub(super) fn count_stream(&self, peer: NodeId, tls: Option<&Tls>) {
+        add(&self.counters_of(peer).streams_unencrypted, u64::from(tls.is_none()));
     }
 
     /// Stops accepting streams from other nodes.

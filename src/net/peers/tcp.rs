@@ -7,29 +7,16 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, lookup_host};
 
+use super::Inner;
 use crate::auth::Purpose;
 use crate::frame::FRAME_MAX;
 use highwater_metadata::image::Endpoint;
 
 /// Maximum number of addresses that are tried for one host name.
 const ADDRESSES_MAX: usize = 8;
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-const KEEPALIVE_BETWEEN: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
-/// How long sent bytes may remain unacknowledged by the other host.
-const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(10);
-
-/// How long a stream is idle before TCP keepalive probes the other host. Shards
-/// send nothing on an idle stream, so only keepalive detects a dead host.
-///
-/// The follower opened the stream. If the leader's host is dead, the follower closes the stream after at most this
-/// time plus [`STREAM_UNACKNOWLEDGED_MAX`]. Then it opens the next stream, which replaces the old one at the leader.
-///
-/// The leader sends the records, and has no time limit for unacknowledged bytes. The kernel would count a live
-/// follower's zero receive window against such a time limit. So a limit would break the streams of slow followers.
-const STREAM_KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
-const STREAM_KEEPALIVE_BETWEEN: Duration = Duration::from_secs(1);
-const STREAM_UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
+/// The kernel counts keepalive times in whole seconds, up to about nine hours.
+const KEEPALIVE_SECONDS_MAX: u64 = 32_767;
 
 /// Connects to the first address of the endpoint that answers. The name is resolved
 /// anew each time. Resolving it takes at most `limit`, and so does connecting.
@@ -55,23 +42,31 @@ pub(super) async fn connect(endpoint: &Endpoint, limit: Duration) -> io::Result<
     Err(last)
 }
 
-/// Configures a socket so that small writes are not delayed and a dead host is detected.
-/// For calls, only few unsent bytes may wait in the kernel, because urgent calls would
-/// queue behind them. A stream has only one queue, so it may fill the kernel's buffer.
-pub(super) fn set_up(stream: &TcpStream, purpose: Purpose, dialed: bool) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let socket = SockRef::from(stream);
-    let (idle, between, unacknowledged) = match purpose {
-        Purpose::Calls => (KEEPALIVE_IDLE, KEEPALIVE_BETWEEN, Some(UNACKNOWLEDGED_MAX)),
-        Purpose::Stream { .. } => {
-            (STREAM_KEEPALIVE_IDLE, STREAM_KEEPALIVE_BETWEEN, dialed.then_some(STREAM_UNACKNOWLEDGED_MAX))
+impl Inner {
+    /// Configures a socket so that small writes are not delayed and a dead host is detected.
+    ///
+    /// Shards send nothing on an idle stream, so only keepalive detects a dead host. The follower, which opened the
+    /// stream, also limits how long its bytes may remain unacknowledged. The leader must not: the kernel would count a
+    /// slow follower's zero receive window against that limit.
+    ///
+    /// Connections for calls have pings of their own, so the kernel's limits are longer there. Only few unsent bytes may
+    /// wait in the kernel, because urgent calls would queue behind them.
+    pub(super) fn set_up(&self, stream: &TcpStream, purpose: Purpose, dialed: bool) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let socket = SockRef::from(stream);
+        let (idle, step) = (self.config.ping_after, self.config.silence_max / 6);
+        let (idle, between, unacknowledged) = match purpose {
+            Purpose::Calls => (idle.saturating_mul(5), step * 5, Some(step.saturating_mul(10))),
+            Purpose::Stream { .. } => (idle, step, dialed.then_some(step * 5)),
+            Purpose::Kafka => (idle, step, None),
+        };
+        let seconds = |time: Duration| Duration::from_secs(time.as_secs().clamp(1, KEEPALIVE_SECONDS_MAX));
+        let keepalive = TcpKeepalive::new().with_time(seconds(idle)).with_interval(seconds(between));
+        socket.set_tcp_keepalive(&keepalive.with_retries(KEEPALIVE_PROBES))?;
+        socket.set_tcp_user_timeout(unacknowledged.map(seconds))?;
+        if purpose == Purpose::Calls {
+            socket.set_tcp_notsent_lowat(u32::try_from(FRAME_MAX).expect("64 KiB"))?;
         }
-    };
-    let keepalive = TcpKeepalive::new().with_time(idle).with_interval(between).with_retries(KEEPALIVE_PROBES);
-    socket.set_tcp_keepalive(&keepalive)?;
-    socket.set_tcp_user_timeout(unacknowledged)?;
-    if purpose == Purpose::Calls {
-        socket.set_tcp_notsent_lowat(u32::try_from(FRAME_MAX).expect("64 KiB"))?;
+        self.options.congestion.map_or(Ok(()), |name| socket.set_tcp_congestion(name.as_bytes()))
     }
-    Ok(())
 }

@@ -172,7 +172,8 @@ impl Member {
             version: VERSION,
         };
         let links = peers::Config { seed: raft.seed, ..peers::Config::default() };
-        let (peers, mut calls) = Peers::start(links, secret, me, Some(listener));
+        let (peers, mut calls) =
+            Peers::start_with(links, peers::Options::default(), secret, me, Some(listener));
         let (mut found_with, mut early) = (None, Vec::new());
         if storage.is_new() && founders.contains_key(&node) {
             let mut agreed = std::pin::pin!(founding::agree(&peers, &founders));

@@ -11,6 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::tls::ListenerTls;
 use sha2::{Digest as _, Sha256};
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use super::listeners;
-use crate::config::{ClientAuth, Config, Tls};
+use crate::config::{ClientAuth, Config, Tls, TlsFiles};
 use crate::pem::Pem;
 
 /// The warning about a certificate's expiry is repeated at this interval, in seconds.
@@ -67,18 +68,30 @@ impl Files {
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS never has one"))]
 struct Loaded {
     tls: Arc<ListenerTls>,
+    /// The certificate in the form for other nodes, if it is meant for them.
+    #[cfg(feature = "tls")]
+    for_peers: Option<Arc<crate::net::tls::Certificate>>,
     /// The certificate's validity, in seconds since 1970.
     valid_s: Range<i64>,
     /// Faults that do not prevent its use.
     warnings: Vec<String>,
 }
 
+/// What a certificate should name.
+#[derive(Clone)]
+#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS checks no certificate"))]
+enum Subject {
+    /// The host that is advertised to clients.
+    Host(String),
+    /// This node, towards other nodes.
+    Node(NodeId),
+}
+
 /// A listener with TLS.
 #[derive(Clone)]
 struct Site {
     name: String,
-    /// The advertised host, which the certificate should name.
-    host: Option<String>,
+    subject: Option<Subject>,
     /// The indexes of the shards' addresses that belong to this listener.
     indexes: Vec<u8>,
     settings: Tls,
@@ -94,17 +107,17 @@ struct Site {
 use server::build;
 
 #[cfg(not(feature = "tls"))]
-fn build(_: &Files, _: ClientAuth, _: Option<&str>) -> Result<Loaded, String> {
+fn build(_: &Files, _: ClientAuth, _: Option<&Subject>) -> Result<Loaded, String> {
     Err(crate::pem::NO_TLS.into())
 }
 
 impl Site {
-    fn load(name: &str, host: Option<String>, indexes: Vec<u8>, settings: Tls) -> Result<Self, String> {
+    fn load(name: &str, subject: Option<Subject>, indexes: Vec<u8>, settings: Tls) -> Result<Self, String> {
         let named = |why| format!("listener {name}: {why}");
         let files = Files::read(&settings).map_err(named)?;
-        let loaded = build(&files, settings.client_auth, host.as_deref()).map_err(named)?;
+        let loaded = build(&files, settings.client_auth, subject.as_ref()).map_err(named)?;
         let (name, digest) = (name.into(), files.digest());
-        let mut site = Self { name, host, indexes, settings, loaded, digest, failure: None, warn_at_s: 0 };
+        let mut site = Self { name, subject, indexes, settings, loaded, digest, failure: None, warn_at_s: 0 };
         site.warn();
         Ok(site)
     }
@@ -123,7 +136,7 @@ impl Site {
         if files.digest() == self.digest {
             return Ok(());
         }
-        let loaded = build(&files, self.settings.client_auth, self.host.as_deref())?;
+        let loaded = build(&files, self.settings.client_auth, self.subject.as_ref())?;
         // A change of the clients' CAs applies even while the certificate in service is expired.
         if loaded.valid_s != self.loaded.valid_s && !loaded.valid_s.contains(&now_s()) {
             return Err(files.chain.fault("holds a certificate that has expired or is not valid yet"));
@@ -173,12 +186,24 @@ impl Certificates {
         for listener in config.listeners().iter().filter(|listener| listener.protocol.has_tls()) {
             let indexes =
                 (0..).zip(&all).filter(|(_, other)| other.name == listener.name).map(|(index, _)| index);
-            let host = Some(listener.advertised().host);
+            let host = Some(Subject::Host(listener.advertised().host));
             sites.push(Site::load(&listener.name, host, indexes.collect(), listener.tls(shared))?);
         }
         if protocols > 0 && shared.files.cert_file.is_some() {
             let indexes = (0..).skip(all.len()).take(protocols).collect();
             sites.push(Site::load("program", None, indexes, shared.clone())?);
+        }
+        let peer = config.security.peer.clone();
+        if peer.cert_file.is_some() {
+            let files =
+                TlsFiles { cert_file: peer.cert_file, key_file: peer.key_file, client_ca_file: peer.ca_file };
+            let settings = Tls { files, client_auth: ClientAuth::Required, ..shared.clone() };
+            sites.push(Site::load(
+                "cluster",
+                Some(Subject::Node(config.cluster.node_id)),
+                Vec::new(),
+                settings,
+            )?);
         }
         let (sender, sites) = watch::channel(sites);
         Ok(Self { sender, sites, interval: shared.reload_interval, handed_out: BTreeMap::new() })
@@ -213,6 +238,12 @@ impl Certificates {
         let new =
             all.filter(|(index, site)| self.handed_out.insert(*index, site.digest) != Some(site.digest));
         new.map(|(index, site)| (index, Arc::clone(&site.loaded.tls))).collect()
+    }
+
+    /// Returns the certificate that this node shows to other nodes, if it has one.
+    #[cfg(feature = "tls")]
+    pub fn for_peers(&self) -> Option<Arc<crate::net::tls::Certificate>> {
+        self.sites.borrow().iter().find_map(|site| site.loaded.for_peers.clone())
     }
 
     pub fn stats(&self) -> Vec<CertificateStats> {

@@ -12,10 +12,14 @@ use x509_cert::certificate::Certificate;
 use x509_cert::der::Decode as _;
 use x509_cert::time::Time;
 
-use super::{Files, Loaded};
+use super::{Files, Loaded, Subject};
 use crate::config::ClientAuth;
 
-pub(super) fn build(files: &Files, client_auth: ClientAuth, host: Option<&str>) -> Result<Loaded, String> {
+pub(super) fn build(
+    files: &Files,
+    client_auth: ClientAuth,
+    subject: Option<&Subject>,
+) -> Result<Loaded, String> {
     let identity = files.chain.with_key(&files.key)?;
     let leaf = &identity.cert[0];
     let parsed = Certificate::from_der(leaf).map_err(|e| files.chain.fault(format!("is not X.509: {e}")))?;
@@ -26,7 +30,9 @@ pub(super) fn build(files: &Files, client_auth: ClientAuth, host: Option<&str>) 
     let names = |host: &str| {
         verify_server_name(&ParsedCertificate::try_from(leaf).ok()?, &ServerName::try_from(host).ok()?).ok()
     };
-    if let Some(host) = host.filter(|host| names(host).is_none()) {
+    if let Some(Subject::Host(host)) = subject
+        && names(host).is_none()
+    {
         warnings.push(format!(
             "the advertised host {host} is not among the certificate's subject alternative names, so clients will refuse \
              it: add the name, or advertise another"
@@ -36,6 +42,13 @@ pub(super) fn build(files: &Files, client_auth: ClientAuth, host: Option<&str>) 
         warnings.push(
             "with an RSA key, each new connection holds up a shard six times as long as with P-256".into(),
         );
+    }
+
+    let mut for_peers = None;
+    if let (Some(Subject::Node(node)), Some(cas)) = (subject, &files.client_cas) {
+        let checked = crate::net::tls::Certificate::new(Arc::new(identity.clone()), cas.roots()?, *node);
+        for_peers =
+            Some(Arc::new(checked.map_err(|why| files.chain.fault(format!("cannot be used: {why}")))?));
     }
 
     let verifier = match &files.client_cas {
@@ -58,5 +71,10 @@ pub(super) fn build(files: &Files, client_auth: ClientAuth, host: Option<&str>) 
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     let tls = Arc::new(ListenerTls::new(Arc::new(config), verifier));
-    Ok(Loaded { tls, valid_s: seconds(validity.not_before)..seconds(validity.not_after), warnings })
+    Ok(Loaded {
+        tls,
+        for_peers,
+        valid_s: seconds(validity.not_before)..seconds(validity.not_after),
+        warnings,
+    })
 }

@@ -7,11 +7,13 @@
 mod asking;
 mod calls;
 mod gossip;
+mod kafka;
 mod lease;
 mod members;
 mod orders;
 mod quorum;
 mod streams;
+mod transport;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -22,14 +24,15 @@ use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
-use zeroize::Zeroizing;
 
-use self::gossip::Gossip;
-pub(in crate::runtime) use self::gossip::GossipSetup;
+use self::gossip::{Gossip, GossipSetup};
 pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
+pub use self::kafka::KafkaRoute;
+pub(crate) use self::kafka::NodeClient;
 use self::lease::Leases;
 use self::members::Members;
 pub use self::orders::Order;
+pub(in crate::runtime) use self::transport::PeersSetup;
 use super::NodeError;
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
@@ -42,10 +45,10 @@ use crate::control::{self, ProposalId};
 use crate::metadata::command::Entry;
 use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::metadata::request::{Reply, Request};
-use crate::net::auth::{PeerIdentity, Secret, VERSION};
-use crate::net::peers::{Peers, Registration, Stream};
+use crate::net::Incoming;
+use crate::net::auth::{PeerIdentity, VERSION};
+use crate::net::peers::{KafkaStream, Peers, Registration, Stream};
 use crate::net::stats::NetStats;
-use crate::net::{self, Incoming};
 use crate::raft::{self, AdminError, Alone, Raft, RaftConfig, RaftError, RaftStats, Status};
 use crate::runtime::fronts::Fronts;
 
@@ -76,13 +79,6 @@ pub(in crate::runtime) struct Setup {
     pub seed: u64,
 }
 
-/// The setup of this node's peer connections.
-pub(in crate::runtime) struct PeersSetup {
-    pub secret: Secret,
-    pub listener: std::net::TcpListener,
-    pub gossip: GossipSetup,
-}
-
 pub(in crate::runtime) struct Cluster {
     member: Member,
     may_vote: bool,
@@ -95,6 +91,10 @@ pub(in crate::runtime) struct Cluster {
     on_query: Option<Box<dyn Fn(Incoming)>>,
     /// Receives the streams that shards of other nodes open.
     streams: Option<mpsc::Receiver<Stream>>,
+    /// Receives the Kafka connections that other nodes open.
+    kafka: Option<mpsc::Receiver<KafkaStream>>,
+    /// The shard that got the last Kafka connection.
+    kafka_shard: ShardId,
     /// Counts each shard's pending connection requests.
     dials: Vec<Slots>,
     /// The node registrations from the cluster metadata that were last passed to `peers`.
@@ -131,11 +131,10 @@ struct Start {
     gossip: Option<GossipStart>,
 }
 
-/// Startup parameters of gossip. `key` is the initial `(key id, key bytes)`.
+/// Startup parameters of gossip.
 struct GossipStart {
     setup: GossipSetup,
     incarnation: Incarnation,
-    key: (u8, Zeroizing<[u8; 32]>),
 }
 
 struct Running {
@@ -190,6 +189,7 @@ pub(in crate::runtime) enum Next {
 pub(in crate::runtime) enum ClusterEvent {
     Call(Incoming),
     Stream(Stream),
+    Kafka(KafkaStream),
     TaskResult(TaskResult),
     Hint(Hint),
     Timer,
@@ -279,10 +279,8 @@ impl Cluster {
         } = setup;
         seeds.sort_unstable_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
         let (mut handle, mut calls, mut streams, mut gossip) = (None, None, None, None);
-        if let Some(PeersSetup { secret, listener, gossip: setup }) = peers {
-            gossip = Some(GossipStart { setup, incarnation, key: secret.gossip_key() });
-            let listener = tokio::net::TcpListener::from_std(listener)
-                .map_err(|e| NodeError::Resources(e.to_string()))?;
+        let mut kafka = None;
+        if let Some(setup) = peers {
             let me = PeerIdentity {
                 node: member.node,
                 disk: member.disk,
@@ -290,8 +288,10 @@ impl Cluster {
                 incarnation,
                 version: VERSION,
             };
-            let config = net::peers::Config { seed, ..net::peers::Config::default() };
-            let (peers, incoming) = Peers::start(config, secret, me, Some(listener));
+            let (peers, incoming, setup) =
+                setup.start(me, seed).map_err(|e| NodeError::Resources(e.to_string()))?;
+            gossip = Some(GossipStart { setup, incarnation });
+            kafka = Some(peers.take_kafka());
             streams = Some(peers.take_streams(shards));
             (handle, calls) = (Some(peers), Some(incoming));
         }
@@ -315,6 +315,8 @@ impl Cluster {
             calls,
             on_query: None,
             streams,
+            kafka,
+            kafka_shard: ShardId(0),
             dials: (0..shards).map(|_| Slots::default()).collect(),
             registered: Vec::new(),
             state,
@@ -337,9 +339,14 @@ impl Cluster {
 
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
     pub async fn next(&mut self, now: impl Fn() -> Instant) -> Next {
-        let Self { calls, streams, told, state, .. } = self;
+        let Self { calls, streams, kafka, told, state, .. } = self;
         let call = next_of(calls);
-        let stream = next_of(streams);
+        let stream = async {
+            tokio::select! {
+                stream = next_of(streams) => ClusterEvent::Stream(stream),
+                stream = next_of(kafka) => ClusterEvent::Kafka(stream),
+            }
+        };
         let told = async { told.recv().await.expect("this node holds a sender itself") };
         let event = match state {
             State::Running(running) => tokio::select! {
@@ -348,7 +355,7 @@ impl Cluster {
                     return Next::Raft(event.unwrap_or_else(ended));
                 }
                 call = call => ClusterEvent::Call(call),
-                stream = stream => ClusterEvent::Stream(stream),
+                stream = stream => stream,
                 told = told => ClusterEvent::TaskResult(told),
                 hint = heard_by(&mut running.gossip) => ClusterEvent::Hint(hint),
                 _ = running.tick.tick() => ClusterEvent::Look,
@@ -363,14 +370,14 @@ impl Cluster {
                 };
                 tokio::select! {
                     call = call => ClusterEvent::Call(call),
-                    stream = stream => ClusterEvent::Stream(stream),
+                    stream = stream => stream,
                     told = told => ClusterEvent::TaskResult(told),
                     () = timer => ClusterEvent::Timer,
                 }
             }
             State::Keeping { .. } | State::Over => tokio::select! {
                 call = call => ClusterEvent::Call(call),
-                stream = stream => ClusterEvent::Stream(stream),
+                stream = stream => stream,
                 told = told => ClusterEvent::TaskResult(told),
             },
         };
@@ -386,6 +393,7 @@ impl Cluster {
         match happened {
             ClusterEvent::Call(call) => self.on_call(now, call, image),
             ClusterEvent::Stream(stream) => Ok(vec![streams::on_stream(stream)]),
+            ClusterEvent::Kafka(stream) => Ok(vec![self.on_kafka(stream)]),
             ClusterEvent::TaskResult(told) => self.on_told(now, told),
             ClusterEvent::Timer => self.form(now, forming::Input::Timeout),
             ClusterEvent::Hint(hint) => Ok(self.on_hint(hint, image)),
@@ -518,9 +526,9 @@ impl Cluster {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let members = Members::new(self.member.clone(), self.voters, patience, self.tell.clone());
         let gossip = gossip.map(|start| {
-            let GossipStart { setup, incarnation, key } = start;
+            let GossipStart { setup, incarnation } = start;
             let seeds = &self.seeds;
-            Gossip::start(setup, self.member.node, incarnation, cluster, key, seeds)
+            Gossip::start(setup, self.member.node, incarnation, cluster, seeds)
         });
         let gossip = gossip.transpose()?;
         let leases = Leases::new(Times::of(patience).lease);
@@ -596,8 +604,14 @@ impl Cluster {
     /// whether the node still responds. If the leader itself is reported dead, the other nodes try to take over from it
     /// without waiting for their election timeout.
     fn on_hint(&mut self, hint: Hint, image: &Image) -> Vec<Effect> {
+        let is_gone = matches!(hint.sign, Sign::Died | Sign::Left);
+        #[cfg(feature = "quic")]
+        if let Some(peers) = &self.peers {
+            // Any sign of one incarnation shows that the earlier ones have ended.
+            peers.close_quic(hint.node, Incarnation(hint.incarnation.0.saturating_sub(u64::from(!is_gone))));
+        }
         let mut effects = vec![Effect::Input(control::Input::Hint(hint))];
-        if matches!(hint.sign, Sign::Died | Sign::Left) {
+        if is_gone {
             if let State::Running(running) = &self.state {
                 running.members.on_gone(&running.raft, hint.node);
             }
@@ -674,6 +688,8 @@ impl Cluster {
         }
         if let Some(peers) = &self.peers {
             peers.close();
+            // QUIC needs a turn to tell the other nodes.
+            tokio::task::yield_now().await;
         }
     }
 }

@@ -140,7 +140,7 @@ async fn answer(
             StatusCode::OK,
             "text/plain; version=0.0.4; charset=utf-8",
             page.local.disk().await.map(metrics::disk).unwrap_or_default()
-                + &metrics::scrape(&snapshot).await,
+                + &metrics::scrape(&snapshot, commands).await,
         ),
         "/healthz" => health(&snapshot),
         "/readyz" => readiness(&snapshot),

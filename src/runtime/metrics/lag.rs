@@ -9,21 +9,18 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use tokio::sync::mpsc;
 
 use super::{Exposition, Kind, Snapshot};
 use crate::groups::GroupOffset;
-use crate::kafka::api::{decode_response, request_frame};
 use crate::kafka::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
 };
 use crate::metadata::image::Image;
+use crate::runtime::{Command, ask};
 
 /// How long a scrape waits for the leaders of partitions.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of a leader's response in bytes: enough for 10,000 topics with the longest names.
-const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const LIST_OFFSETS_VERSION: i16 = 1;
 /// The ListOffsets timestamp that requests the high watermark.
 const LATEST: i64 = -1;
@@ -46,7 +43,7 @@ pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
 
 /// Returns the local high watermarks, plus those requested from the leaders of other partitions with committed offsets.
 /// Partitions whose leader times out are omitted.
-pub(super) async fn gather(snapshot: &Snapshot) -> HighWatermarks {
+pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>) -> HighWatermarks {
     let (image, mut known) = (&*snapshot.image, local(snapshot));
     let mut missing: BTreeMap<NodeId, Partitions<'_>> = BTreeMap::new();
     for at in &snapshot.group_offsets {
@@ -57,7 +54,7 @@ pub(super) async fn gather(snapshot: &Snapshot) -> HighWatermarks {
     }
     let mut calls = Vec::new();
     for (leader, partitions) in &missing {
-        calls.push(tokio::time::timeout(TIMEOUT, list_offsets(image, *leader, request(partitions))));
+        calls.push(tokio::time::timeout(TIMEOUT, list_offsets(commands, *leader, request(partitions))));
     }
     let responses = join_all(calls).await.into_iter().flatten().flatten();
     for topic in responses.flat_map(|response| response.topics) {
@@ -81,18 +78,15 @@ fn request(partitions: &Partitions<'_>) -> ListOffsetsRequest {
 }
 
 async fn list_offsets(
-    image: &Image,
-    leader: NodeId,
+    commands: &mpsc::Sender<Command>,
+    node: NodeId,
     request: ListOffsetsRequest,
 ) -> Option<ListOffsetsResponse> {
-    let endpoint = &image.nodes.get(&leader)?.client;
-    let mut stream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await.ok()?;
-    stream.write_all(&request_frame(LIST_OFFSETS_VERSION, 0, "highwater-metrics", &request)).await.ok()?;
-    let len = usize::try_from(stream.read_u32().await.ok()?).ok().filter(|len| *len <= RESPONSE_BYTES_MAX)?;
-    let mut frame = vec![0; len];
-    stream.read_exact(&mut frame).await.ok()?;
-    let (_, response) = decode_response::<ListOffsetsRequest>(LIST_OFFSETS_VERSION, &frame.into()).ok()?;
-    Some(response)
+    let route = ask(commands, |reply| Command::Connect { node, reply }).await?;
+    let call = move || {
+        route.into_client(node, TIMEOUT)?.call_up_to(LIST_OFFSETS_VERSION, LIST_OFFSETS_VERSION, &request)
+    };
+    tokio::task::spawn_blocking(call).await.ok()?.ok()
 }
 
 /// Renders one lag series per group and topic. A series is omitted if any partition's lag is unknown, because the

@@ -171,7 +171,7 @@ const RAFT: [Family<RaftStats>; 12] = [
     }),
 ];
 
-const GOSSIP: [Family<GossipView>; 20] = [
+const GOSSIP: [Family<GossipView>; 21] = [
     gauge("gossip_local_health", "How far this node doubts itself: 0 is healthy, 8 is the worst.", |g| {
         u64::from(g.local_health)
     }),
@@ -203,6 +203,9 @@ const GOSSIP: [Family<GossipView>; 20] = [
     counter("gossip_received_datagrams_total", "Datagrams received.", |g| g.stats.datagrams_received),
     counter("gossip_received_bytes_total", "Bytes of datagrams received.", |g| g.stats.bytes_received),
     counter("gossip_sent_datagrams_total", "Datagrams sent.", |g| g.stats.datagrams_sent),
+    counter("gossip_unencrypted_datagrams_total", "Datagrams sent unencrypted, joins excluded.", |g| {
+        g.stats.datagrams_unencrypted
+    }),
     counter("gossip_sent_bytes_total", "Bytes of datagrams sent.", |g| g.stats.bytes_sent),
     counter("gossip_dropped_datagrams_total", "Datagrams dropped because too many waited.", |g| {
         g.stats.datagrams_dropped
@@ -331,8 +334,11 @@ pub(crate) fn render_now(snapshot: &Snapshot) -> String {
 }
 
 /// Like [`render_now`], but also requests high watermarks from other nodes to compute consumer lag.
-pub(super) async fn scrape(snapshot: &Snapshot) -> String {
-    let high_watermarks = lag::gather(snapshot).await;
+pub(super) async fn scrape(
+    snapshot: &Snapshot,
+    commands: &tokio::sync::mpsc::Sender<super::Command>,
+) -> String {
+    let high_watermarks = lag::gather(snapshot, commands).await;
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &high_watermarks)
 }
 

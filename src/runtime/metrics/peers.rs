@@ -18,13 +18,23 @@ const NET: [Family<NetStats>; 3] = [
     }),
 ];
 
-const PEER: [Family<PeerStats>; 11] = [
+const PEER: [Family<PeerStats>; 15] = [
     counter("peer_received_bytes_total", "Bytes of calls and answers from the node.", |s| s.bytes_in),
     counter("peer_sent_bytes_total", "Bytes of calls and answers to the node.", |s| s.bytes_out),
     counter("peer_received_frames_total", "Frames of calls and answers from the node.", |s| s.frames_in),
     counter("peer_sent_frames_total", "Frames of calls and answers to the node.", |s| s.frames_out),
     gauge("peer_connections", "Open connections for calls with the node, of both directions.", |s| {
         s.connections
+    }),
+    gauge("peer_connections_unencrypted", "Open connections for calls that are not encrypted.", |s| {
+        s.connections_unencrypted
+    }),
+    gauge("peer_connections_quic", "Open connections for calls that are QUIC streams.", |s| {
+        s.connections_quic
+    }),
+    counter("peer_early_calls_total", "Calls of the node that arrived as 0-RTT data.", |s| s.early_calls),
+    counter("peer_streams_unencrypted_total", "Streams for records opened without encryption.", |s| {
+        s.streams_unencrypted
     }),
     counter("peer_dialed_total", "Connections for calls opened to the node.", |s| s.dialed),
     counter("peer_reconnects_total", "Connections for calls opened anew to the node.", |s| s.reconnects),

@@ -381,6 +381,10 @@ fn each_peer_is_told_of_with_its_calls_and_streams() {
         streams_dialed: 6,
         streams_accepted: 7,
         streams_failed: 8,
+        streams_unencrypted: 0,
+        connections_unencrypted: 0,
+        connections_quic: 0,
+        early_calls: 0,
         classes: [ClassStats::default(), append, ClassStats::default()],
     };
     snapshot.net = Some(NetStats {

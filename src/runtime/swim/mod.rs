@@ -56,6 +56,7 @@ use crate::swim::{
 };
 
 pub(in crate::runtime) use self::names::Names;
+pub(in crate::runtime) use self::socket::Port;
 pub use self::socket::bind;
 
 /// Maximum number of datagrams handled before timers run. It exceeds the socket buffer's capacity, so one pass covers
@@ -101,6 +102,15 @@ impl Swim {
     /// provides no entropy, or the runtime cannot watch the socket.
     pub fn start(
         socket: UdpSocket,
+        config: SwimConfig,
+        keys: Keyring,
+        seeds: Vec<HostPort>,
+    ) -> Result<Self, StartError> {
+        Self::start_on(socket.into(), config, keys, seeds)
+    }
+
+    pub(in crate::runtime) fn start_on(
+        socket: Port,
         config: SwimConfig,
         keys: Keyring,
         seeds: Vec<HostPort>,

@@ -6,15 +6,47 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+#[cfg(feature = "quic")]
+use std::sync::Arc;
 
 use socket2::{Domain, Protocol, Type};
 use tokio::io::Interest;
 
+#[cfg(feature = "quic")]
+use crate::net::peers::quic::SharedSocket;
+
 /// Requested size of the kernel's receive buffer in bytes. The kernel may provide less.
 const RECEIVE_BYTES: usize = 1 << 20;
 
+/// A bound socket, which gossip may share with QUIC.
+pub(in crate::runtime) struct Port {
+    pub udp: UdpSocket,
+    /// If this is set, all datagrams are received through it.
+    #[cfg(feature = "quic")]
+    shared: Option<Arc<SharedSocket>>,
+}
+
+impl From<UdpSocket> for Port {
+    fn from(udp: UdpSocket) -> Self {
+        Self {
+            udp,
+            #[cfg(feature = "quic")]
+            shared: None,
+        }
+    }
+}
+
+#[cfg(feature = "quic")]
+impl Port {
+    /// Returns the socket for QUIC.
+    pub fn share(&mut self) -> io::Result<Arc<SharedSocket>> {
+        let shared = Arc::new(SharedSocket::new(self.udp.try_clone()?)?);
+        Ok(Arc::clone(self.shared.insert(shared)))
+    }
+}
+
 pub(super) struct Socket {
-    socket: UdpSocket,
+    port: Port,
     /// A second handle to the socket, used only to wait for readiness.
     ready: tokio::net::UdpSocket,
     is_v6: bool,
@@ -38,20 +70,26 @@ pub fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
 
 impl Socket {
     /// Wraps a bound socket. Call this inside the runtime that will drive the socket.
-    pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
+    pub(super) fn new(port: impl Into<Port>) -> io::Result<Self> {
+        let port = port.into();
+        let socket = &port.udp;
         socket.set_nonblocking(true)?;
         let is_v6 = socket.local_addr()?.is_ipv6();
         let ready = tokio::net::UdpSocket::from_std(socket.try_clone()?)?;
-        Ok(Self { socket, ready, is_v6 })
+        Ok(Self { port, ready, is_v6 })
     }
 
     pub(super) fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+        self.port.udp.local_addr()
     }
 
     /// Waits until a datagram may have arrived. Afterwards [`Self::receive`] must be
     /// called until it returns `None`, because the next wait is only for newer datagrams.
     pub(super) async fn readable(&self) {
+        #[cfg(feature = "quic")]
+        if let Some(shared) = &self.port.shared {
+            return shared.gossip_readable().await;
+        }
         if self.ready.readable().await.is_err() {
             // The runtime is shutting down, and this future with it.
             std::future::pending::<()>().await;
@@ -63,8 +101,12 @@ impl Socket {
     /// Reads the next waiting datagram, and returns its length and
     /// sender. A datagram that is longer than the buffer is truncated.
     pub(super) fn receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
+        #[cfg(feature = "quic")]
+        if let Some(shared) = &self.port.shared {
+            return shared.receive_gossip(buffer).map(|(len, from)| (len, plain(from)));
+        }
         loop {
-            match self.socket.recv_from(buffer) {
+            match self.port.udp.recv_from(buffer) {
                 Ok((len, from)) => return Some((len, plain(from))),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -82,7 +124,7 @@ impl Socket {
             SocketAddr::V4(v4) if self.is_v6 => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),
             to => to,
         };
-        self.socket.send_to(bytes, to).is_ok()
+        self.port.udp.send_to(bytes, to).is_ok()
     }
 }
 

@@ -19,6 +19,7 @@ use siphasher::sip::SipHasher24;
 use super::METADATA_BYTES_MAX;
 use super::auth::{self, Reject, To};
 use super::config::{ConfigError, SwimConfig};
+use super::encryption;
 use super::events::{Event, Input, MemberView, Output, SwimStats};
 use super::health::Health;
 use super::identity::{Id, Incarnation, Slot, Status};
@@ -78,6 +79,8 @@ pub struct Membership {
     foreign_key: Option<(SocketAddr, u8)>,
     /// The datagram that is being written.
     pub(crate) packet: Vec<u8>,
+    /// The buffer into which received datagrams are decrypted.
+    plaintext: Vec<u8>,
     pub(crate) picked: Vec<Slot>,
 }
 
@@ -102,7 +105,7 @@ impl Membership {
             name: config.name.as_str().into(),
             addr: config.addr,
             metadata: config.metadata.as_slice().into(),
-            boot: entropy.derive(1),
+            boot: encryption::boot_id(keys.encryption, entropy.derive(1)),
             incarnation: Incarnation { boot_count: config.boot_count, refutation: 0 },
             status: Status::Alive,
             since: now,
@@ -134,6 +137,7 @@ impl Membership {
             stats: SwimStats::default(),
             foreign_key: None,
             packet: Vec::with_capacity(config.datagram_bytes_max),
+            plaintext: Vec::with_capacity(config.datagram_bytes_max),
             picked: Vec::new(),
             config,
         })
@@ -223,7 +227,10 @@ impl Membership {
     fn handle_datagram(&mut self, now: Instant, from: SocketAddr, bytes: &[u8]) {
         self.stats.datagrams_received += 1;
         self.stats.bytes_received += bytes.len() as u64;
-        if let Err(reject) = self.take_in(now, from, bytes) {
+        let mut plaintext = std::mem::take(&mut self.plaintext);
+        let taken = self.take_in(now, from, bytes, &mut plaintext);
+        self.plaintext = plaintext;
+        if let Err(reject) = taken {
             self.stats.rejected[reject as usize] += 1;
             if reject == Reject::Key {
                 self.foreign_key = auth::key_of(bytes).map(|key| (from, key));
@@ -231,9 +238,15 @@ impl Membership {
         }
     }
 
-    fn take_in(&mut self, now: Instant, from: SocketAddr, bytes: &[u8]) -> Result<(), Reject> {
+    fn take_in(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        bytes: &[u8],
+        plaintext: &mut Vec<u8>,
+    ) -> Result<(), Reject> {
         let max = self.config.datagram_bytes_max;
-        let opened = auth::open(&mut self.keys, self.id, self.boot, max, bytes)?;
+        let opened = auth::open(&mut self.keys, self.id, self.boot, max, bytes, plaintext)?;
         if opened.to_any {
             return self.on_join(now, from, &opened, bytes.len());
         }
@@ -394,6 +407,7 @@ impl Membership {
         assert!(self.packet.len() <= self.config.datagram_bytes_max, "what is written is bounded");
         if self.outbox.send(addr, &self.packet) {
             self.stats.datagrams_sent += 1;
+            self.stats.datagrams_unencrypted += u64::from(self.packet[0] == auth::TO_ONE);
             self.stats.bytes_sent += self.packet.len() as u64;
         } else {
             self.stats.datagrams_dropped += 1;

@@ -1,5 +1,6 @@
 //! Tests on a small network in memory, which delivers every datagram after a fixed time and records it.
 
+mod encrypted;
 mod fuzz;
 mod protocol;
 mod security;

@@ -111,7 +111,7 @@ fn who_becomes_part_of_a_cluster_tells_everybody_by_new_connections() {
 
 /// Starts a proxy that forwards connections to `to`, and returns
 /// its address. It changes one bit of what the first dialer sends.
-async fn proxy(to: Endpoint, flip_at: usize) -> Endpoint {
+pub(super) async fn proxy(to: Endpoint, flip_at: usize) -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::task::spawn_local(async move {

@@ -1,6 +1,8 @@
 //! Tests of peers over loopback and over pipes. Each test has a runtime of its own; none looks at the clock.
 
 mod calls;
+#[cfg(feature = "tls")]
+pub(super) mod encrypted;
 mod identities;
 mod pipes;
 mod strangers;
@@ -8,8 +10,11 @@ mod streams;
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use tokio::net::TcpStream;
+
 use super::*;
 use crate::auth::tests::node;
+use crate::auth::{HandshakeError, Judged, Purpose, Refusal};
 
 pub(super) const SECRET: &[u8] = b"the secret of this cluster";
 pub(super) const CLUSTER: Option<&str> = Some("MDEyMzQ1Njc4OWFiY2RlZg");

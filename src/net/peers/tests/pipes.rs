@@ -2,7 +2,7 @@ use std::future::poll_fn;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
-use super::super::handshake::{accept, dial};
+use super::super::handshake::{Own, accept, dial};
 use super::*;
 use crate::auth::session::tests::pair;
 use crate::auth::{Acceptor, HELLO_LEN, OPEN_LEN, PROOF_LEN, VERDICT_LEN};
@@ -13,7 +13,12 @@ type Outcome = Result<Box<Judged>, HandshakeError>;
 /// Runs a handshake over a pipe that closes each direction after this many bytes.
 async fn handshake_cut(dialers: usize, acceptors: usize) -> (Outcome, Outcome) {
     let secret = Secret::new(SECRET).unwrap();
-    let own = Own { secret: &secret, me: node(1, CLUSTER), knows: &|_| Known::default() };
+    let own = Own {
+        secret: &secret,
+        me: node(1, CLUSTER),
+        offer: Default::default(),
+        knows: &|_| Known::default(),
+    };
     let (mut dialer, dialers_end) = duplex(1024);
     let (mut acceptor, acceptors_end) = duplex(1024);
     let pass = async {
@@ -104,7 +109,9 @@ fn linked(config: &Config) -> (Rc<Link>, tokio::task::JoinHandle<String>, Hand) 
     let (a, keys) = pair();
     let liveness = Liveness { ping_after: Some(config.ping_after), silence_max: config.silence_max };
     let runs = Rc::clone(&link);
-    let ended = tokio::task::spawn_local(async move { runs.run(mine, a, liveness).await.to_string() });
+    let ended = tokio::task::spawn_local(async move {
+        runs.run(channel::Channel::plain(mine, a), liveness).await.to_string()
+    });
     (link, ended, Hand { stream, keys, bytes: Vec::new() })
 }
 

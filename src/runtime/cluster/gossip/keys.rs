@@ -4,7 +4,7 @@
 //! that is derived from the cluster's secret. The file lists all keys in the order of the key ring, beginning with the
 //! key in use, so a key that was removed does not come back at the next start. The file is written under another name
 //! and then renamed, and only its owner can read it. Between changes this module keeps no key in memory, except the
-//! derived key while there is no file.
+//! derived ones.
 //!
 //! | line | content |
 //! |---|---|
@@ -14,7 +14,7 @@
 //! | `end` | the end of the file, which is missing if the file was cut off |
 //!
 //! If the configured cluster secret has changed and the file lacks the key derived from the new secret, the file is out
-//! of date and is removed.
+//! of date and is removed. While the secret is being replaced, the file stays as it is and its keys are accepted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
+use crate::net::auth;
 use crate::swim::{KeyError, Keyring};
 
 pub(in crate::runtime) const FILE_NAME: &str = "gossip-keys";
@@ -34,9 +35,38 @@ const FILE_BYTES_MAX: u64 = 4096;
 
 type Secret = Zeroizing<[u8; 32]>;
 
+#[derive(Clone, PartialEq)]
 pub(super) struct Key {
     pub number: u8,
     pub secret: Secret,
+}
+
+impl Key {
+    pub(super) fn of(secret: &auth::Secret) -> Self {
+        let (number, secret) = secret.gossip_key();
+        Self { number, secret }
+    }
+
+    fn digest(&self) -> [u8; 32] {
+        Sha256::digest(*self.secret).into()
+    }
+}
+
+/// The gossip keys of the cluster's secret, and of the secret that is accepted beside it.
+#[derive(PartialEq)]
+pub(in crate::runtime) struct DerivedKeys {
+    first: Key,
+    pub(super) next: Option<Key>,
+}
+
+impl DerivedKeys {
+    pub fn new(secret: &auth::Secret, next: Option<&auth::Secret>) -> Result<Self, String> {
+        let (first, next) = (Key::of(secret), next.map(Key::of));
+        if next.as_ref().is_some_and(|next| next.number == first.number) {
+            return Err(KeysError::SameNumber(first.number).to_string());
+        }
+        Ok(Self { first, next })
+    }
 }
 
 /// The file of gossip keys, which exists only once keys were changed.
@@ -64,15 +94,46 @@ pub(super) enum KeysError {
         path.display()
     )]
     Damaged { path: PathBuf, line: usize },
+    #[error("the new secret has by chance the number of gossip key {0}: make another new secret")]
+    SameNumber(u8),
     #[error(transparent)]
     Refused(#[from] KeyError),
 }
 
 impl KeyFile {
+    /// Does the same as [`Self::open`], and also accepts the key of the next secret.
+    pub(super) fn open_with(
+        path: PathBuf,
+        cluster: &str,
+        derived: &DerivedKeys,
+    ) -> Result<(Self, Keyring), KeysError> {
+        let DerivedKeys { first, next } = derived;
+        let Some(next) = next else { return Self::open(path, cluster, first.clone()) };
+        let file = Self { path, origin: first.digest(), only: None };
+        let keys = match file.read()? {
+            // The secrets have been swapped. Nodes that have not got that far still use the keys of the file.
+            Some(contents) if contents.origin == next.digest() => {
+                [vec![first.clone()], contents.keys].concat()
+            }
+            Some(contents) if contents.origin == file.origin || contents.keys.contains(first) => {
+                [contents.keys, vec![next.clone()]].concat()
+            }
+            _ => vec![first.clone(), next.clone()],
+        };
+        let mut ring = Keyring::new(cluster, keys[0].number, &*keys[0].secret)?;
+        for (_, key) in keys.iter().enumerate().skip(1).filter(|(at, key)| !keys[..*at].contains(key)) {
+            ring.install(key.number, &*key.secret).map_err(|error| match error {
+                KeyError::Twice(number) => KeysError::SameNumber(number),
+                error => error.into(),
+            })?;
+        }
+        Ok((file, ring))
+    }
+
     /// Opens the key file at `path`, and returns a ring with its keys. If there is no file, or it is
     /// out of date, the ring has only the key `first`, which is derived from the cluster's secret.
-    pub(super) fn open(path: PathBuf, cluster: &str, first: Key) -> Result<(Self, Keyring), KeysError> {
-        let origin: [u8; 32] = Sha256::digest(*first.secret).into();
+    fn open(path: PathBuf, cluster: &str, first: Key) -> Result<(Self, Keyring), KeysError> {
+        let origin = first.digest();
         let mut file = Self { path, origin, only: None };
         let Some(contents) = file.read()? else {
             let ring = Keyring::new(cluster, first.number, &*first.secret)?;
@@ -110,7 +171,6 @@ impl KeyFile {
         Ok((file, ring))
     }
 
-    #[cfg(test)]
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
@@ -118,7 +178,7 @@ impl KeyFile {
     /// Writes the keys of `ring` to the file. `new` is a key that was just installed and is not in the file yet.
     pub(super) fn keep(&mut self, ring: &Keyring, new: Option<Key>) -> Result<(), KeysError> {
         let mut known = match &self.only {
-            Some(only) => vec![Key { number: only.number, secret: only.secret.clone() }],
+            Some(only) => vec![Key::clone(only)],
             None => self.read()?.map(|contents| contents.keys).unwrap_or_default(),
         };
         known.extend(new);
@@ -316,6 +376,25 @@ mod tests {
         assert_eq!(numbers(&folder.open(2).unwrap().1), [3], "the secret is the one of before");
         assert_eq!(numbers(&folder.open(9).unwrap().1), [9], "the secret is another one");
         assert!(!folder.file().exists());
+    }
+
+    #[test]
+    fn each_step_of_replacing_the_secret_accepts_the_keys_in_use_before_and_after_it() {
+        let folder = Folder::new("rotation");
+        let steps = || {
+            [(1, Some(2)), (2, Some(1)), (2, None)].map(|(first, next)| {
+                let derived = DerivedKeys { first: key(first), next: next.map(key) };
+                numbers(&KeyFile::open_with(folder.file(), "tests", &derived).unwrap().1)
+            })
+        };
+        assert_eq!(steps(), [&[1, 2][..], &[2, 1], &[2]]);
+        // An operator has replaced the first secret's key by key 9.
+        let (mut file, mut ring) = folder.open(1).unwrap();
+        install(&mut file, &mut ring, 9);
+        ring.use_key(9).unwrap();
+        ring.remove(1).unwrap();
+        file.keep(&ring, None).unwrap();
+        assert_eq!(steps(), [&[9, 2][..], &[2, 9], &[2]]);
     }
 
     #[test]

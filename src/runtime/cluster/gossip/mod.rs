@@ -6,15 +6,15 @@
 
 mod keys;
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
 use tokio::time::Instant;
-use zeroize::Zeroizing;
 
+pub(super) use self::keys::DerivedKeys;
 use self::keys::{Key, KeyFile};
 use crate::config::{self, HostPort, can_be_told};
 use crate::control::forming::ClusterId;
@@ -22,8 +22,8 @@ use crate::control::liveness::{Hint, Sign};
 use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::net::auth::Secret;
 use crate::runtime::NodeError;
-use crate::runtime::swim::{Names, Swim};
-use crate::swim::{self, Event, KeyError, Keyring, Status, SwimConfig, SwimStats};
+use crate::runtime::swim::{Names, Port, Swim};
+use crate::swim::{self, Encryption, Event, KeyError, Keyring, Status, SwimConfig, SwimStats};
 
 /// Number of gossip rounds per ping interval.
 const GOSSIP_PER_PING: u32 = 5;
@@ -34,18 +34,23 @@ const METADATA_FORMAT: u8 = 1;
 
 /// The settings of gossip that are known before the node is in a cluster.
 pub(in crate::runtime) struct GossipSetup {
-    pub socket: UdpSocket,
+    pub socket: Port,
     /// The address at which other nodes reach the socket.
     pub advertised: HostPort,
     pub config: config::Swim,
     /// The folder for the file with keys that are changed at run time.
     pub data_dir: PathBuf,
+    pub encryption: Encryption,
+    pub keys: DerivedKeys,
 }
 
 /// This node's gossip service, which runs from when the node joins a cluster until the node stops.
 pub(super) struct Gossip {
     state: State,
     keys: KeyFile,
+    derived: DerivedKeys,
+    cluster: ClusterId,
+    encryption: Encryption,
     seeds: Vec<HostPort>,
     /// The gossip port of all nodes. `None` if each node gossips on its TCP port number.
     port: Option<u16>,
@@ -66,8 +71,18 @@ enum State {
     Over,
 }
 
+impl State {
+    fn keyring(&mut self) -> Option<&mut Keyring> {
+        match self {
+            Self::Finding { start, .. } => Some(&mut start.keys),
+            Self::Running(swim) => Some(swim.keyring()),
+            Self::Over => None,
+        }
+    }
+}
+
 struct Start {
-    socket: UdpSocket,
+    socket: Port,
     node: NodeId,
     incarnation: Incarnation,
     config: config::Swim,
@@ -155,20 +170,23 @@ impl Gossip {
         node: NodeId,
         incarnation: Incarnation,
         cluster: ClusterId,
-        first: (u8, Zeroizing<[u8; 32]>),
+
         seeds: &[Endpoint],
     ) -> Result<Self, NodeError> {
-        let GossipSetup { socket, advertised, config, data_dir } = setup;
-        let first = Key { number: first.0, secret: first.1 };
-        let (file, keys) = KeyFile::open(data_dir.join(keys::FILE_NAME), &cluster.to_string(), first)
+        let GossipSetup { socket, advertised, config, data_dir, encryption, keys: derived } = setup;
+        let (file, keys) = KeyFile::open_with(data_dir.join(keys::FILE_NAME), &cluster.to_string(), &derived)
             .map_err(|error| NodeError::Secret(error.to_string()))?;
         let port = config.port.map(|port| u16::try_from(port).expect("the key takes ports only"));
         let mut names = Names::new(vec![advertised], u64::from(node.0));
         names.ask();
-        let start = Box::new(Start { socket, node, incarnation, config, keys });
+        let start =
+            Box::new(Start { socket, node, incarnation, config, keys: keys.with_encryption(encryption) });
         let mut gossip = Self {
             state: State::Finding { start, names, has_warned: false },
             keys: file,
+            derived,
+            cluster,
+            encryption,
             seeds: Vec::new(),
             port,
             nodes: Vec::new(),
@@ -206,7 +224,7 @@ impl Gossip {
 
     fn on_found(&mut self, found: &[SocketAddr]) {
         let State::Finding { start, names, has_warned } = &mut self.state else { return };
-        let bound = start.socket.local_addr().ok();
+        let bound = start.socket.udp.local_addr().ok();
         // An address that the operator configured is used as it is. A name has to be checked,
         // because it may resolve to another address on this host than on other hosts.
         let fits = |addr: &&SocketAddr| {
@@ -226,7 +244,7 @@ impl Gossip {
             unreachable!("it was just seen")
         };
         let config = start.swim_config(addr);
-        match Swim::start(start.socket, config, start.keys, self.seeds.clone()) {
+        match Swim::start_on(start.socket, config, start.keys, self.seeds.clone()) {
             Ok(swim) => {
                 tracing::info!("gossip: other nodes reach this node at {addr}");
                 self.state = State::Running(Box::new(swim));
@@ -273,13 +291,26 @@ impl Gossip {
         }
     }
 
+    /// Applies the keys of new secrets. Returns whether they differ from the current ones.
+    pub fn set_derived_keys(&mut self, derived: DerivedKeys) -> Result<bool, String> {
+        if derived == self.derived {
+            return Ok(false);
+        }
+        let (file, keys) = KeyFile::open_with(self.keys.path().into(), &self.cluster.to_string(), &derived)
+            .map_err(|error| error.to_string())?;
+        if let Some(ring) = self.state.keyring() {
+            *ring = keys.with_encryption(self.encryption);
+        }
+        (self.keys, self.derived) = (file, derived);
+        Ok(true)
+    }
+
     /// Changes and persists the keys. Returns a message for the operator.
     pub fn change_keys(&mut self, change: KeyChange) -> Result<String, String> {
-        let keys = match &mut self.state {
-            State::Finding { start, .. } => &mut start.keys,
-            State::Running(swim) => swim.keyring(),
-            State::Over => return Err("gossip is not running on this node".into()),
-        };
+        if self.derived.next.is_some() {
+            return Err("the cluster secret is being replaced: finish that first".into());
+        }
+        let keys = self.state.keyring().ok_or("gossip is not running on this node")?;
         let mut new = None;
         let (done, words) = match change {
             KeyChange::Install(KeySecret(secret)) => {
@@ -396,10 +427,18 @@ mod tests {
         let config = config::Config::default().cluster.swim;
         let data_dir = std::env::temp_dir().join(format!("highwater-gossip-{}-{name}", std::process::id()));
         std::fs::create_dir_all(&data_dir).unwrap();
-        let setup = GossipSetup { socket, advertised, config, data_dir };
+        let keys = DerivedKeys::new(&secret(7), None).unwrap();
+        let setup = GossipSetup {
+            socket: socket.into(),
+            advertised,
+            config,
+            data_dir,
+            encryption: Encryption::On,
+            keys,
+        };
         let cluster = "AAAAAAAAAAAAAAAAAAAAAQ".parse();
         let cluster = cluster.unwrap_or_else(|_| panic!("an id of a cluster"));
-        Gossip::start(setup, NodeId(3), Incarnation(9), cluster, secret(7).gossip_key(), &[]).unwrap()
+        Gossip::start(setup, NodeId(3), Incarnation(9), cluster, &[]).unwrap()
     }
 
     #[tokio::test]

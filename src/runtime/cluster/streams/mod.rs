@@ -60,8 +60,13 @@ pub(super) fn on_dialed(from: ShardId, node: NodeId, shard: ShardId, stream: Opt
 }
 
 pub(super) fn on_stream(stream: Stream) -> Effect {
-    let Stream { socket, node, epoch, local_shard, remote_shard, dialed } = stream;
-    to_driver(local_shard, ToDriver::Adopt(Adopted { socket, node, remote_shard, epoch, dialed }))
+    let Stream { socket, node, epoch, local_shard, remote_shard, dialed, tls } = stream;
+    let adopted = Adopted { socket, node, remote_shard, epoch, dialed };
+    let message = match tls {
+        Some(tls) => ToDriver::AdoptTls(adopted, tls),
+        None => ToDriver::Adopt(adopted),
+    };
+    to_driver(local_shard, message)
 }
 
 fn to_driver(shard: ShardId, message: ToDriver<Fronts>) -> Effect {

@@ -14,12 +14,11 @@ use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
 use highwater_shards::shard::{Input, Machine, Output, PeerInput};
 use highwater_shards::time::Instant;
 
-use super::super::{ClusterEvent, GossipSetup, Next, PeersSetup, Pin, Setup};
+use super::super::{ClusterEvent, Next, PeersSetup, Pin, Setup};
 use super::*;
-use crate::config::{Config, HostPort};
+use crate::config::{Config, Secret};
 use crate::control::forming::Member;
 use crate::metadata::image::{DiskId, Endpoint, Incarnation};
-use crate::net::auth::Secret;
 use crate::raft::{self, RaftConfig};
 
 const SHARDS: u16 = 2;
@@ -87,28 +86,21 @@ struct Node {
 impl Node {
     fn start(id: u32) -> Self {
         let root = std::env::temp_dir().join(format!("highwater-streams-{id}-{}", std::process::id()));
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        listener.set_nonblocking(true).unwrap();
-        let at = Endpoint { host: "127.0.0.1".into(), port: listener.local_addr().unwrap().port() };
+        let mut config = Config::new(&root);
+        config.cluster.cluster_addr.set_port(0);
+        config.security.cluster_secret = Secret::new(b"the secret of this cluster");
+        let peers = PeersSetup::listen(&config).unwrap();
+        let at = Endpoint { host: "127.0.0.1".into(), port: peers.listener.local_addr().unwrap().port() };
         let disk = DiskId(u128::from(id));
         let setup = Setup {
-            member: Member { node: NodeId(id), disk, at: at.clone() },
+            member: Member { node: NodeId(id), disk, at },
             incarnation: Incarnation(1),
             may_vote: true,
             seeds: Vec::new(),
             voters: None,
             raft: RaftConfig::new(NodeId(id), Incarnation(1)),
             storage: raft::open(&root.join("raft"), disk).unwrap().storage,
-            peers: Some(PeersSetup {
-                secret: Secret::new(b"the secret of this cluster").unwrap(),
-                listener,
-                gossip: GossipSetup {
-                    socket: crate::runtime::swim::bind("127.0.0.1:0".parse().unwrap()).unwrap(),
-                    advertised: HostPort { host: "127.0.0.1".into(), port: at.port },
-                    config: Config::default().cluster.swim,
-                    data_dir: root.clone(),
-                },
-            }),
+            peers: Some(peers),
             formed: None,
             shards: SHARDS,
             seed: u64::from(id),

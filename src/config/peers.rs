@@ -1,0 +1,162 @@
+//! The settings of the connections between nodes: transport, timeouts and encryption.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::shape::Words;
+use super::{Config, Secret, Security};
+pub use crate::swim::Encryption;
+
+/// The protocol for calls between nodes. Records always travel over TCP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Transport {
+    /// Calls use TCP.
+    #[default]
+    Tcp,
+    /// Calls use QUIC if the other node has this setting too, and TCP otherwise.
+    Quic,
+}
+
+/// A congestion control algorithm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Congestion {
+    /// CUBIC (RFC 9438), which slows down at every lost packet.
+    #[default]
+    Cubic,
+    /// BBR, which keeps its rate on long links that lose packets.
+    Bbr,
+}
+
+impl Congestion {
+    /// Returns the algorithm's name, which is also the kernel's.
+    pub fn name(self) -> &'static str {
+        self.word()
+    }
+}
+
+/// The `cluster.tcp` section. Its times apply to QUIC as well.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Tcp {
+    /// Number of connections for calls to each other node, 1 to 3.
+    pub connections_per_peer: u32,
+    /// Time limit for resolving a name, connecting and authenticating.
+    pub connect_timeout: Duration,
+    /// Time without calls after which a connection is closed.
+    pub idle_timeout: Duration,
+    /// Silence after which the other end is probed.
+    pub keepalive: Duration,
+    /// Silence after which the other end counts as dead. At least twice `keepalive`.
+    pub keepalive_timeout: Duration,
+    /// The congestion control of TCP. `None` means the host's default.
+    pub congestion: Option<Congestion>,
+}
+
+impl Default for Tcp {
+    fn default() -> Self {
+        Self {
+            connections_per_peer: 2,
+            connect_timeout: Duration::from_secs(3),
+            idle_timeout: Duration::from_secs(60),
+            keepalive: Duration::from_secs(2),
+            keepalive_timeout: Duration::from_secs(6),
+            congestion: None,
+        }
+    }
+}
+
+/// The `cluster.quic` section.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Quic {
+    /// The congestion control of QUIC.
+    pub congestion: Congestion,
+}
+
+/// The `security.peer_*` keys. Either all three files are set or none.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct PeerSecurity {
+    /// When traffic between nodes is encrypted.
+    pub encryption: Encryption,
+    /// The CAs that sign the certificates of nodes.
+    pub ca_file: Option<PathBuf>,
+    /// This node's certificate, followed by the intermediate CAs.
+    pub cert_file: Option<PathBuf>,
+    /// The certificate's private key.
+    pub key_file: Option<PathBuf>,
+}
+
+impl Words for Transport {
+    const ALL: &'static [(&'static str, Self)] = &[("tcp", Self::Tcp), ("quic", Self::Quic)];
+}
+
+impl Words for Congestion {
+    const ALL: &'static [(&'static str, Self)] = &[("cubic", Self::Cubic), ("bbr", Self::Bbr)];
+}
+
+impl Words for Encryption {
+    const ALL: &'static [(&'static str, Self)] =
+        &[("on", Self::On), ("required", Self::Required), ("off", Self::Off)];
+}
+
+impl Security {
+    /// Reads the secret that is accepted beside the cluster's secret. Returns `None` if its file does not exist.
+    ///
+    /// # Errors
+    /// When the file cannot be read or does not contain a valid secret.
+    pub fn next_secret(&self) -> Result<Option<Secret>, String> {
+        let path = self.cluster_secret_next_file.as_deref().filter(|path| path.try_exists().unwrap_or(true));
+        path.map(Secret::read).transpose().map_err(|why| format!("security.cluster_secret_next_file: {why}"))
+    }
+}
+
+impl Config {
+    pub(super) fn peer_contradictions(&self, out: &mut Vec<(&'static [&'static str], String)>) {
+        let (tcp, peer) = (&self.cluster.tcp, &self.security.peer);
+        let files = [&peer.ca_file, &peer.cert_file, &peer.key_file].into_iter().flatten().count();
+        let has_quic = self.cluster.transport == Transport::Quic;
+        let mut refuse = |applies: bool, keys: &'static [&'static str], why: &str| {
+            out.extend(applies.then(|| (keys, why.into())));
+        };
+        refuse(
+            tcp.keepalive_timeout / 2 < tcp.keepalive,
+            &["cluster.tcp.keepalive_timeout_ms", "cluster.tcp.keepalive_ms"],
+            "`cluster.tcp.keepalive_timeout_ms` must be at least twice `cluster.tcp.keepalive_ms`",
+        );
+        refuse(
+            matches!(files, 1 | 2),
+            &["security.peer_ca_file", "security.peer_cert_file", "security.peer_key_file"],
+            "set all of `security.peer_ca_file`, `peer_cert_file` and `peer_key_file`, or none",
+        );
+        refuse(
+            peer.encryption == Encryption::Off && (has_quic || files > 0),
+            &["security.peer_encryption", "cluster.transport", "security.peer_cert_file"],
+            "QUIC and certificates between nodes need `security.peer_encryption: on` or `required`",
+        );
+        refuse(
+            peer.encryption == Encryption::Required && cfg!(not(feature = "tls")),
+            &["security.peer_encryption"],
+            "`security.peer_encryption: required` needs a build with the feature `tls`",
+        );
+        refuse(
+            has_quic && cfg!(not(feature = "quic")),
+            &["cluster.transport"],
+            "`cluster.transport: quic` needs a build with the feature `quic`",
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_cannot_work_together_are_refused() {
+        for (text, why) in [
+            ("cluster: {tcp: {keepalive_ms: 4s}}", "at least twice"),
+            ("security: {peer_ca_file: ca.pem}", "or none"),
+            ("cluster: {transport: quic}\nsecurity: {peer_encryption: off}", "QUIC and certificates"),
+        ] {
+            let refusal = Config::from_yaml(text).unwrap_err().to_string();
+            assert!(refusal.contains(why), "{refusal}");
+        }
+    }
+}

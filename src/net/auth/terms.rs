@@ -1,0 +1,51 @@
+//! What two nodes agree on for the traffic after their handshake.
+//!
+//! Pure. Both ends compute the terms from the two hellos. The proofs cover the hellos, so nobody without the secret can
+//! weaken the terms.
+
+use hmac::Mac as _;
+
+use super::hello::Offer;
+use super::{Encryption, HELLO_LEN, Refusal, Secret, TLS_BINDING};
+
+/// The key with which both ends authenticate a TLS session.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Credential {
+    /// The key that is derived from the cluster's secret.
+    Derived = 0,
+    /// Each node's own key, with its certificate of a private CA.
+    Certificate = 1,
+}
+
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "quic"), expect(dead_code, reason = "only TLS and QUIC read all terms"))]
+pub(crate) struct Terms {
+    /// `None` if the connection is not encrypted.
+    pub tls: Option<Credential>,
+    /// Index of the handshake's secret among this node's secrets.
+    pub secret: usize,
+    /// The only ALPN name of the TLS session. It ties the session to this handshake and its identities.
+    pub binding: [u8; 16],
+    /// The acceptor's UDP port for QUIC.
+    pub quic_port: Option<u16>,
+    /// Set if the terms are weaker than one end requires.
+    pub refusal: Option<Refusal>,
+}
+
+impl Terms {
+    pub(super) fn new(secret: &Secret, dialer: &[u8; HELLO_LEN], acceptor: &[u8; HELLO_LEN]) -> Self {
+        let offers = [dialer, acceptor].map(Offer::read);
+        let are_certified = offers.iter().all(|offer| offer.has_certificate);
+        let credential = if are_certified { Credential::Certificate } else { Credential::Derived };
+        let tls = Encryption::is_agreed(offers.map(|offer| offer.encryption)).then_some(credential);
+        let mut strict = offers.iter().filter(|offer| offer.encryption == Some(Encryption::Required));
+        let refusal = strict.find_map(|offer| match tls {
+            None => Some(Refusal::NoEncryption),
+            Some(Credential::Derived) if offer.has_certificate => Some(Refusal::NoCertificate),
+            Some(_) => None,
+        });
+        let mac = secret.over(TLS_BINDING, dialer, acceptor).finalize().into_bytes();
+        let binding = *mac.first_chunk().expect("a MAC has 32 bytes");
+        Self { tls, secret: 0, binding, quic_port: offers[1].quic_port, refusal }
+    }
+}

@@ -1,0 +1,54 @@
+//! An authenticated byte stream that is ready for the frames of calls.
+
+use std::io;
+
+use highwater_shards::reactor::tls::Tls;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+
+use crate::auth::session::Keys;
+use crate::stats::Transport;
+
+pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Duplex for S {}
+
+pub(super) struct Channel {
+    pub stream: Box<dyn Duplex>,
+    pub keys: Keys,
+    pub transport: Transport,
+    /// If the stream began as 0-RTT data, the only kinds of calls that it may carry.
+    pub early_kinds: Option<&'static [u16]>,
+}
+
+impl Channel {
+    pub fn plain(stream: impl Duplex + 'static, keys: Keys) -> Self {
+        Self { stream: Box::new(stream), keys, transport: Transport::Tcp, early_kinds: None }
+    }
+
+    pub fn encrypted(stream: Box<dyn Duplex>, transport: Transport) -> Self {
+        Self { stream, keys: Keys::untagged(), transport, early_kinds: None }
+    }
+
+    /// Makes the TLS handshake, if the nodes agreed on one. Otherwise frames are tagged with `keys`.
+    pub async fn over_tcp(stream: TcpStream, tls: Option<Tls>, keys: Keys) -> io::Result<Self> {
+        Ok(match tls {
+            None => Self::plain(stream, keys),
+            Some(tls) => Self::encrypted(begin_tls(stream, tls).await?, Transport::Tls),
+        })
+    }
+}
+
+async fn begin_tls(stream: TcpStream, tls: Tls) -> io::Result<Box<dyn Duplex>> {
+    match (tls, stream) {
+        #[cfg(feature = "tls")]
+        (Tls::Client(config), stream) => Ok(Box::new(
+            tokio_rustls::TlsConnector::from(config).connect(crate::tls::server_name(), stream).await?,
+        )),
+        #[cfg(feature = "tls")]
+        (Tls::Server(config), stream) => {
+            Ok(Box::new(tokio_rustls::TlsAcceptor::from(config).accept(stream).await?))
+        }
+        _ => Err(io::ErrorKind::Unsupported.into()),
+    }
+}

@@ -1,0 +1,121 @@
+//! The settings of the connections between nodes.
+
+use std::time::Duration;
+
+use super::Backoff;
+use crate::Class;
+use crate::auth::{Encryption, Secret};
+
+/// Limits on the memory and the sockets of peers.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// Maximum number of calls in flight per class and peer.
+    pub calls_max: usize,
+    /// Maximum number of bytes that wait to be sent to one peer, for
+    /// each [`Class`]. An empty queue accepts a body of any length.
+    pub queued_bytes_max: [usize; 3],
+    /// Maximum number of received calls that wait in this node's queue.
+    pub incoming_max: usize,
+    /// Maximum total size of the calls from all peers that this node has not answered yet, in bytes.
+    pub incoming_bytes_max: usize,
+    /// Maximum number of authenticated connections from other nodes.
+    pub inbound_max: usize,
+    /// Maximum number of authenticated connections from one IP address.
+    pub inbound_per_address_max: usize,
+    /// Maximum number of unauthenticated inbound connections. At the limit, a new connection evicts the oldest.
+    pub unproven_max: usize,
+    /// Maximum number of unauthenticated connections from one IP address. At the limit, the oldest is evicted.
+    pub unproven_per_address_max: usize,
+    /// Maximum number of concurrent [`Peers::probe`] and [`Peers::call_endpoint`] calls.
+    pub one_off_max: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        const MIB: usize = 1 << 20;
+        Self {
+            calls_max: 1024,
+            queued_bytes_max: [4 * MIB, 32 * MIB, 64 * MIB],
+            incoming_max: 4096,
+            incoming_bytes_max: 256 * MIB,
+            inbound_max: 1024,
+            inbound_per_address_max: 256,
+            unproven_max: 1024,
+            unproven_per_address_max: 256,
+            one_off_max: 32,
+        }
+    }
+}
+
+/// Timeouts and limits of the connections between nodes.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// Bounds on queued calls and open connections.
+    pub limits: Limits,
+    /// Time limit for name resolution, connection and handshake together.
+    pub connect_timeout: Duration,
+    /// Time limit for opening a stream between shards. It includes
+    /// waiting for other streams that are being opened to the same node.
+    pub stream_timeout: Duration,
+    /// Time limit for an incoming connection to authenticate itself.
+    pub handshake_timeout: Duration,
+    /// Silence after which the node that opened a connection sends a ping.
+    pub ping_after: Duration,
+    /// Silence after which the node that opened a connection closes it. The other end waits twice as long.
+    pub silence_max: Duration,
+    /// Time without calls after which a connection is closed.
+    pub idle_max: Duration,
+    /// The pause before reconnecting to a peer after a failure.
+    pub backoff: Backoff,
+    /// Seeds the reconnect jitter.
+    pub seed: u64,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            limits: Limits::default(),
+            connect_timeout: Duration::from_secs(3),
+            stream_timeout: Duration::from_secs(2),
+            handshake_timeout: Duration::from_secs(3),
+            ping_after: Duration::from_secs(2),
+            silence_max: Duration::from_secs(6),
+            idle_max: Duration::from_secs(60),
+            backoff: Backoff { first: Duration::from_millis(50), max: Duration::from_millis(500) },
+            seed: 0,
+        }
+    }
+}
+
+/// Encryption and TCP settings for [`Peers::start_with`](super::Peers::start_with).
+pub struct Options {
+    /// A secret that is accepted as well, see [`Peers::set_secrets`](super::Peers::set_secrets).
+    pub next_secret: Option<Secret>,
+    /// When connections are encrypted. `None` means never, and is the only choice without the feature `tls`.
+    pub encryption: Option<Encryption>,
+    /// Number of TCP connections for calls to each peer, 1 to 3. Bulk calls get the second, and appends the third.
+    pub connections_per_peer: usize,
+    /// The kernel's name for the congestion control of all TCP connections. `None` means the host's default.
+    pub congestion: Option<&'static str>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            next_secret: None,
+            encryption: cfg!(feature = "tls").then_some(Encryption::On),
+            connections_per_peer: 2,
+            congestion: None,
+        }
+    }
+}
+
+impl Options {
+    /// Returns the most urgent class that shares its connection with `class`.
+    pub(super) fn lane(&self, class: Class) -> Class {
+        match (class, self.connections_per_peer) {
+            (Class::Bulk, 2..) | (Class::Append, 3..) => class,
+            _ => Class::Urgent,
+        }
+    }
+}

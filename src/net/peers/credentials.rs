@@ -1,0 +1,118 @@
+//! The secrets and keys with which this node proves that it belongs to its cluster.
+//!
+//! They can be replaced while the node runs. A handshake uses the same credentials from its start to its end, and open
+//! connections keep their session keys.
+
+use std::rc::Rc;
+#[cfg(feature = "tls")]
+use std::sync::Arc;
+
+#[cfg(feature = "tls")]
+use highwater_shards::ids::NodeId;
+use highwater_shards::reactor::tls::Tls;
+
+use super::{Inner, Peers};
+use crate::auth::{HandshakeError, Judged, Offer, Secret, VERDICT_LEN};
+#[cfg(feature = "tls")]
+use crate::{
+    auth::Credential,
+    tls::{self, Certificate, Trust},
+};
+
+type Verdict = Result<(Judged, [u8; VERDICT_LEN]), HandshakeError>;
+
+#[derive(Clone, Default)]
+pub(super) struct Credentials {
+    /// The secret with which this node dials, followed by the one that it accepts as well, if any.
+    pub secrets: Rc<[Secret]>,
+    pub offer: Offer,
+    /// The TLS key of each secret.
+    #[cfg(feature = "tls")]
+    keys: Vec<Arc<rustls::sign::CertifiedKey>>,
+    #[cfg(feature = "tls")]
+    certificate: Option<Arc<Certificate>>,
+}
+
+impl Credentials {
+    /// Returns the verdict under the first secret that the dialer's proof fits.
+    pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
+        for (index, secret) in self.secrets.iter().enumerate() {
+            if let Ok((mut judged, verdict)) = under(secret) {
+                judged.terms.secret = index;
+                return Ok((judged, verdict));
+            }
+        }
+        Err(HandshakeError::WrongSecret)
+    }
+
+    /// Returns `None` if this node does not have the credential.
+    #[cfg(feature = "tls")]
+    pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
+        Some(match credential {
+            Credential::Derived => Trust::Derived(Arc::clone(&self.keys[secret])),
+            Credential::Certificate => Trust::Certified { own: self.certificate.clone()?, peer },
+        })
+    }
+
+    /// Returns the settings of the TLS session that follows a handshake, if the nodes agreed on one.
+    #[cfg(feature = "tls")]
+    pub fn tls(&self, judged: &Judged) -> Option<Tls> {
+        let terms = &judged.terms;
+        let trust =
+            self.trust(terms.tls?, terms.secret, Some(judged.peer.node)).expect("this node offered it");
+        Some(match judged.dialed {
+            true => Tls::Client(Arc::new(trust.client(&terms.binding))),
+            false => Tls::Server(Arc::new(trust.server(&terms.binding))),
+        })
+    }
+
+    #[cfg(not(feature = "tls"))]
+    pub fn tls(&self, judged: &Judged) -> Option<Tls> {
+        assert!(judged.terms.tls.is_none(), "this build offers no encryption");
+        None
+    }
+}
+
+impl Peers {
+    /// Makes new connections use `secret`. Other nodes may connect with `next` as well.
+    ///
+    /// To replace a secret without a gap, finish each of these steps on all nodes before the next one: add the new
+    /// secret as `next`, swap the two, and drop the old one.
+    pub fn set_secrets(&self, secret: Secret, next: Option<Secret>) {
+        self.inner.change_credentials(|credentials| {
+            credentials.secrets = std::iter::once(secret).chain(next).collect();
+            #[cfg(feature = "tls")]
+            {
+                credentials.keys = credentials.secrets.iter().map(tls::derive_key).collect();
+            }
+        });
+    }
+
+    /// Makes new connections use this certificate, if the other node has one too. With
+    /// [`Encryption::Required`](crate::auth::Encryption::Required), nodes without a certificate are refused.
+    #[cfg(feature = "tls")]
+    pub fn set_certificate(&self, certificate: impl Into<Arc<Certificate>>) {
+        let certificate = certificate.into();
+        if self.inner.credentials().certificate.as_ref().is_some_and(|own| Arc::ptr_eq(own, &certificate)) {
+            return;
+        }
+        self.inner.change_credentials(|credentials| {
+            credentials.certificate = Some(certificate);
+            credentials.offer.has_certificate = true;
+        });
+    }
+}
+
+impl Inner {
+    pub(super) fn credentials(&self) -> Rc<Credentials> {
+        Rc::clone(&self.credentials.borrow())
+    }
+
+    pub(super) fn change_credentials(&self, change: impl FnOnce(&mut Credentials)) {
+        change(Rc::make_mut(&mut self.credentials.borrow_mut()));
+        #[cfg(feature = "quic")]
+        if let Some(quic) = self.quic.get() {
+            quic.forget_sessions();
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Opens connections to other nodes, and reports why that failed.
+//!
+//! Runs on the control core's thread.
+
+use std::net::SocketAddr;
+
+use highwater_metadata::image::Endpoint;
+use highwater_shards::ids::NodeId;
+use highwater_shards::reactor::tls::Tls;
+use tokio::net::TcpStream;
+
+use super::channel::Channel;
+use super::handshake::{self, Own};
+use super::{BAD_TLS, Inner, tcp};
+use crate::CallError;
+use crate::auth::{HandshakeError, Judged, PeerIdentity, Purpose, Refusal};
+use crate::refusals::Who;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DialError {
+    #[error("{0}")]
+    Io(#[from] std::io::Error),
+    #[error("timed out while connecting")]
+    TimedOut,
+    #[error("{error}")]
+    Handshake { at: SocketAddr, error: HandshakeError },
+    #[error("{why}")]
+    Refused { at: SocketAddr, refusal: Refusal, why: String },
+    #[error("the TLS handshake failed: {error}")]
+    Tls { at: SocketAddr, error: std::io::Error },
+}
+
+/// A TCP connection that both ends have accepted. TLS has not begun yet.
+pub(super) struct Dialed {
+    pub stream: TcpStream,
+    pub judged: Box<Judged>,
+    pub tls: Option<Tls>,
+    pub address: SocketAddr,
+}
+
+/// A connection that is ready for calls.
+pub(super) struct Connected {
+    pub channel: Channel,
+    pub peer: PeerIdentity,
+    pub address: SocketAddr,
+}
+
+impl Inner {
+    /// Opens a connection for calls: a QUIC stream if both nodes offer QUIC and it works, and TCP otherwise.
+    pub(super) async fn connect(&self, at: &Endpoint, to: Option<NodeId>) -> Result<Connected, DialError> {
+        #[cfg(feature = "quic")]
+        if let Some(Ok(connected)) = self.connect_quic(at, to, None).await {
+            return Ok(connected);
+        }
+        let Dialed { stream, judged, tls, address } = self.dial(at, to, Purpose::Calls).await?;
+        #[cfg(feature = "quic")]
+        self.learn_route(at, address.ip(), &judged);
+        let Judged { peer, keys, .. } = *judged;
+        let channel = tokio::time::timeout(self.config.connect_timeout, Channel::over_tcp(stream, tls, keys))
+            .await
+            .map_err(|_| DialError::TimedOut)?
+            .map_err(|error| DialError::Tls { at: address, error })?;
+        #[cfg(feature = "quic")]
+        match self.connect_quic(at, to, None).await {
+            Some(Ok(connected)) => return Ok(connected),
+            Some(Err(error)) => {
+                let why = format!(
+                    "QUIC to node {} failed, so calls use TCP; check its UDP port: {error}",
+                    peer.node
+                );
+                self.note_refusal(Who::Outbound(address), "no quic", &why);
+            }
+            None => {}
+        }
+        Ok(Connected { channel, peer, address })
+    }
+
+    /// Connects to a node over TCP and runs the handshake. It is an error if either end refuses the connection.
+    pub(super) async fn dial(
+        &self,
+        at: &Endpoint,
+        to: Option<NodeId>,
+        purpose: Purpose,
+    ) -> Result<Dialed, DialError> {
+        let limit = self.config.connect_timeout;
+        let dial = async {
+            let (mut stream, at) = tcp::connect(at, limit).await?;
+            self.set_up(&stream, purpose, true)?;
+            let credentials = self.credentials();
+            let own = Own {
+                secret: &credentials.secrets[0],
+                me: self.me.get(),
+                offer: credentials.offer,
+                knows: &|node| self.known(node),
+            };
+            let judged = handshake::dial(&mut stream, &own, to, purpose, &handshake::nonce()?)
+                .await
+                .map_err(|error| DialError::Handshake { at, error })?;
+            match (judged.refusal, judged.why()) {
+                (Some(refusal), Some(why)) => Err(DialError::Refused { at, refusal, why }),
+                _ => Ok(Dialed { stream, tls: credentials.tls(&judged), judged, address: at }),
+            }
+        };
+        tokio::time::timeout(limit, dial).await.unwrap_or(Err(DialError::TimedOut))
+    }
+
+    pub(super) fn undialed(&self, at: &Endpoint, error: &DialError) -> CallError {
+        let why = format!("{}:{}: {error}", at.host, at.port);
+        self.note_undialed(&why, error);
+        match error {
+            DialError::Refused { refusal, .. } => CallError::Rejected { refusal: *refusal, why },
+            _ => CallError::Unreachable(why),
+        }
+    }
+
+    pub(super) fn note_undialed(&self, why: &str, error: &DialError) {
+        let (at, reason) = match error {
+            // These errors are normal when peers start and stop. Callers report them if they matter.
+            DialError::Io(_) | DialError::TimedOut => return tracing::debug!("{why}"),
+            DialError::Handshake { at, error } => (at, error.name()),
+            DialError::Tls { at, .. } => (at, BAD_TLS),
+            DialError::Refused { at, refusal, .. } => (at, refusal.name()),
+        };
+        match error {
+            DialError::Refused { refusal, .. } if refusal.is_passing() => self.count_refusal(reason, why),
+            _ => self.note_refusal(Who::Outbound(*at), reason, why),
+        }
+    }
+}

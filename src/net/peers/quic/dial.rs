@@ -1,0 +1,177 @@
+//! Opens QUIC connections and streams to the peers that are known to offer QUIC.
+//!
+//! Runs on the control core's thread.
+
+use std::cell::Cell;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_metadata::image::Endpoint;
+use highwater_shards::ids::NodeId;
+use quinn::crypto::rustls::QuicClientConfig;
+use quinn::{ClientConfig, Connection};
+use rustls::client::Resumption;
+use tokio::sync::Mutex;
+
+use super::accept::check_key;
+use super::{ALPN, Quic, channel, token};
+use crate::auth::session::Keys;
+use crate::auth::{Credential, Dialer, HELLO_LEN, Judged, PeerIdentity, Purpose, Secret, VERDICT_LEN};
+use crate::peers::dial::Connected;
+use crate::peers::link::Link;
+use crate::peers::{Inner, handshake};
+use crate::tls::SERVER_NAME;
+use crate::{CallError, Class};
+
+/// Maximum number of routes. At the limit one is dropped, which costs its peer another handshake over TCP.
+const ROUTES_MAX: usize = 1024;
+/// Capacity of the session cache for one peer.
+const SESSIONS_MAX: usize = 16;
+
+/// How this node reaches one process of a peer over QUIC.
+pub(super) struct Route {
+    pub peer: PeerIdentity,
+    address: SocketAddr,
+    credential: Credential,
+    /// The TLS settings, with the sessions that this node can resume.
+    settings: ClientConfig,
+    /// The latest connection. It is locked while a stream is opened, so that all streams share one connection.
+    connection: Mutex<Option<Connection>>,
+}
+
+impl Inner {
+    /// Remembers that the peer at `at` offers QUIC, if its handshake over TCP says so.
+    pub(in crate::peers) fn learn_route(&self, at: &Endpoint, ip: IpAddr, judged: &Judged) {
+        let Judged { peer, terms, .. } = *judged;
+        let (Some(quic), Some(port), Some(credential)) = (self.quic.get(), terms.quic_port, terms.tls) else {
+            return;
+        };
+        let Some(trust) = self.credentials().trust(credential, 0, Some(peer.node)) else { return };
+        let mut routes = quic.routes.borrow_mut();
+        if routes.len() >= ROUTES_MAX {
+            routes.pop_first();
+        }
+        routes.entry((at.host.clone(), at.port)).or_insert_with(|| {
+            let mut tls = trust.client(ALPN);
+            tls.resumption = Resumption::in_memory_sessions(SESSIONS_MAX);
+            tls.enable_early_data = true;
+            let tls = QuicClientConfig::try_from(tls).expect("the provider has AES-128-GCM");
+            let mut settings = ClientConfig::new(Arc::new(tls));
+            settings.transport_config(Arc::clone(&quic.transport));
+            Rc::new(Route {
+                peer,
+                address: SocketAddr::new(ip, port),
+                credential,
+                settings,
+                connection: Mutex::default(),
+            })
+        });
+    }
+
+    /// Opens a stream, or returns `None` if the peer is not known to offer QUIC. `early` holds frames that are sent
+    /// without waiting for any handshake. After a failure the route is forgotten, and TCP finds out what is wrong.
+    pub(in crate::peers) async fn connect_quic(
+        &self,
+        at: &Endpoint,
+        to: Option<NodeId>,
+        early: Option<&[u8]>,
+    ) -> Option<io::Result<Connected>> {
+        let quic = self.quic.get()?;
+        let route = Rc::clone(quic.routes.borrow().get(&(at.host.clone(), at.port))?);
+        // The limit leaves the caller time for TCP.
+        let opened =
+            tokio::time::timeout(self.config.connect_timeout / 3, self.open(quic, &route, to, early));
+        let opened = opened.await.unwrap_or_else(|late| Err(late.into()));
+        if opened.is_err() {
+            quic.routes.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &route));
+        }
+        Some(opened)
+    }
+
+    async fn open(
+        &self,
+        quic: &Quic,
+        route: &Route,
+        to: Option<NodeId>,
+        early: Option<&[u8]>,
+    ) -> io::Result<Connected> {
+        let credentials = self.credentials();
+        let secret = &credentials.secrets[0];
+        let mut latest = route.connection.lock().await;
+        let connection = match latest.clone().filter(|latest| latest.close_reason().is_none()) {
+            Some(connection) => connection,
+            None => quic.connect(route, secret, early.is_some()).await?,
+        };
+        let (mut send, mut receive) = connection.open_bi().await?;
+        let mut dialer =
+            Dialer::new(self.me.get(), to, Purpose::Calls, &handshake::nonce()?).offering(credentials.offer);
+        let proof = dialer.prove_over_quic(secret);
+        send.write_all(&[&dialer.hello()[..], &proof, early.unwrap_or_default()].concat()).await?;
+        let (mut hello, mut verdict) = ([0; HELLO_LEN], [0; VERDICT_LEN]);
+        receive.read_exact(&mut hello).await.map_err(io::Error::other)?;
+        receive.read_exact(&mut verdict).await.map_err(io::Error::other)?;
+        dialer.hear(&hello).map_err(io::Error::other)?;
+        let (judged, _) =
+            dialer.finish(secret, &verdict, &|node| self.known(node)).map_err(io::Error::other)?;
+        check_key(&credentials, &connection, &judged)?;
+        if let Some(why) = judged.why() {
+            return Err(io::Error::other(why));
+        }
+        let mut dialed = quic.dialed.borrow_mut();
+        dialed.retain(|(_, other)| {
+            other.close_reason().is_none() && other.stable_id() != connection.stable_id()
+        });
+        dialed.push((judged.peer, connection.clone()));
+        // The TLS handshake is complete now, so streams that share the connection carry no 0-RTT data.
+        *latest = Some(connection);
+        Ok(Connected { channel: channel(send, receive), peer: judged.peer, address: route.address })
+    }
+
+    /// Sends a call in the first packets to a peer, if its kind allows that. `None` means that the call has to be
+    /// made in the usual way.
+    pub(in crate::peers) async fn call_early(
+        &self,
+        at: &Endpoint,
+        class: Class,
+        kind: u16,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Option<Result<(PeerIdentity, Bytes), CallError>> {
+        self.quic.get().filter(|quic| quic.early_kinds.contains(&kind))?;
+        let (link, peer) = (Link::new(&self.config, Rc::default()), Cell::new(None));
+        let carry = async {
+            let mut frames = Vec::new();
+            link.pipe.outbox.borrow_mut().fill(&mut Keys::untagged().send, &mut frames);
+            if let Some(Ok(connected)) = self.connect_quic(at, None, Some(&frames)).await {
+                peer.set(Some(connected.peer));
+                link.run(connected.channel, self.dialers_liveness()).await;
+            }
+        };
+        tokio::select! {
+            // The call is polled first, so that it is in the outbox when `carry` begins.
+            biased;
+            answer = link.call(class, kind, body, deadline) => peer.get().map(|peer| Ok((peer, answer?))),
+            () = carry => None,
+        }
+    }
+}
+
+impl Quic {
+    /// Opens a connection. With `is_early` and a session to resume, it returns before the TLS handshake.
+    async fn connect(&self, route: &Route, secret: &Secret, is_early: bool) -> io::Result<Connection> {
+        let id = token::seal(secret, route.credential, &handshake::nonce()?);
+        let mut settings = route.settings.clone();
+        settings.initial_dst_cid_provider(Arc::new(move || id));
+        let connecting =
+            self.endpoint.connect_with(settings, route.address, SERVER_NAME).map_err(io::Error::other)?;
+        let resumed = if is_early { connecting.into_0rtt() } else { Err(connecting) };
+        match resumed {
+            Ok((connection, _)) => Ok(connection),
+            Err(connecting) => Ok(connecting.await?),
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Calls over QUIC: one connection to each peer, with one stream for each class of calls.
+//!
+//! Runs on the control core's thread. A node learns from a handshake over TCP that a peer offers QUIC, and returns to
+//! TCP whenever QUIC fails. So the nodes of a cluster can change their transport one by one. Each stream begins with
+//! the short form of the handshake (see [`crate::auth`]) and then carries the same frames as a TCP connection.
+//!
+//! `socket` shares the UDP port with gossip, `token` keeps strangers out, and `dial` and `accept` are the two ends.
+
+mod accept;
+mod dial;
+mod socket;
+#[cfg(test)]
+mod tests;
+mod token;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use highwater_metadata::image::Incarnation;
+use highwater_shards::ids::NodeId;
+use quinn::congestion::BbrConfig;
+use quinn::{Connection, EndpointConfig, RecvStream, SendStream, TokioRuntime, TransportConfig, VarInt};
+use tokio::task::AbortHandle;
+
+use self::dial::Route;
+pub use self::socket::SharedSocket;
+use self::token::Token;
+use super::channel::Channel;
+use super::{Config, Peers};
+use crate::Class;
+use crate::auth::{Credential, PeerIdentity};
+use crate::stats::Transport;
+
+const ALPN: &[u8] = b"highwater-calls";
+/// The application error code with which a node closes its connections.
+const CLOSED: VarInt = VarInt::from_u32(0);
+
+/// The settings for [`Peers::serve_quic`].
+#[derive(Clone, Copy, Debug)]
+pub struct QuicOptions {
+    /// The UDP port at which other nodes reach this one.
+    pub port: u16,
+    /// Whether congestion control is BBR instead of CUBIC.
+    pub uses_bbr: bool,
+    /// The kinds of calls that [`Peers::call_endpoint`] may send as 0-RTT data. Running such a call twice must do no harm.
+    pub early_kinds: &'static [u16],
+}
+
+pub(super) struct Quic {
+    endpoint: quinn::Endpoint,
+    transport: Arc<TransportConfig>,
+    early_kinds: &'static [u16],
+    /// The peers that offer QUIC, by the host and port of their TCP listener.
+    routes: RefCell<BTreeMap<(String, u16), Rc<Route>>>,
+    /// The connections that this node has opened. Closed ones are removed when the next is added.
+    dialed: RefCell<Vec<(PeerIdentity, Connection)>>,
+    /// The acceptor's settings for each secret and credential, with the sessions that dialers may resume.
+    servers: RefCell<BTreeMap<Token, Arc<quinn::ServerConfig>>>,
+    tasks: [AbortHandle; 2],
+}
+
+impl Peers {
+    /// Offers QUIC to other nodes, and uses it for calls to those that offer it too. Call this before the first call.
+    ///
+    /// # Errors
+    /// When the socket cannot be used.
+    ///
+    /// # Panics
+    /// When it is called twice.
+    pub fn serve_quic(&self, socket: Arc<SharedSocket>, options: QuicOptions) -> io::Result<()> {
+        let inner = &self.inner;
+        let transport = Arc::new(transport(&inner.config, options.uses_bbr));
+        let mut config = EndpointConfig::default();
+        // This bit tells QUIC from gossip.
+        config.grease_quic_bit(false);
+        let trust = inner.credentials().trust(Credential::Derived, 0, None).expect("every secret has a key");
+        // The endpoint listens only if it has settings. Each connection gets those that its token names.
+        let server = Some(accept::settings(trust, &transport));
+        let endpoint = quinn::Endpoint::new_with_abstract_socket(
+            config,
+            server,
+            Arc::clone(&socket) as _,
+            Arc::new(TokioRuntime),
+        )?;
+        let tasks = [
+            tokio::task::spawn_local(socket.run()).abort_handle(),
+            tokio::task::spawn_local(accept::serve(Rc::clone(inner))).abort_handle(),
+        ];
+        let quic = Quic {
+            endpoint,
+            transport,
+            early_kinds: options.early_kinds,
+            routes: RefCell::default(),
+            dialed: RefCell::default(),
+            servers: RefCell::default(),
+            tasks,
+        };
+        assert!(inner.quic.set(quic).is_ok(), "QUIC is served once");
+        inner.change_credentials(|credentials| credentials.offer.quic_port = Some(options.port));
+        Ok(())
+    }
+
+    /// Closes the QUIC connections to a node's processes up to the incarnation `ended`. The kernel resets the TCP
+    /// connections of a process that dies, but its QUIC connections would have to time out.
+    pub fn close_quic(&self, node: NodeId, ended: Incarnation) {
+        let Some(quic) = self.inner.quic.get() else { return };
+        let has_ended = |peer: &PeerIdentity| peer.node == node && peer.incarnation <= ended;
+        quic.routes.borrow_mut().retain(|_, route| !has_ended(&route.peer));
+        for (_, connection) in quic.dialed.borrow().iter().filter(|(peer, _)| has_ended(peer)) {
+            connection.close(CLOSED, b"the node was reported dead");
+        }
+    }
+}
+
+impl Quic {
+    /// Drops all TLS settings and resumable sessions, because the credentials have changed. Open streams continue.
+    pub(super) fn forget_sessions(&self) {
+        self.routes.take();
+        self.servers.take();
+    }
+
+    pub(super) fn close(&self) {
+        self.endpoint.close(CLOSED, b"the node is stopping");
+        self.tasks.iter().for_each(AbortHandle::abort);
+    }
+}
+
+fn transport(config: &Config, uses_bbr: bool) -> TransportConfig {
+    let streams = u32::try_from(Class::ALL.len() + config.limits.one_off_max).unwrap_or(u32::MAX);
+    let mut transport = TransportConfig::default();
+    // Streams send pings, so a connection is idle only if it has no streams or its peer is gone.
+    transport
+        .max_idle_timeout(config.silence_max.try_into().ok())
+        .initial_rtt(config.connect_timeout / 60)
+        .max_concurrent_bidi_streams(streams.into())
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .datagram_receive_buffer_size(None);
+    if uses_bbr {
+        transport.congestion_controller_factory(Arc::new(BbrConfig::default()));
+    }
+    transport
+}
+
+fn channel(send: SendStream, receive: RecvStream) -> Channel {
+    Channel::encrypted(Box::new(tokio::io::join(receive, send)), Transport::Quic)
+}

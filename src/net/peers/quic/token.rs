@@ -1,0 +1,42 @@
+//! The connection id of a dialer's first packet, which proves that the dialer knows the cluster's secret.
+//!
+//! Pure. The id is 8 random bytes, followed by 12 bytes of a MAC over them and the number of the [`Credential`]. An
+//! acceptor ignores all other ids, so a stranger causes no public-key work and sees no key. The id also tells the
+//! acceptor which key to show. An eavesdropper can copy an id, but then fails in the TLS handshake.
+
+use hmac::{Hmac, Mac as _};
+use quinn::ConnectionId;
+use sha2::Sha256;
+
+use crate::auth::{Credential, NONCE_LEN, QUIC_TOKEN, Secret};
+
+const RANDOM_LEN: usize = 8;
+const TAG_LEN: usize = 12;
+
+/// The content of a valid id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Token {
+    /// Index of the dialer's secret among the acceptor's secrets.
+    pub secret: usize,
+    pub credential: Credential,
+}
+
+pub(super) fn seal(secret: &Secret, credential: Credential, nonce: &[u8; NONCE_LEN]) -> ConnectionId {
+    let random = &nonce[..RANDOM_LEN];
+    let tag = mac(secret, credential, random).finalize().into_bytes();
+    ConnectionId::new(&[random, &tag[..TAG_LEN]].concat())
+}
+
+pub(super) fn open(secrets: &[Secret], id: &[u8]) -> Option<Token> {
+    let (random, tag) = id.split_at_checked(RANDOM_LEN).filter(|(_, tag)| tag.len() == TAG_LEN)?;
+    let tokens = |secret| {
+        [Credential::Derived, Credential::Certificate].map(|credential| Token { secret, credential })
+    };
+    (0..secrets.len()).flat_map(tokens).find(|token| {
+        mac(&secrets[token.secret], token.credential, random).verify_truncated_left(tag).is_ok()
+    })
+}
+
+fn mac(secret: &Secret, credential: Credential, random: &[u8]) -> Hmac<Sha256> {
+    secret.mac(QUIC_TOKEN).chain_update(random).chain_update([credential as u8])
+}

@@ -1,0 +1,83 @@
+//! A node's certificate of a private CA, and the check of other nodes' certificates.
+
+use std::sync::Arc;
+
+use highwater_shards::ids::NodeId;
+use highwater_shards::reactor::tls::provider;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, Error, OtherError, RootCertStore};
+use x509_cert::der::Decode as _;
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
+
+/// A node's key and certificate, with the CAs that it trusts.
+///
+/// A certificate names its cluster and its node in a URI SAN that ends in `/node/ID`, such as
+/// `highwater://production/node/3`. The part before that is the same on all nodes. Host names and addresses are not checked.
+#[derive(Debug)]
+pub struct Certificate {
+    pub(super) key: Arc<CertifiedKey>,
+    authorities: RootCertStore,
+    /// The URI without `/node/ID`.
+    cluster: String,
+}
+
+impl Certificate {
+    /// Checks that other nodes with these authorities would accept `key` from `node`.
+    ///
+    /// # Errors
+    /// When the certificate does not name the node, is not valid now, or is not signed by one of the authorities.
+    pub fn new(key: Arc<CertifiedKey>, authorities: RootCertStore, node: NodeId) -> Result<Self, String> {
+        let (leaf, intermediates) = key.cert.split_first().ok_or("there is no certificate")?;
+        let (cluster, _) = names(leaf).into_iter().find(|(_, named)| *named == node).ok_or_else(|| {
+            format!("the certificate does not name this node: give it a URI SAN such as highwater://my-cluster/node/{node}")
+        })?;
+        let own = Self { key: Arc::clone(&key), authorities, cluster };
+        own.verify(leaf, intermediates, Some(node)).map_err(|error| {
+            format!("other nodes would refuse the certificate ({error}): check its dates, and that its CA is trusted")
+        })?;
+        Ok(own)
+    }
+
+    /// Checks that a chain is valid now and names a node of this cluster, which must be `peer` if that is given.
+    pub(super) fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        peer: Option<NodeId>,
+    ) -> Result<(), Error> {
+        let algorithms = provider().signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(
+            &leaf.try_into()?,
+            &self.authorities,
+            intermediates,
+            UnixTime::now(),
+            algorithms,
+        )?;
+        let fits = |(cluster, node): &(String, NodeId)| {
+            *cluster == self.cluster && peer.is_none_or(|peer| peer == *node)
+        };
+        if names(leaf).iter().any(fits) {
+            return Ok(());
+        }
+        let node = peer.map_or("ID".to_owned(), |peer| peer.to_string());
+        let why: Box<dyn std::error::Error + Send + Sync> =
+            format!("it lacks the URI SAN {}/node/{node}", self.cluster).into();
+        Err(CertificateError::Other(OtherError(why.into())).into())
+    }
+}
+
+/// Returns the cluster and the node of each URI SAN that names a node.
+fn names(leaf: &CertificateDer<'_>) -> Vec<(String, NodeId)> {
+    let parsed = x509_cert::Certificate::from_der(leaf).ok();
+    let extension =
+        parsed.and_then(|parsed| parsed.tbs_certificate().get_extension::<SubjectAltName>().ok()?);
+    let split = |name| {
+        let GeneralName::UniformResourceIdentifier(uri) = name else { return None };
+        let (cluster, node) = uri.as_str().rsplit_once("/node/")?;
+        Some((cluster.to_owned(), NodeId(node.parse().ok()?)))
+    };
+    extension.into_iter().flat_map(|(_, names)| names.0).filter_map(split).collect()
+}

@@ -1,0 +1,90 @@
+//! The TLS 1.3 settings between nodes.
+//!
+//! Both ends authenticate. By default they show the same Ed25519 key as a raw public key (RFC 7250). It is derived from
+//! the cluster's secret, so no CA, host name or clock is needed. With a private CA, each node shows its [`Certificate`].
+
+mod certificate;
+mod verifier;
+
+use std::sync::Arc;
+
+use highwater_shards::ids::NodeId;
+use highwater_shards::reactor::tls::provider;
+use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::{kx_group, sign};
+use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
+use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::TLS13;
+use rustls::{ClientConfig, ServerConfig};
+use zeroize::Zeroizing;
+
+pub use self::certificate::Certificate;
+use crate::auth::{Secret, TLS_KEY};
+
+/// The PKCS #8 encoding of an Ed25519 private key, up to its seed (RFC 8410).
+const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+/// rustls wants a name for every server. This one is neither sent nor verified.
+pub(crate) const SERVER_NAME: &str = "highwater";
+
+pub(crate) fn server_name() -> ServerName<'static> {
+    SERVER_NAME.try_into().expect("it is a valid name")
+}
+
+/// Among several groups, a rustls server would choose P-384 and spend a round trip on asking for its key share.
+fn x25519_only() -> Arc<CryptoProvider> {
+    Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519], ..Arc::unwrap_or_clone(provider()) })
+}
+
+/// Derives the key that all nodes with this secret show.
+pub(crate) fn derive_key(secret: &Secret) -> Arc<CertifiedKey> {
+    let encoded = Zeroizing::new([PKCS8_PREFIX, &secret.derive(TLS_KEY)[..]].concat());
+    let key = sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(&encoded[..])).expect("any 32 bytes are a seed");
+    let public = key.public_key().expect("ring provides it").to_vec();
+    Arc::new(CertifiedKey::new(vec![public.into()], key))
+}
+
+/// What one end of a session shows, and what it expects of the other end.
+#[derive(Clone, Debug)]
+pub(crate) enum Trust {
+    /// Both ends show this key.
+    Derived(Arc<CertifiedKey>),
+    /// Both ends show certificates of the same cluster. The other one must name `peer`, if that is known.
+    Certified { own: Arc<Certificate>, peer: Option<NodeId> },
+}
+
+impl Trust {
+    /// Returns the dialer's settings, without session resumption.
+    pub fn client(self, alpn: &[u8]) -> ClientConfig {
+        let builder = ClientConfig::builder_with_provider(x25519_only())
+            .with_protocol_versions(&[&TLS13])
+            .expect("the provider has TLS 1.3")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(self.clone()));
+        let mut config = builder.with_client_cert_resolver(match self {
+            Self::Derived(key) => Arc::new(AlwaysResolvesClientRawPublicKeys::new(key)),
+            Self::Certified { own, .. } => Arc::new(SingleCertAndKey::from(Arc::clone(&own.key))),
+        });
+        config.alpn_protocols = vec![alpn.to_vec()];
+        config.enable_sni = false;
+        config.resumption = Resumption::disabled();
+        config
+    }
+
+    /// Returns the acceptor's settings, without session resumption.
+    pub fn server(self, alpn: &[u8]) -> ServerConfig {
+        let builder = ServerConfig::builder_with_provider(x25519_only())
+            .with_protocol_versions(&[&TLS13])
+            .expect("the provider has TLS 1.3")
+            .with_client_cert_verifier(Arc::new(self.clone()));
+        let mut config = builder.with_cert_resolver(match self {
+            Self::Derived(key) => Arc::new(AlwaysResolvesServerRawPublicKeys::new(key)),
+            Self::Certified { own, .. } => Arc::new(SingleCertAndKey::from(Arc::clone(&own.key))),
+        });
+        config.alpn_protocols = vec![alpn.to_vec()];
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        config
+    }
+}

@@ -1,0 +1,88 @@
+//! Kafka connections of this node to itself and to other nodes, for the engine's handles and for metrics. They bypass
+//! the listeners for clients, so they need no login.
+//!
+//! The control core opens and accepts them. The thread that asked for one uses it as a blocking client.
+
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use highwater_shards::ids::{NodeId, ShardId};
+use highwater_shards::reactor::handover::ToDriver;
+use tokio::sync::oneshot;
+
+use super::{Cluster, Effect};
+use crate::client::{ANSWER_GRACE, Access, Client, Transport};
+use crate::control::forming::show;
+use crate::error::{ExitStatus, Failure};
+use crate::metadata::image::{Endpoint, Image};
+use crate::net::peers::KafkaStream;
+
+/// A blocking client of one node.
+pub(crate) type NodeClient = Client<Box<dyn Transport>>;
+
+/// The way to the Kafka front of a node.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum KafkaRoute {
+    /// An open, authenticated connection.
+    Stream(KafkaStream),
+    /// The plain port for clients, because the node runs a release that offers nothing else.
+    Port(Endpoint),
+    /// The node cannot be reached, for this reason.
+    Failed(String),
+}
+
+impl KafkaRoute {
+    /// Starts a client of `node`, and blocks until the node has answered. `timeout` limits each step.
+    pub(crate) fn into_client(self, node: NodeId, timeout: Duration) -> Result<NodeClient, Failure> {
+        let failed = |why: String| Failure::new(ExitStatus::Unreachable, format!("node {node}: {why}"));
+        match self {
+            Self::Stream(stream) => {
+                let stream =
+                    stream.into_blocking(timeout + ANSWER_GRACE).map_err(|e| failed(e.to_string()))?;
+                NodeClient::start(Box::new(stream), &format!("node {node}"))
+            }
+            Self::Port(at) => Client::connect_one_with(&show(&at), timeout, &Access::default()),
+            Self::Failed(why) => Err(failed(why)),
+        }
+    }
+}
+
+impl Cluster {
+    /// Opens a Kafka connection to a node. Errors of `reply` are ignored, because the requester may be gone.
+    pub fn open_kafka(
+        &mut self,
+        node: NodeId,
+        image: &Image,
+        reply: oneshot::Sender<KafkaRoute>,
+    ) -> Option<Effect> {
+        if node == self.member.node {
+            let end = |socket: UnixStream| KafkaStream { socket: socket.into(), tls: None };
+            let (route, effect) = match UnixStream::pair() {
+                Ok((near, far)) => (KafkaRoute::Stream(end(near)), Some(self.on_kafka(end(far)))),
+                Err(error) => (KafkaRoute::Failed(error.to_string()), None),
+            };
+            let _ = reply.send(route);
+            return effect;
+        }
+        let (Some(peers), Some(info)) = (self.peers.clone(), image.nodes.get(&node).cloned()) else {
+            let _ = reply.send(KafkaRoute::Failed("it is not in the cluster".into()));
+            return None;
+        };
+        tokio::task::spawn_local(async move {
+            let _ = reply.send(match peers.open_kafka(node, &info.cluster).await {
+                Ok(Some(stream)) => KafkaRoute::Stream(stream),
+                Ok(None) => KafkaRoute::Port(info.client.clone()),
+                Err(error) => KafkaRoute::Failed(error.to_string()),
+            });
+        });
+        None
+    }
+
+    /// Hands accepted connections to the shards in turn.
+    pub(super) fn on_kafka(&mut self, KafkaStream { socket, tls }: KafkaStream) -> Effect {
+        let next = self.kafka_shard.0 + 1;
+        self.kafka_shard = ShardId(if usize::from(next) < self.dials.len() { next } else { 0 });
+        Effect::ToDriver { shard: self.kafka_shard, message: ToDriver::AdoptClient { socket, tls } }
+    }
+}
