@@ -47,6 +47,7 @@ const PACKAGES: [Package; 2] = [
             ("mail", Pure(0)),
             ("stats", Pure(0)),
             ("observation", Pure(0)),
+            ("transaction", Pure(0)),
             ("partition", Pure(1)),
             ("log", Pure(1)),
             ("front", Pure(2)),

@@ -1,8 +1,8 @@
 //! The data plane of Highwater: everything that a pinned shard core owns and runs.
 //!
 //! The modules form layers, and each imports only lower ones:
-//! - 0, vocabulary: [`ids`], [`time`], [`batch`], [`frame`], [`mail`], [`stats`], [`observation`], and [`stream`]
-//!   (the replication protocol between shards of different nodes)
+//! - 0, vocabulary: [`ids`], [`time`], [`batch`], [`frame`], [`mail`], [`stats`], [`observation`], [`transaction`],
+//!   and [`stream`] (the replication protocol between shards of different nodes)
 //! - 1, pure: [`partition`] (one replica's role, offsets and fencing, its producers and waiters) and
 //!   [`log`] (journal, segments and recovery, which return disk operations instead of performing them)
 //! - 2, pure: [`front`] (the interface that a client protocol implements) and [`shard`] (the state machine of one core)
@@ -22,3 +22,4 @@ pub mod shard;
 pub mod stats;
 pub mod stream;
 pub mod time;
+pub mod transaction;

@@ -13,6 +13,7 @@ use crate::ids::{
     ConnId, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId, RegistrationEpoch, Revision, ShardId,
 };
 use crate::time::Instant;
+use crate::transaction::{Aborted, ActiveProducer, Claim, Stamp, Verification, Write};
 
 /// A correlation id that a session chooses for each operation, request or timer. The answer or timeout carries it back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -104,6 +105,23 @@ pub enum Op {
         /// if the deletion is not known to be durable yet.
         deadline: Instant,
     },
+    /// Runs a [`Self::Read`] or [`Self::Locate`] with `read_committed` isolation: the last stable offset takes the place
+    /// of the high watermark, and a read lists its aborted transactions.
+    Committed(Box<Op>),
+    /// Runs an [`Self::Append`] of a transactional batch once the coordinator has verified the transaction (KIP-890).
+    InTransaction(Claim, Box<Op>),
+    /// Appends batches on behalf of transactional producers, and is answered like an [`Self::Append`] with [`Acks::All`].
+    /// Repeated markers are skipped. If a batch is refused, the ones before it stay in the log.
+    WriteTransactional {
+        /// The leader epoch that the sender knew when it made the request. The batches are refused in any other.
+        current_epoch: LeaderEpoch,
+        /// Time at which the operation is answered with [`PartitionError::TimedOut`].
+        deadline: Instant,
+        /// The batches, in order.
+        writes: Vec<Write>,
+    },
+    /// Lists the producers that the replica tracks.
+    DescribeProducers,
 }
 
 /// What [`Op::Locate`] looks for in the log.
@@ -135,13 +153,17 @@ pub enum Answer {
     EpochEnd(Result<Option<EpochEnd>, PartitionError>),
     /// The log start offset after [`Op::DeleteRecords`].
     Deleted(Result<Offset, PartitionError>),
+    /// The result of [`Op::DescribeProducers`], ordered by producer id.
+    Producers(Result<Vec<ActiveProducer>, PartitionError>),
 }
 
 impl Answer {
     /// Wraps `error` in the answer variant that matches `op`.
     pub fn refusal(op: &Op, error: PartitionError) -> Self {
         match op {
-            Op::Append { .. } => Self::Appended(Err(error)),
+            Op::Append { .. } | Op::WriteTransactional { .. } => Self::Appended(Err(error)),
+            Op::Committed(op) | Op::InTransaction(_, op) => Self::refusal(op, error),
+            Op::DescribeProducers => Self::Producers(Err(error)),
             Op::Read { .. } => Self::Read(Err(error.into())),
             Op::Locate { .. } => Self::Located(Err(error)),
             Op::EpochEnd { .. } => Self::EpochEnd(Err(error)),
@@ -178,6 +200,10 @@ pub struct ReadOut {
     /// An in-sync follower that is nearer to the client and holds
     /// the offset. The client should read from it instead (KIP-392).
     pub nearer: Option<NodeId>,
+    /// The last stable offset, if an open transaction keeps it below the high watermark.
+    pub first_unstable: Option<Offset>,
+    /// The aborted transactions among `records`, ordered by first offset. Only [`Op::Committed`] lists them.
+    pub aborted: Vec<Aborted>,
 }
 
 /// Why a read was refused, with the log's readable range to help the client find a valid offset.
@@ -296,6 +322,15 @@ pub enum PartitionError {
     /// The log could not be read from disk.
     #[error("the log could not be read")]
     StorageFailed,
+    /// The partition is not part of the producer's ongoing transaction, or the batch is not although it must be.
+    #[error("the batch is not part of its producer's ongoing transaction")]
+    NotInTransaction,
+    /// The transactional id has another producer id, or has expired.
+    #[error("the producer id does not belong to the transactional id")]
+    WrongProducerId,
+    /// A newer transaction coordinator has written a marker for the producer.
+    #[error("the transaction coordinator is fenced by a newer one")]
+    FencedCoordinator,
 }
 
 /// How durable a record must be on the in-sync replicas before an append with [`Acks::All`] is acknowledged.
@@ -478,6 +513,13 @@ pub enum FromControl<V, R> {
         /// The operation to execute.
         op: Op,
     },
+    /// The coordinator's answer to requests of a [`ToControl::Verify`].
+    Verified {
+        /// The [`Verification::number`] of each request.
+        numbers: Vec<u64>,
+        /// The stamp of the verification, or the error for the producer.
+        verdict: Result<Stamp, PartitionError>,
+    },
     /// Renews the leadership lease. After `until`, the shard refuses operations as if it led no partition.
     Lease {
         /// The time at which the lease expires.
@@ -527,6 +569,8 @@ pub enum ToControl<Q> {
         /// The result of the operation.
         answer: Answer,
     },
+    /// Requests the verification of transactions. The shard repeats a request until it gets [`FromControl::Verified`].
+    Verify(Vec<Verification>),
     /// Proposes ISR changes for partitions that the shard leads.
     AlterIsr {
         /// The proposals, each for one partition.

@@ -148,6 +148,7 @@ struct Lane {
 }
 
 /// Reads the records of one topic. Each partition's records arrive in order, and only once they are committed.
+/// Records of transactions arrive once the transaction has committed, as with `isolation.level=read_committed`.
 ///
 /// If records are deleted before they are read, the consumer skips to the oldest retained record.
 pub struct Consumer {
@@ -284,7 +285,7 @@ impl Consumer {
             (_, Some(at)) => Op::Locate { current_epoch: None, at },
             (_, None) => unreachable!("an offset was just set"),
         };
-        match self.roads.submit(partition, token, op) {
+        match self.roads.submit(partition, token, Op::Committed(Box::new(op))) {
             Ok(true) => {}
             Ok(false) => self.later(token),
             Err(error) => self.deleted = Some(error),
@@ -322,9 +323,12 @@ impl Consumer {
                 self.todo.push(index);
             }
             (Answer::Read(Ok(read)), State::At(offset)) if !read.records.is_empty() => {
-                let records = Records::new(partition, offset, read.records);
+                let records = Records::new(partition, offset, read);
                 if let Ok(records) = &records {
                     lane.state = State::At(records.next);
+                    if records.is_void() {
+                        return self.todo.push(index);
+                    }
                 }
                 self.ready.push_back(records);
             }

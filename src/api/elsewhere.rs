@@ -26,6 +26,7 @@ const BY_NAME: i16 = 12;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait time of a Fetch request to another node.
 const READ_WAIT_MS: i32 = 250;
+const READ_COMMITTED: i8 = 1;
 
 /// One operation for another node.
 pub(super) struct Job {
@@ -69,7 +70,11 @@ impl Road {
         while let Ok(first) = queue.recv() {
             let jobs = std::iter::once(first).chain(queue.try_iter());
             let (mut appends, mut reads) = (Vec::new(), BTreeMap::new());
-            for job in jobs {
+            for mut job in jobs {
+                // All reads and lookups have this isolation.
+                if let Op::Committed(op) = job.op {
+                    job.op = *op;
+                }
                 match &job.op {
                     Op::Append { .. } => appends.push(job),
                     // A later read of a partition follows a seek, so nobody waits for the earlier one.
@@ -163,6 +168,7 @@ impl Road {
         let request = FetchRequest {
             max_wait_ms: READ_WAIT_MS,
             min_bytes: 1,
+            isolation_level: READ_COMMITTED,
             topics: vec![topic],
             ..FetchRequest::default()
         };
@@ -192,7 +198,12 @@ impl Road {
         let asked =
             ListOffsetsPartition { partition_index: index(partition), timestamp, ..Default::default() };
         let topic = ListOffsetsTopic { name: self.topic.to_string(), partitions: vec![asked] };
-        let request = ListOffsetsRequest { replica_id: -1, topics: vec![topic], ..Default::default() };
+        let request = ListOffsetsRequest {
+            replica_id: -1,
+            isolation_level: READ_COMMITTED,
+            topics: vec![topic],
+            ..Default::default()
+        };
         let response = self.call(|client| client.call_up_to(2, 7, &request))?;
         let told = response.topics.iter().flat_map(|topic| &topic.partitions).next();
         let told = told.ok_or(PartitionError::TimedOut)?;
@@ -218,8 +229,7 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
             (error == PartitionError::OffsetOutOfRange).then_some(ReadEnds { high_watermark, log_start });
         ReadError { error, ends }
     })?;
-    let records = super::record::whole_batches(told.records.clone().unwrap_or_default());
-    Ok(ReadOut { high_watermark, log_start, records, watching: true, nearer: None })
+    Ok(ReadOut { high_watermark, log_start, watching: true, ..super::record::fetched(told) })
 }
 
 /// Translates the error code of a read. `StorageFull` and `StorageFailed` share a code, but only `StorageFailed`

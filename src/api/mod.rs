@@ -57,7 +57,7 @@ pub use store::Store;
 pub use topic::Topic;
 
 #[cfg(feature = "cli")]
-pub(crate) use {producer::partitioner::of_key as partition_of_key, record::whole_batches};
+pub(crate) use {producer::partitioner::of_key as partition_of_key, record::fetched};
 
 use serving::Waiting;
 use site::Site;

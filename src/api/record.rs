@@ -4,9 +4,13 @@ use std::fmt;
 
 use bytes::Bytes;
 use highwater_shards::batch::{self, BatchHeader, BatchWriter};
-use highwater_shards::ids::Offset;
+use highwater_shards::ids::{Offset, ProducerId};
+use highwater_shards::mail::ReadOut;
+use highwater_shards::transaction::Aborted;
+use highwater_shards::transaction::ledger::CommittedFilter;
 
 use crate::handle::{Error, ErrorKind, Result};
+use crate::kafka::messages::fetch::PartitionData;
 
 /// Maximum size of the decompressed records of one batch, in bytes.
 const BATCH_BYTES_MAX: usize = 1 << 30;
@@ -104,15 +108,22 @@ impl OwnedRecord {
     }
 }
 
-/// Splits the records of a Fetch response into batches. Drops a truncated last batch.
-pub(crate) fn whole_batches(mut fetched: Bytes) -> Vec<Bytes> {
+/// Returns the batches and the aborted transactions of a Fetch response. Drops a truncated last batch.
+pub(crate) fn fetched(data: &PartitionData) -> ReadOut {
+    let mut fetched = data.records.clone().unwrap_or_default();
     let mut batches = Vec::new();
     while let Ok(header) = batch::parse_header(&fetched)
         && fetched.len() >= header.len as usize
     {
         batches.push(fetched.split_to(header.len as usize));
     }
-    batches
+    let aborted = data.aborted_transactions.iter().flatten().map(|txn| Aborted {
+        first: Offset::from_wire(txn.first_offset).unwrap_or_default(),
+        producer: ProducerId(txn.producer_id.cast_unsigned()),
+    });
+    let mut aborted: Vec<_> = aborted.collect();
+    aborted.sort_unstable();
+    ReadOut { records: batches, aborted, ..ReadOut::default() }
 }
 
 /// Records from one read of one partition. They share memory with the log.
@@ -134,20 +145,21 @@ impl fmt::Debug for Records {
 }
 
 impl Records {
-    /// Wraps the batches returned by a log read.
-    pub(crate) fn new(partition: u32, from: Offset, stored: Vec<Bytes>) -> Result<Self> {
+    /// Wraps the batches returned by a log read, without markers and aborted transactions.
+    pub(crate) fn new(partition: u32, from: Offset, read: ReadOut) -> Result<Self> {
         let damaged = |why: String| {
             Error::new(
                 ErrorKind::Damaged,
                 format!("records of partition {partition} from offset {from} on: {why}"),
             )
         };
-        let (mut batches, mut next) = (Vec::with_capacity(stored.len()), from);
-        for bytes in stored {
+        let (mut batches, mut next) = (Vec::with_capacity(read.records.len()), from);
+        let mut filter = CommittedFilter::new(&read.aborted);
+        for bytes in read.records {
             let header = batch::parse_header(&bytes).map_err(|why| damaged(why.to_string()))?;
             let base = header.base().ok_or_else(|| damaged("a batch has no offset".into()))?;
             next = next.max(base.plus(header.offsets()));
-            if header.attributes.is_control() {
+            if !filter.delivers(&header) {
                 continue;
             }
             let mut unpacked = Vec::new();
@@ -158,6 +170,11 @@ impl Records {
             batches.push((header, plain));
         }
         Ok(Self { partition, batches, from, next })
+    }
+
+    /// Whether the read had only markers and aborted transactions.
+    pub(super) fn is_void(&self) -> bool {
+        self.batches.is_empty()
     }
 
     /// Returns the index of the partition that the records are from.

@@ -1,5 +1,7 @@
 //! Tests of whole nodes inside of the test process.
 
+mod transactions;
+
 use super::*;
 use crate::metadata::request::{MorePartitions, NewTopic};
 
@@ -200,6 +202,8 @@ fn partitions_that_other_nodes_lead_are_written_and_read_too() {
     let image = nodes[0].site.image();
     let leaders = image.topic("spread").expect("it was created").partitions.iter().map(|p| p.leader);
     assert!(leaders.collect::<std::collections::BTreeSet<_>>().len() > 1, "several nodes lead");
+
+    transactions::consumers_skip_aborted_records(&nodes);
 
     let producer = nodes[0].producer("spread").open().expect("a producer");
     for partition in 0..6 {

@@ -354,6 +354,8 @@ pub struct Kafka {
     pub request_bytes_max: u64,
     /// Maximum number of record bytes in one fetch response. A single larger batch is returned whole.
     pub fetch_bytes_max: u64,
+    /// The largest `transaction.timeout.ms` that a producer may have.
+    pub transaction_timeout_ms_max: u32,
     /// Maximum number of connections of one shard. Further connections are closed when they are accepted.
     pub connections_max: u32,
     /// How long a client connection may go without traffic before the node closes it.
@@ -496,6 +498,7 @@ impl Default for Config {
                 core_port_first: 19092,
                 request_bytes_max: 100 << 20,
                 fetch_bytes_max: 55 << 20,
+                transaction_timeout_ms_max: 900_000,
                 connections_max: 10_000,
                 connection_idle: Duration::from_secs(600),
                 unsent_bytes_max: 16 << 20,

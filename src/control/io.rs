@@ -12,6 +12,7 @@ use super::liveness::{Heard, Hint};
 use highwater_metadata::command::Entry;
 use highwater_metadata::image::{Image, Incarnation};
 use highwater_metadata::request::{Reply, Request};
+use highwater_metadata::transactions::{TxnRequest, TxnResult};
 
 /// Identifies a proposal within this incarnation of this node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -28,6 +29,10 @@ pub struct LocalId(pub u64);
 /// Identifies another node's request for a lease; chosen by the driver.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LeaseId(pub u64);
+
+/// Identifies an [`Output::CallTxn`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct TxnCallId(pub u64);
 
 /// Changed partitions, each with the shard that owns it now, or `None` if no shard of this node owns it any more.
 pub type Placements = Vec<(PartitionId, Option<ShardId>)>;
@@ -123,6 +128,13 @@ pub enum Input {
         /// The operation that the control core is asked to perform.
         request: Request,
     },
+    /// An [`Output::CallTxn`] was answered, or has failed.
+    TxnCalled {
+        /// The id of the call.
+        id: TxnCallId,
+        /// The other node's reply. A call without one fails as `NotAvailable`.
+        result: TxnResult,
+    },
     /// The node has to stop: it hands leadership over to other nodes, then stops all shards.
     /// [`Output::Stopped`] reports completion.
     Stop {
@@ -171,6 +183,15 @@ pub enum Output {
         id: LeaseId,
         /// Whether the lease is granted.
         granted: bool,
+    },
+    /// Pass a request about transactions to another node, as its [`Input::Local`]. Answered by one [`Input::TxnCalled`].
+    CallTxn {
+        /// The id to pass back with the result.
+        id: TxnCallId,
+        /// The node to call.
+        node: NodeId,
+        /// A verification or markers.
+        request: TxnRequest,
     },
     /// Deliver the reply to a request from this process.
     LocalReply {

@@ -18,7 +18,9 @@ mod review;
 mod shard_load;
 
 pub use self::core::{Control, ControlConfig, ControlStats};
-pub use self::io::{ControlFatal, Input, KeepId, LeaseId, LocalId, Output, Placements, ProposalId};
+pub use self::io::{
+    ControlFatal, Input, KeepId, LeaseId, LocalId, Output, Placements, ProposalId, TxnCallId,
+};
 pub use self::limits::PARTITIONS_PER_REQUEST_MAX;
 pub use highwater_gossip as swim;
 pub use highwater_metadata::{self as metadata, placement, request};

@@ -1,5 +1,5 @@
 //! Reassigns the replicas of nodes that were dead when they were removed from the cluster, and adds replicas of
-//! `__consumer_offsets` as nodes join.
+//! the internal topics as nodes join.
 //!
 //! Control core of the node that leads the metadata log; pure. A removed dead node stays in the image, fenced and with
 //! its replicas, so its partitions keep their replication factor and count as under-replicated. Each replica is
@@ -8,7 +8,7 @@
 //! wait for that node. Everything follows from the image and the members of the metadata log, so a new controller
 //! continues where the last one stopped.
 //!
-//! `__consumer_offsets` may be created while the cluster is still small. Each missing replica is treated as a
+//! An internal topic may be created while the cluster is still small. Each missing replica is treated as a
 //! replica on a removed placeholder node.
 
 use std::collections::BTreeSet;
@@ -19,7 +19,7 @@ use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 use super::limits::ENTRY_PARTITIONS_MAX;
 use super::plan::Site;
 use highwater_metadata::command::{Command, NewReplicas, ReassignTopic};
-use highwater_metadata::groups::slots::{OFFSETS_TOPIC, REPLICAS};
+use highwater_metadata::groups::slots::{REPLICAS, is_internal};
 use highwater_metadata::image::{DiskId, Image, NodeInfo, PartitionState, Topic};
 use highwater_metadata::placement::{Placed, Placement};
 
@@ -48,7 +48,7 @@ impl Refill {
         let mut gone: Vec<NodeId> = gone.map(|info| info.id).collect();
         let takers: Vec<NodeId> = nodes().filter(|info| info.takes_replicas()).map(|info| info.id).collect();
         let wanted = REPLICAS.min(takers.len());
-        if image.offsets_topic().is_some_and(|t| t.partitions.iter().any(|s| s.replicas.len() < wanted)) {
+        if image.internal_topics().any(|t| t.partitions.iter().any(|s| s.replicas.len() < wanted)) {
             gone.extend(NOBODY);
         }
         if gone.is_empty() {
@@ -105,7 +105,7 @@ impl Refill {
     }
 
     fn of_topic(&self, topic: &Topic, site: &Site, placement: &Placement) -> Vec<NewReplicas> {
-        let wanted = if &*topic.name == OFFSETS_TOPIC { REPLICAS.min(self.takers.len()) } else { 0 };
+        let wanted = if is_internal(&topic.name) { REPLICAS.min(self.takers.len()) } else { 0 };
         let staying = |state: &PartitionState| -> Vec<NodeId> {
             let stays = |node: &NodeId| !state.removing.contains(node);
             let mut staying: Vec<NodeId> = state.replicas.iter().copied().filter(stays).collect();
@@ -137,6 +137,7 @@ impl Refill {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use highwater_metadata::groups::slots::OFFSETS_TOPIC;
     use highwater_metadata::image::FeatureLevel;
 
     fn ids(ids: &[u32]) -> Vec<NodeId> {

@@ -4,6 +4,8 @@
 //! offsets topic) that this node leads. `group.rs` is one group, which uses the protocol in `classic.rs` or
 //! `consumer/`; `convert.rs` converts between the two. `slot.rs` reads and appends a slot's offsets, and `offsets.rs`
 //! defines their format. [`highwater_metadata::groups`] defines the group state in the cluster metadata.
+//!
+//! [`transactions`] is the transaction coordinator, which keeps its state in slots of another topic.
 
 mod classic;
 mod consumer;
@@ -12,10 +14,13 @@ pub mod coordinator;
 mod group;
 mod known;
 mod offsets;
+mod record;
 mod slot;
 pub mod subscription;
 #[cfg(test)]
 mod tests;
+pub mod transactions;
+mod uncommitted;
 
 use std::time::Duration;
 

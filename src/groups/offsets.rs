@@ -6,15 +6,13 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut};
-use highwater_shards::batch::{self, Records};
 
+use super::record::Record;
 use highwater_metadata::groups::request::{Committed, FetchedOffsets};
 
 /// The key version of offset records. Kafka uses version 2 for group state, which Highwater keeps in the metadata log.
 const KEY_VERSION: u16 = 1;
 const VALUE_VERSION: u16 = 3;
-/// Maximum size of the decompressed records of one batch, in bytes. Only another tool could have written a larger one.
-const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A committed offset and when it was committed, in ms since the epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -100,16 +98,15 @@ pub(super) fn get_text(bytes: &mut &[u8]) -> Option<String> {
     String::from_utf8(text.to_vec()).ok()
 }
 
-impl Change {
-    /// Returns an upper bound for the size of the change's record, in bytes.
-    pub fn bytes_max(&self) -> usize {
+impl Record for Change {
+    fn bytes_max(&self) -> usize {
         self.group.len()
             + self.topic.len()
             + self.new.as_ref().map_or(0, |kept| kept.committed.metadata.len())
             + 64
     }
 
-    pub fn key(&self) -> Vec<u8> {
+    fn key(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(10 + self.group.len() + self.topic.len());
         out.put_u16(KEY_VERSION);
         put_text(&mut out, &self.group);
@@ -118,7 +115,7 @@ impl Change {
         out
     }
 
-    pub fn value(&self) -> Option<Vec<u8>> {
+    fn value(&self) -> Option<Vec<u8>> {
         let Kept { committed, at_ms } = self.new.as_ref()?;
         let mut out = Vec::with_capacity(24 + committed.metadata.len());
         out.put_u16(VALUE_VERSION);
@@ -129,7 +126,6 @@ impl Change {
         Some(out)
     }
 
-    /// Decodes a record. Returns `None` for records of other kinds, which other tools may have written.
     fn decode(mut key: &[u8], value: Option<&[u8]>) -> Option<Self> {
         // Version 0 has the same fields.
         if key.try_get_u16().ok()? > KEY_VERSION {
@@ -154,33 +150,13 @@ fn decode_value(mut value: &[u8]) -> Option<Kept> {
     Some(Kept { committed: Committed { offset, leader_epoch, metadata }, at_ms })
 }
 
-/// Decodes record batches and passes each offset change to `take`, in order. Returns the log offset after the last
-/// batch, or `None` if the bytes are not valid stored batches.
-pub fn replay(mut batches: &[u8], mut take: impl FnMut(Change)) -> Option<u64> {
-    let mut next = None;
-    while !batches.is_empty() {
-        let header = batch::parse_header(batches).ok()?;
-        let (bytes, rest) = batches.split_at_checked(header.len as usize)?;
-        let mut plain = Vec::new();
-        let records = batch::plain_records(&header, bytes, BATCH_BYTES_MAX, &mut plain).ok()?;
-        for record in Records::new(&header, records) {
-            let record = record.ok()?;
-            if let Some(change) = record.key.and_then(|key| Change::decode(key, record.value)) {
-                take(change);
-            }
-        }
-        next = Some(header.base()?.plus(header.offsets()).0);
-        batches = rest;
-    }
-    next
-}
-
 #[cfg(test)]
 mod tests {
     use highwater_shards::batch::{BatchBuilder, put_patched};
     use highwater_shards::ids::{LeaderEpoch, Offset};
 
     use super::*;
+    use crate::record::{Logged, replay};
 
     fn change(partition: i32, offset: Option<i64>) -> Change {
         let committed = |offset| Committed { offset, leader_epoch: 4, metadata: "there".into() };
@@ -202,13 +178,14 @@ mod tests {
         let mut stored = bytes::BytesMut::new();
         put_patched(&mut stored, &batch.build(), Offset(10), LeaderEpoch(1));
         let (mut seen, mut offsets) = (Vec::new(), Offsets::default());
-        let next = replay(&stored, |change| {
+        let next = replay::<Change>(&stored, |logged| {
+            let Logged::Plain(change) = logged else { panic!("{logged:?}") };
             offsets.put(&change.topic, change.partition, change.new.clone());
             seen.push(change);
         });
         assert_eq!((next, seen), (Some(14), all.to_vec()));
         assert_eq!(offsets.get("orders", 0), None);
         assert_eq!(offsets.get("orders", 1).map(|kept| kept.committed.offset), Some(2));
-        assert_eq!(replay(b"damage", |_| ()), None);
+        assert_eq!(replay::<Change>(b"damage", |_| ()), None);
     }
 }

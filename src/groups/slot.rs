@@ -1,32 +1,51 @@
-//! A partition of the offsets topic (a "slot") that this node leads: loads committed offsets and appends new commits.
+//! A partition of an internal topic (a "slot") that this node leads: loads its records and appends new ones.
 //!
 //! Pure. After an election, the coordinator loads the partition up to the high watermark. The shard reports that
 //! watermark only once it has reached the leader epoch's start offset. From then on the offsets in memory match the
-//! log: after an append with an unknown outcome, the slot catches up from the log.
+//! log: after an append with an unknown outcome, the slot catches up from the log. Transactional writes are
+//! always read back, because only the shard knows which markers are repetitions.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use highwater_shards::batch::{Attributes, BatchWriter};
-use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId};
+use highwater_metadata::image::Topic;
+use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError};
 use highwater_shards::time::Instant;
+use highwater_shards::transaction::{Ending, Producer, Stamp, Write};
 
-use super::offsets::{Change, replay};
+use super::offsets::Change;
+use super::record::{APPEND_BYTES_MAX, Logged, Record, batches, replay};
 
 /// Backoff before a failed operation is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// How long an append may wait for the other replicas.
 const APPEND_MAX: Duration = Duration::from_secs(5);
-/// Commits are batched into one append up to this size in bytes, half of Kafka's default batch limit.
-const APPEND_BYTES_MAX: usize = 512 * 1024;
 const READ_BYTES: u32 = 1024 * 1024;
 
-/// Offset changes that are appended together, and the request or action that waits for the append.
+/// Changes that are appended together, and the request or action that waits for the append.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Commit<W> {
-    pub changes: Vec<Change>,
+pub struct Commit<W, R = Change> {
+    pub changes: Vec<R>,
     pub waiter: W,
+    pub txn: Option<Txn>,
+}
+
+impl<W> Commit<W> {
+    /// Returns the group whose offsets change. A marker has the empty name.
+    pub fn group(&self) -> &str {
+        self.changes.first().map_or("", |change| &change.group)
+    }
+}
+
+/// The part that a [`Commit`] has in a producer's transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Txn {
+    /// The changes belong to the transaction, which was verified with this stamp.
+    Pending(Producer, Stamp),
+    /// The commit has no changes, and appends a marker.
+    End(Ending),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,7 +61,7 @@ enum Phase {
 }
 
 #[derive(Debug)]
-pub struct Slot<W> {
+pub struct Slot<W, R = Change> {
     pub partition: PartitionId,
     pub epoch: LeaderEpoch,
     phase: Phase,
@@ -51,29 +70,32 @@ pub struct Slot<W> {
     /// The number that identifies the in-flight shard operation.
     asked: Option<u64>,
     retry_at: Instant,
-    waiting: Vec<Commit<W>>,
-    appending: Vec<Commit<W>>,
+    waiting: Vec<Commit<W, R>>,
+    /// The commits that are being appended or read back.
+    appending: Vec<Commit<W, R>>,
     /// Whether the initial load of the partition has completed.
     was_read: bool,
     /// The number of completed commits, successful or not.
     pub ended: u64,
 }
 
-/// The effect of a shard's response on the groups stored in this offsets-topic partition.
+/// The effect of a shard's response on the state that this partition stores.
 #[derive(Debug)]
-pub enum Heard<W> {
+pub enum Heard<W, R> {
     Nothing,
     /// Changes read from the log. `is_first` is set if they complete the initial load after an election.
     Read {
-        changes: Vec<Change>,
+        changes: Vec<Logged<R>>,
         is_first: bool,
+        /// Transactional commits that are complete once `changes` are applied.
+        read_back: Vec<Commit<W, R>>,
     },
-    Appended(Vec<Commit<W>>),
+    Appended(Vec<Commit<W, R>>),
     /// The commits failed. They may still be in the log, which is read again.
-    Failed(Vec<Commit<W>>),
+    Failed(Vec<Commit<W, R>>),
 }
 
-impl<W> Slot<W> {
+impl<W, R: Record> Slot<W, R> {
     pub fn new(partition: PartitionId, epoch: LeaderEpoch) -> Self {
         Self {
             partition,
@@ -90,32 +112,24 @@ impl<W> Slot<W> {
     }
 
     pub fn is_ready(&self) -> bool {
-        self.phase == Phase::Ready
+        self.phase == Phase::Ready || !self.appending.is_empty()
+    }
+
+    /// Whether a commit would be the next operation.
+    pub fn is_idle(&self) -> bool {
+        self.phase == Phase::Ready && self.asked.is_none() && self.waiting.is_empty()
     }
 
     pub fn was_read(&self) -> bool {
         self.was_read
     }
 
-    pub fn commit(&mut self, commit: Commit<W>) {
+    pub fn commit(&mut self, commit: Commit<W, R>) {
         self.waiting.push(commit);
     }
 
-    /// Returns the value that [`Self::ended`] will have once the group's currently pending commits complete.
-    pub fn ends_of(&self, group: &str) -> u64 {
-        let pending = self.appending.iter().chain(&self.waiting);
-        let last = (1..).zip(pending).filter(|(_, commit)| commit.changes[0].group == group).last();
-        self.ended + last.map_or(0, |(count, _)| count)
-    }
-
-    /// Returns a group's queued and in-flight changes.
-    pub fn pending(&self, group: &str) -> impl Iterator<Item = &Change> {
-        let commits = self.appending.iter().chain(&self.waiting);
-        commits.filter(move |commit| commit.changes[0].group == group).flat_map(|commit| &commit.changes)
-    }
-
     /// Removes and returns all queued and in-flight commits.
-    pub fn take_all(&mut self) -> impl Iterator<Item = Commit<W>> {
+    pub fn take_all(&mut self) -> impl Iterator<Item = Commit<W, R>> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
     }
 
@@ -144,31 +158,50 @@ impl<W> Slot<W> {
                 watch_below_bytes: 0,
             },
             Phase::Ready if self.waiting.is_empty() => return None,
-            Phase::Ready => {
-                let mut bytes = 0;
-                let mut fits = |commit: &Commit<W>| {
-                    bytes += commit.changes.iter().map(Change::bytes_max).sum::<usize>();
-                    bytes <= APPEND_BYTES_MAX
-                };
-                let taken = self.waiting.iter().take_while(|commit| fits(commit)).count().max(1);
-                self.appending = self.waiting.drain(..taken).collect();
-                let records = batches(wall_ms, self.appending.iter().flat_map(|commit| &commit.changes));
-                Op::Append { acks: Acks::All, deadline: now + APPEND_MAX, records }
-            }
+            Phase::Ready => self.append(now + APPEND_MAX, wall_ms),
         };
         self.asked = Some(number);
         Some(op)
     }
 
+    /// Returns the operation that appends the next commits: either plain or transactional ones.
+    fn append(&mut self, deadline: Instant, wall_ms: i64) -> Op {
+        let (is_plain, mut bytes) = (self.waiting[0].txn.is_none(), 0);
+        let mut fits = |commit: &Commit<W, R>| {
+            bytes += commit.changes.iter().map(R::bytes_max).sum::<usize>();
+            bytes <= APPEND_BYTES_MAX && commit.txn.is_none() == is_plain
+        };
+        let taken = self.waiting.iter().take_while(|commit| fits(commit)).count().max(1);
+        self.appending = self.waiting.drain(..taken).collect();
+        if is_plain {
+            let mut all = batches(wall_ms, None, self.appending.iter().flat_map(|commit| &commit.changes));
+            let records = if all.len() == 1 { all.remove(0) } else { all.concat().into() };
+            return Op::Append { acks: Acks::All, deadline, records };
+        }
+        let mut writes = Vec::new();
+        for Commit { changes, txn, .. } in &self.appending {
+            match txn.expect("plain commits are not taken") {
+                Txn::Pending(producer, stamp) => {
+                    let all = batches(wall_ms, Some(producer), changes.iter());
+                    writes.extend(all.into_iter().map(|batch| Write::Records(stamp, batch)));
+                }
+                Txn::End(ending) => writes.push(Write::End(ending)),
+            }
+        }
+        Op::WriteTransactional { current_epoch: self.epoch, deadline, writes }
+    }
+
+    fn end_appending(&mut self) -> Vec<Commit<W, R>> {
+        self.ended += self.appending.len() as u64;
+        std::mem::take(&mut self.appending)
+    }
+
     /// Handles the response to operation `number`. Late responses to earlier operations are ignored.
-    pub fn on_answer(&mut self, now: Instant, number: u64, answer: Answer) -> Heard<W> {
+    pub fn on_answer(&mut self, now: Instant, number: u64, answer: Answer) -> Heard<W, R> {
         if self.asked != Some(number) {
             return Heard::Nothing;
         }
         self.asked = None;
-        if let Answer::Appended(_) = answer {
-            self.ended += self.appending.len() as u64;
-        }
         match (self.phase, answer) {
             (Phase::Beginning, Answer::Located(Ok(Some(start)))) => {
                 (self.next, self.phase) = (start.offset, Phase::Looking);
@@ -182,7 +215,7 @@ impl<W> Slot<W> {
                         Some(next) => self.next = self.next.max(Offset(next)),
                         None => {
                             let partition = self.partition;
-                            tracing::error!(%partition, "committed offsets cannot be read: {}", self.next);
+                            tracing::error!(%partition, "an internal topic cannot be read at offset {}", self.next);
                             self.next = end;
                         }
                     }
@@ -193,8 +226,12 @@ impl<W> Slot<W> {
                 }
                 self.read_up_to(end, changes)
             }
+            (Phase::Ready, Answer::Appended(Ok(_))) if self.appending[0].txn.is_some() => {
+                self.phase = Phase::Looking;
+                Heard::Nothing
+            }
             (Phase::Ready, Answer::Appended(Ok(done))) => {
-                let appended = std::mem::take(&mut self.appending);
+                let appended = self.end_appending();
                 let count = appended.iter().map(|commit| commit.changes.len() as u64).sum();
                 if done.base_offset == self.next {
                     self.next = self.next.plus(count);
@@ -215,8 +252,8 @@ impl<W> Slot<W> {
                 if !is_refused {
                     self.phase = Phase::Looking;
                 }
-                tracing::debug!(partition = %self.partition, %error, "committing offsets failed");
-                Heard::Failed(std::mem::take(&mut self.appending))
+                tracing::debug!(partition = %self.partition, %error, "appending to an internal topic failed");
+                Heard::Failed(self.end_appending())
             }
             // The log was shortened by its retention, or the shard is not ready for this leader epoch yet.
             (_, Answer::Read(Err(error))) if error.error == PartitionError::OffsetOutOfRange => {
@@ -230,23 +267,45 @@ impl<W> Slot<W> {
         }
     }
 
-    fn read_up_to(&mut self, end: Offset, changes: Vec<Change>) -> Heard<W> {
+    fn read_up_to(&mut self, end: Offset, changes: Vec<Logged<R>>) -> Heard<W, R> {
         let is_ready = self.next >= end;
         self.phase = if is_ready { Phase::Ready } else { Phase::Reading { end } };
         let is_first = is_ready && !std::mem::replace(&mut self.was_read, true);
-        Heard::Read { changes, is_first }
+        let read_back = if is_ready { self.end_appending() } else { Vec::new() };
+        Heard::Read { changes, is_first, read_back }
     }
 }
 
-/// Encodes changes as record batches. Only a commit above [`APPEND_BYTES_MAX`] needs more than one.
-fn batches<'a>(wall_ms: i64, changes: impl Iterator<Item = &'a Change>) -> Bytes {
-    let (mut all, mut batch) = (Vec::new(), BatchWriter::default());
-    for change in changes {
-        if batch.bytes() > APPEND_BYTES_MAX {
-            all.push(std::mem::take(&mut batch).finish(Attributes::default(), None));
-        }
-        batch.push(wall_ms, Some(&change.key()), change.value().as_deref(), &[]);
+impl<W> Slot<W> {
+    /// Returns the value that [`Self::ended`] will have once the group's currently pending commits complete.
+    pub fn ends_of(&self, group: &str) -> u64 {
+        let pending = self.appending.iter().chain(&self.waiting);
+        let last = (1..).zip(pending).filter(|(_, commit)| commit.group() == group).last();
+        self.ended + last.map_or(0, |(count, _)| count)
     }
-    let last = batch.finish(Attributes::default(), None);
-    if all.is_empty() { last } else { [&all.concat(), &last[..]].concat().into() }
+
+    /// Returns a group's queued and in-flight changes.
+    pub fn pending(&self, group: &str) -> impl Iterator<Item = &Change> {
+        let commits = self.appending.iter().chain(&self.waiting);
+        commits.filter(move |commit| commit.group() == group).flat_map(|commit| &commit.changes)
+    }
+}
+
+/// Returns the partitions of an internal topic that `node` leads, with their leader epochs.
+pub fn led_by(
+    node: NodeId,
+    topic: Option<&Arc<Topic>>,
+) -> BTreeMap<PartitionIndex, (PartitionId, LeaderEpoch)> {
+    let Some(topic) = topic else { return BTreeMap::new() };
+    let led =
+        (0..).map(PartitionIndex).zip(&topic.partitions).filter(|(_, state)| state.leader == Some(node));
+    led.map(|(index, state)| (index, (topic.partition_id(index), state.leader_epoch))).collect()
+}
+
+/// A shard operation's number is `sequence * SLOT_NUMBERS + partition index`.
+pub const SLOT_NUMBERS: u64 = 1 << 20;
+
+/// Returns the slot that made the shard operation `number`.
+pub fn index_of(number: u64) -> PartitionIndex {
+    PartitionIndex(u32::try_from(number % SLOT_NUMBERS).expect("it is below that"))
 }

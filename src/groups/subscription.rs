@@ -30,7 +30,7 @@ pub struct Assignment {
     pub has_user_data: bool,
 }
 
-fn get_many<T>(bytes: &mut &[u8], get: impl Fn(&mut &[u8]) -> Option<T>) -> Option<Vec<T>> {
+pub(super) fn get_many<T>(bytes: &mut &[u8], get: impl Fn(&mut &[u8]) -> Option<T>) -> Option<Vec<T>> {
     let count = bytes.try_get_i32().ok()?;
     (0..count).map(|_| get(bytes)).collect()
 }

@@ -80,6 +80,12 @@ apis! {
     DeleteRecords = 21, versions 0..=2, flexible from 2;
     InitProducerId = 22, versions 0..=5, flexible from 2;
     OffsetForLeaderEpoch = 23, versions 2..=4, flexible from 4;
+    /// Later versions are for Kafka's brokers. Nodes verify transactions over the cluster port instead.
+    AddPartitionsToTxn = 24, versions 0..=3, flexible from 3;
+    AddOffsetsToTxn = 25, versions 0..=4, flexible from 3;
+    EndTxn = 26, versions 0..=5, flexible from 3;
+    WriteTxnMarkers = 27, versions 1..=1, flexible from 1;
+    TxnOffsetCommit = 28, versions 0..=5, flexible from 3;
     DescribeAcls = 29, versions 1..=3, flexible from 2;
     CreateAcls = 30, versions 1..=3, flexible from 2;
     DeleteAcls = 31, versions 1..=3, flexible from 2;
@@ -103,7 +109,10 @@ apis! {
     DescribeQuorum = 55, versions 0..=2, flexible from 0;
     UpdateFeatures = 57, versions 0..=2, flexible from 0;
     DescribeCluster = 60, versions 0..=2, flexible from 0;
+    DescribeProducers = 61, versions 0..=0, flexible from 0;
     UnregisterBroker = 64, versions 0..=0, flexible from 0;
+    DescribeTransactions = 65, versions 0..=0, flexible from 0;
+    ListTransactions = 66, versions 0..=2, flexible from 0;
     ConsumerGroupHeartbeat = 68, versions 0..=1, flexible from 0;
     ConsumerGroupDescribe = 69, versions 0..=1, flexible from 0;
     ListConfigResources = 74, versions 0..=1, flexible from 0;
@@ -123,16 +132,7 @@ impl ApiKey {
 }
 
 /// The keys and names of APIs that clients may request but this node does not support.
-const ABSENT: &[(i16, &str)] = &[
-    (24, "AddPartitionsToTxn"),
-    (25, "AddOffsetsToTxn"),
-    (26, "EndTxn"),
-    (28, "TxnOffsetCommit"),
-    (61, "DescribeProducers"),
-    (65, "DescribeTransactions"),
-    (66, "ListTransactions"),
-    (71, "GetTelemetrySubscriptions"),
-];
+const ABSENT: &[(i16, &str)] = &[(71, "GetTelemetrySubscriptions")];
 
 /// Returns the name of an API, even if this node does not support it, or "unknown" for a key that no client uses.
 pub fn name_of(key: i16) -> &'static str {

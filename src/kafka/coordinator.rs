@@ -1,5 +1,5 @@
-//! FindCoordinator: names the broker that coordinates a group. The first request for a group creates the
-//! internal topic of committed offsets, whose leaders are the coordinators.
+//! FindCoordinator: names the broker that coordinates a group or a transactional id. The first request of each kind
+//! creates the internal topic whose leaders are the coordinators.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -15,9 +15,9 @@ use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
-use highwater_metadata::groups::slots::new_offsets_topic;
+use highwater_metadata::groups::slots::{OFFSETS_TOPIC, Slot, TRANSACTIONS_TOPIC, new_internal_topic};
 use highwater_metadata::image::Image;
-use highwater_metadata::request::Request;
+use highwater_metadata::request::{NewTopic, Request};
 
 /// The key types of FindCoordinator, which select the kind of coordinator.
 const KEY_GROUP: i8 = 0;
@@ -40,15 +40,21 @@ pub(super) fn find(
     if !request.coordinator_keys.iter().any(is_allowed) {
         return Ok(Step::Answer(answer(kafka, cx.view, header, request)));
     }
-    if request.key_type != KEY_GROUP || cx.view.offsets_topic().is_some() {
-        return Ok(Step::Answer(answer(kafka, cx.view, header, request)));
-    }
-    let topics = vec![new_offsets_topic(cx.view)];
-    cx.ask(header.whole(), Request::CreateTopics { topics, validate_only: false, timeout: CREATE_TIMEOUT });
+    let missing = match request.key_type {
+        KEY_GROUP if cx.view.offsets_topic().is_none() => OFFSETS_TOPIC,
+        KEY_TRANSACTION if cx.view.transactions_topic().is_none() => TRANSACTIONS_TOPIC,
+        _ => return Ok(Step::Answer(answer(kafka, cx.view, header, request))),
+    };
+    cx.ask(header.whole(), create(new_internal_topic(missing, cx.view)));
     Ok(Step::Wait(request))
 }
 
-/// Builds the FindCoordinator response from the metadata. If the offsets topic could not be created, the
+/// Returns the request that creates an internal topic.
+pub(super) fn create(topic: NewTopic) -> Request {
+    Request::CreateTopics { topics: vec![topic], validate_only: false, timeout: CREATE_TIMEOUT }
+}
+
+/// Builds the FindCoordinator response from the metadata. If the internal topic could not be created, the
 /// client retries later.
 pub(super) fn answer(
     kafka: &mut Kafka,
@@ -86,12 +92,17 @@ fn coordinator(
     key: String,
     key_type: i8,
 ) -> Coordinator {
+    let leader = |slot| leader_of(brokers, kafka.config.listener(header.conn), slot);
     let found = match key_type {
-        KEY_GROUP => of_group(brokers, kafka.config.listener(header.conn), &key)
+        KEY_GROUP => brokers
+            .image
+            .slot_of_group(&key)
+            .and_then(leader)
             .ok_or((ErrorCode::CoordinatorNotAvailable, "the group has no coordinator at the moment")),
-        KEY_TRANSACTION => {
-            Err((ErrorCode::TransactionalIdAuthorizationFailed, "transactions are not supported"))
-        }
+        KEY_TRANSACTION => brokers.image.slot_of_transaction(&key).and_then(leader).ok_or((
+            ErrorCode::CoordinatorNotAvailable,
+            "the transactional id has no coordinator at the moment, or a node is not upgraded yet",
+        )),
         _ => Err((ErrorCode::InvalidRequest, "only groups (0) and transactions (1) have coordinators")),
     };
     let permitted = kafka.authorize(brokers.image, header, Operation::Describe, resource(key_type, &key));
@@ -111,9 +122,8 @@ fn coordinator(
     }
 }
 
-/// Returns the id and the address of the broker that coordinates a group.
-fn of_group(brokers: Brokers<'_>, listener: &Listener, group: &str) -> Option<(i32, String, i32)> {
-    let slot = brokers.image.slot_of_group(group)?;
+/// Returns the id and the address of the broker that leads a slot.
+fn leader_of(brokers: Brokers<'_>, listener: &Listener, slot: Slot) -> Option<(i32, String, i32)> {
     let node = slot.coordinator.filter(|&node| brokers.serves(node))?;
     let id = brokers.replica(node, slot.partition);
     let (_, at) = Brokers::of(brokers.image.nodes.get(&node)?, listener).find(|(broker, _)| *broker == id)?;

@@ -9,6 +9,7 @@ use highwater_shards::mail::PartitionError;
 use highwater_metadata::groups::request::GroupError;
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::acl::ResourceType;
+use highwater_metadata::transactions::TxnError;
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $code:literal,)*) => {
@@ -85,8 +86,14 @@ codes! {
     PolicyViolation = 44,
     OutOfOrderSequenceNumber = 45,
     InvalidProducerEpoch = 47,
+    InvalidTxnState = 48,
+    InvalidProducerIdMapping = 49,
+    InvalidTransactionTimeout = 50,
+    ConcurrentTransactions = 51,
+    TransactionCoordinatorFenced = 52,
     TransactionalIdAuthorizationFailed = 53,
     SecurityDisabled = 54,
+    OperationNotAttempted = 55,
     KafkaStorageError = 56,
     LogDirNotFound = 57,
     SaslAuthenticationFailed = 58,
@@ -106,6 +113,8 @@ codes! {
     NoReassignmentInProgress = 85,
     GroupSubscribedToTopic = 86,
     InvalidRecord = 87,
+    UnstableOffsetCommit = 88,
+    ProducerFenced = 90,
     ResourceNotFound = 91,
     DuplicateResource = 92,
     UnacceptableCredential = 93,
@@ -113,6 +122,7 @@ codes! {
     UnknownTopicId = 100,
     DuplicateBrokerRegistration = 101,
     BrokerIdNotRegistered = 102,
+    TransactionalIdNotFound = 105,
     IneligibleReplica = 107,
     FencedMemberEpoch = 110,
     UnreleasedInstanceId = 111,
@@ -120,6 +130,7 @@ codes! {
     StaleMemberEpoch = 113,
     MismatchedEndpointType = 114,
     UnsupportedEndpointType = 115,
+    TransactionAbortable = 120,
     InvalidRegularExpression = 128,
 }
 
@@ -138,6 +149,9 @@ impl From<PartitionError> for ErrorCode {
             PartitionError::InvalidTimestamp | PartitionError::TimestampTooOld => Self::InvalidTimestamp,
             PartitionError::OutOfOrderSequence => Self::OutOfOrderSequenceNumber,
             PartitionError::InvalidProducerEpoch => Self::InvalidProducerEpoch,
+            PartitionError::NotInTransaction => Self::InvalidTxnState,
+            PartitionError::WrongProducerId => Self::InvalidProducerIdMapping,
+            PartitionError::FencedCoordinator => Self::TransactionCoordinatorFenced,
             PartitionError::NotEnoughReplicas => Self::NotEnoughReplicas,
             PartitionError::NotEnoughReplicasAfterAppend => Self::NotEnoughReplicasAfterAppend,
             // After this code, clients retry in the same order. An
@@ -175,6 +189,25 @@ impl From<GroupError> for ErrorCode {
             GroupError::StaleEpoch => Self::StaleMemberEpoch,
             GroupError::InvalidPattern => Self::InvalidRegularExpression,
             GroupError::UnsupportedVersion => Self::UnsupportedVersion,
+        }
+    }
+}
+
+impl From<TxnError> for ErrorCode {
+    fn from(error: TxnError) -> Self {
+        match error {
+            TxnError::NotCoordinator => Self::NotCoordinator,
+            TxnError::Loading => Self::CoordinatorLoadInProgress,
+            TxnError::NotAvailable => Self::CoordinatorNotAvailable,
+            TxnError::Concurrent => Self::ConcurrentTransactions,
+            TxnError::Fenced => Self::ProducerFenced,
+            TxnError::WrongProducerId => Self::InvalidProducerIdMapping,
+            TxnError::InvalidState => Self::InvalidTxnState,
+            TxnError::InvalidRequest => Self::InvalidRequest,
+            TxnError::NotFound => Self::TransactionalIdNotFound,
+            TxnError::InvalidPattern => Self::InvalidRegularExpression,
+            TxnError::NotLeader => Self::NotLeaderOrFollower,
+            _ => Self::UnknownServerError,
         }
     }
 }

@@ -19,7 +19,7 @@ const FIXED: [(&str, i16, FeatureLevel); 4] = [
     ("group.version", 1, FeatureLevel::GROUPS),
     // Kafka's tools show this level as 4.1-IV1.
     ("metadata.version", 27, FeatureLevel::FIRST),
-    ("transaction.version", 2, FeatureLevel(5)),
+    ("transaction.version", 2, FeatureLevel::TRANSACTIONS),
 ];
 
 /// Returns the highest feature level that every node supports.

@@ -21,6 +21,7 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, Op, ReadError, ReadOut};
 use highwater_shards::time::Instant;
+use highwater_shards::transaction::Aborted;
 
 use super::api::{ApiKey, begin_response};
 use super::errors::ErrorCode;
@@ -77,6 +78,9 @@ struct Partition {
     /// The follower that the client should read from instead.
     preferred: Option<NodeId>,
     high_watermark: i64,
+    /// The last stable offset, if it is below the high watermark.
+    first_unstable: Option<Offset>,
+    aborted: Vec<Aborted>,
     log_start: i64,
     records: Vec<Bytes>,
     held: usize,
@@ -236,6 +240,7 @@ impl Fetch {
             Ok(out) => {
                 partition.held = out.records.iter().map(Bytes::len).sum();
                 partition.records = out.records;
+                (partition.first_unstable, partition.aborted) = (out.first_unstable, out.aborted);
                 partition.high_watermark = out.high_watermark.wire();
                 partition.log_start = out.log_start.wire();
                 partition.preferred = out.nearer;
@@ -289,7 +294,7 @@ impl Fetch {
         if self.reading > 0 {
             return None;
         }
-        if let Some(part) = self.partitions.iter().position(Partition::has_more_than_fits) {
+        if let Some(part) = self.partitions.iter().position(|p| p.has_more_than_fits(self.read_committed)) {
             self.complete = true;
             if self.held == 0 && !self.partitions[part].forced {
                 self.force(cx, header, part);
@@ -338,6 +343,7 @@ impl Fetch {
             first_batch_whole: partition.forced,
             watch_below_bytes: u32::try_from(watch_below).unwrap_or(u32::MAX),
         };
+        let op = if self.read_committed { Op::Committed(Box::new(op)) } else { op };
         cx.submit(shard, id, header.token(part), op);
     }
 
@@ -389,12 +395,16 @@ impl Fetch {
                 w.i32(partition.index);
                 w.i16(partition.error.wire());
                 w.i64(partition.high_watermark);
-                // The last stable offset is the high watermark, because there are no transactions.
-                w.i64(partition.high_watermark);
+                w.i64(partition.last_stable());
                 if v.number >= 5 {
                     w.i64(partition.log_start);
                 }
-                w.long_len(self.read_committed.then_some(0), v);
+                w.long_len(self.read_committed.then_some(partition.aborted.len()), v);
+                for Aborted { producer, first } in &partition.aborted {
+                    w.i64(producer.0.cast_signed());
+                    w.i64(first.wire());
+                    w.no_tags(v);
+                }
                 if v.number >= 11 {
                     let preferred = partition.preferred.zip(partition.target);
                     w.i32(preferred.map_or(-1, |(node, (_, id))| brokers.replica(node, id)));
@@ -437,17 +447,24 @@ impl Partition {
             error: ErrorCode::None,
             preferred: None,
             high_watermark: -1,
+            first_unstable: None,
+            aborted: Vec::new(),
             log_start: -1,
             records: Vec::new(),
             held: 0,
         })
     }
 
+    fn last_stable(&self) -> i64 {
+        self.first_unstable.map_or(self.high_watermark, Offset::wire)
+    }
+
     /// Whether the partition has records, but its read returned none
     /// because the first batch is larger than the read's limit.
-    fn has_more_than_fits(&self) -> bool {
+    fn has_more_than_fits(&self, read_committed: bool) -> bool {
+        let end = if read_committed { self.last_stable() } else { self.high_watermark };
         let is_read_here = self.error == ErrorCode::None && self.preferred.is_none();
-        is_read_here && self.held == 0 && self.offset < self.high_watermark
+        is_read_here && self.held == 0 && self.offset < end
     }
 }
 

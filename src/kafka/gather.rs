@@ -13,7 +13,7 @@ use highwater_shards::mail::{Answer, Op};
 use super::api::{Call, response_frame};
 use super::errors::ErrorCode;
 use super::request::{Header, Kafka, Step};
-use super::route::route;
+use super::route::route_read;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::image::{Image, Topic};
@@ -26,6 +26,14 @@ pub(super) trait Gather: Call {
     type Question;
     /// The response for one partition.
     type Item: Debug;
+
+    /// Whether in-sync followers answer, too.
+    const FROM_FOLLOWERS: bool = false;
+
+    /// Refuses a request whose response would be out of proportion.
+    fn check_size(&self, _: &Reader<'_>) -> Result<(), DecodeError> {
+        Ok(())
+    }
 
     /// Takes the partition entries out of the request, grouped by topic name.
     fn take_topics(&mut self) -> impl Iterator<Item = (String, Vec<Self::Question>)>;
@@ -80,6 +88,7 @@ impl<G: Gather> Gathering<G> {
         r: &mut Reader<'_>,
     ) -> Result<Step<Self>, DecodeError> {
         let mut request: G = header.body(r)?;
+        request.check_size(r)?;
         let mut gathering = Self { topics: Vec::new(), told: Vec::new(), waiting: 0 };
         let topics: Vec<_> = request.take_topics().collect();
         for (name, partitions) in topics {
@@ -118,7 +127,10 @@ impl<G: Gather> Gathering<G> {
             return Err(ErrorCode::UnsupportedVersion);
         }
         let topic = image.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition)?;
-        let (shard, partition) = route(image, kafka.config.node, topic, G::index(asked))?;
+        let ((shard, partition), leads) = route_read(image, kafka.config.node, topic, G::index(asked))?;
+        if !(leads || G::FROM_FOLLOWERS) {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
         if let Some(op) = request.question(Place { kafka, image, header, topic }, asked)? {
             cx.submit(shard, partition, header.token(self.told.len()), op);
             self.waiting += 1;

@@ -3,6 +3,7 @@
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use highwater_shards::front::Cx;
@@ -26,7 +27,10 @@ use highwater_metadata::image::Image;
 use highwater_metadata::request::{Reply, Request};
 
 /// Maximum length of the metadata string that a client commits with an offset, in characters.
-const METADATA_MAX: usize = 4096;
+pub(super) const METADATA_MAX: usize = 4096;
+
+/// A group's offsets, and the partitions whose offsets a transaction may still change.
+type Fetched = Result<(FetchedOffsets, BTreeSet<(String, i32)>), GroupError>;
 
 /// A request that waits for the coordinator, with the data needed to build its response.
 #[derive(Debug)]
@@ -42,7 +46,7 @@ pub(super) enum Waiting {
     /// The partial response. Partitions that have no error yet get the coordinator's error code.
     Commit(OffsetCommitResponse),
     /// The requested groups, each with the coordinator's reply once it has arrived.
-    Fetch(Vec<(OffsetFetchRequestGroup, Option<Result<FetchedOffsets, GroupError>>)>),
+    Fetch(Vec<(OffsetFetchRequestGroup, Option<Fetched>)>),
     /// The partial response. Partitions that have no error yet get their results from the coordinator.
     DeleteOffsets(OffsetDeleteResponse),
     List,
@@ -329,7 +333,11 @@ fn fetch(
         let is_member = group.member_id.is_some() || group.member_epoch >= 0;
         let member = is_member.then(|| (group.member_id.clone().unwrap_or_default(), group.member_epoch));
         let fetch = FetchOffsets { group: group.group_id.clone(), topics, member };
-        let mut request = GroupRequest::FetchOffsets(fetch);
+        let mut request = if request.require_stable {
+            GroupRequest::FetchStableOffsets(fetch)
+        } else {
+            GroupRequest::FetchOffsets(fetch)
+        };
         match authorize(kafka, cx.view, header, &mut request) {
             Ok(()) => cx.ask(header.token(part), Request::Group(request)),
             Err(error) => *result = Some(Err(error)),
@@ -357,8 +365,12 @@ pub(super) fn on_reply(
         (_, Waiting::Find(request)) => {
             return Step::Answer(coordinator::answer(kafka, image, header, request));
         }
-        (Reply::Group(GroupReply::FetchOffsets(result)), Waiting::Fetch(mut groups)) => {
-            groups[part].1 = Some(result);
+        (Reply::Group(reply), Waiting::Fetch(mut groups)) => {
+            groups[part].1 = Some(match reply {
+                GroupReply::FetchOffsets(result) => result.map(|offsets| (offsets, BTreeSet::new())),
+                GroupReply::UnstableOffsets(offsets, unstable) => Ok((offsets, unstable)),
+                other => unreachable!("the reply is that of the request's name, not {other:?}"),
+            });
             if groups.iter().any(|(_, result)| result.is_none()) {
                 return Step::Wait(Waiting::Fetch(groups));
             }
@@ -552,14 +564,15 @@ fn fetched(
     kafka: &mut Kafka,
     image: &Image,
     header: &Header,
-    groups: Vec<(OffsetFetchRequestGroup, Option<Result<FetchedOffsets, GroupError>>)>,
+    groups: Vec<(OffsetFetchRequestGroup, Option<Fetched>)>,
 ) -> Parts {
     let mut all = Vec::new();
     for (asked, result) in groups {
         let result = result.expect("the request has all of its replies");
         let error_code = code_of(kafka, header, result.as_ref().map(|_| ()).map_err(|error| *error));
+        let (offsets, unstable) = result.unwrap_or_default();
         let mut offsets: Vec<_> =
-            result.into_iter().flatten().map(|(name, partitions)| (name, partitions, 0)).collect();
+            offsets.into_iter().map(|(name, partitions)| (name, partitions, 0)).collect();
         for OffsetFetchRequestTopics { name, partition_indexes } in asked.topics.into_iter().flatten() {
             let error_code = match error_code {
                 0 if kafka.authorize(image, header, Operation::Describe, Resource::Topic(&name)).is_ok() => {
@@ -574,20 +587,26 @@ fn fetched(
                 error_code,
             ));
         }
-        let partition = |(partition_index, committed): (i32, Option<Committed>), error_code| {
-            let nothing = Committed { offset: -1, leader_epoch: -1, metadata: String::new() };
-            let Committed { offset, leader_epoch, metadata } = committed.unwrap_or(nothing);
-            OffsetFetchResponsePartitions {
-                partition_index,
-                committed_offset: offset,
-                committed_leader_epoch: leader_epoch,
-                metadata: Some(metadata),
-                error_code,
-            }
-        };
+        let partition =
+            |topic: &String, (partition_index, committed): (i32, Option<Committed>), error_code| {
+                let is_stable = error_code != 0
+                    || unstable.is_empty()
+                    || !unstable.contains(&(topic.clone(), partition_index));
+                let error_code = if is_stable { error_code } else { ErrorCode::UnstableOffsetCommit.wire() };
+                let nothing = Committed { offset: -1, leader_epoch: -1, metadata: String::new() };
+                let Committed { offset, leader_epoch, metadata } =
+                    committed.filter(|_| is_stable).unwrap_or(nothing);
+                OffsetFetchResponsePartitions {
+                    partition_index,
+                    committed_offset: offset,
+                    committed_leader_epoch: leader_epoch,
+                    metadata: Some(metadata),
+                    error_code,
+                }
+            };
         let topic = |(name, partitions, error_code): (String, Vec<_>, i16)| OffsetFetchResponseTopics {
+            partitions: partitions.into_iter().map(|offset| partition(&name, offset, error_code)).collect(),
             name,
-            partitions: partitions.into_iter().map(|offset| partition(offset, error_code)).collect(),
         };
         let topics = offsets.into_iter().map(topic).collect();
         all.push(OffsetFetchResponseGroup { group_id: asked.group_id, topics, error_code });

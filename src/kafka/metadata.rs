@@ -24,7 +24,7 @@ use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
-use highwater_metadata::groups::slots::{OFFSETS_TOPIC, new_offsets_topic};
+use highwater_metadata::groups::slots::{is_internal, new_internal_topic};
 use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{NewTopic, Refusal, Reply, Request};
 use highwater_metadata::topic_name;
@@ -87,7 +87,7 @@ pub(super) fn start(
     let topics = made
         .iter()
         .map(|name| match name.as_str() {
-            OFFSETS_TOPIC => new_offsets_topic(cx.view),
+            name if is_internal(name) => new_internal_topic(name, cx.view),
             _ => NewTopic {
                 name: name.clone(),
                 partitions: Some(kafka.config.auto_create_partitions),
@@ -138,7 +138,7 @@ fn answer(
     let describe = |kafka: &Kafka, topic: &Topic| MetadataResponseTopic {
         name: Some(topic.name.clone()),
         topic_id: topic.id,
-        is_internal: header.v.number > 0 && &*topic.name == OFFSETS_TOPIC,
+        is_internal: header.v.number > 0 && is_internal(&topic.name),
         partitions: (0..)
             .take(topic.partitions.len())
             .map(|at| partition(brokers, listener, topic, at))

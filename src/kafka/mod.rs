@@ -29,7 +29,6 @@ mod metadata;
 mod offsets;
 mod operations;
 mod produce;
-mod producer_ids;
 mod quotas;
 mod replicas;
 mod request;
@@ -41,6 +40,7 @@ mod stats;
 mod tests;
 mod throttles;
 mod topic_partitions;
+mod transactions;
 pub mod wire;
 
 pub use listener::{Listener, SecurityProtocol};

@@ -69,7 +69,8 @@ impl Gather for ListOffsetsRequest {
             }
             timestamp => Locate::Timestamp(timestamp),
         };
-        Ok(Some(Op::Locate { current_epoch, at }))
+        let op = Op::Locate { current_epoch, at };
+        Ok(Some(if self.isolation_level == 1 { Op::Committed(Box::new(op)) } else { op }))
     }
 
     fn told(index: i32) -> Self::Item {

@@ -7,18 +7,20 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_shards::batch::{Compression, parse_header};
+use highwater_shards::batch::{Compression, is_transactional, parse_header};
 use highwater_shards::front::{CloseReason, Cx};
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
+use highwater_shards::transaction::Claim;
 
 use super::api::{ApiKey, PRODUCE_VERSION_MIN, begin_response};
 use super::errors::ErrorCode;
 use super::request::{Header, Kafka};
 use super::route::{TopicKey, read_topic, route, topic_size_min};
-use super::security::Operation;
+use super::security::{Operation, Resource};
+use super::transactions::for_version;
 use super::wire::{DecodeError, Reader};
-use highwater_metadata::groups::slots::OFFSETS_TOPIC;
+use highwater_metadata::groups::slots::is_internal;
 
 /// One Produce request from its arrival to its response.
 #[derive(Debug)]
@@ -34,6 +36,9 @@ pub(super) struct Produce {
     /// The producer's throttle time: the maximum over the request's partitions.
     throttle: Duration,
 }
+
+/// The version from which a transactional request adds its partitions to the transaction (KIP-890).
+const ADDS_PARTITIONS_FROM: i16 = 12;
 
 /// Maximum throttle time for a producer. Its connection is not read while it is throttled.
 pub const THROTTLE_MAX: Duration = Duration::from_secs(1);
@@ -57,6 +62,7 @@ struct Terms {
     deadline: Instant,
     /// The error for all partitions, if the request as a whole is refused.
     refusal: Option<ErrorCode>,
+    claim: Option<Claim>,
 }
 
 impl Produce {
@@ -78,12 +84,18 @@ impl Produce {
         let v = header.v;
         let by_id = v.number >= 13;
         let image = &**cx.view;
-        let terms = Terms::read(&header, r)?;
+        let mut terms = Terms::read(&header, r)?;
+        if let Some(claim) = &terms.claim
+            && let Err(denied) =
+                kafka.authorize(image, &header, Operation::Write, Resource::TransactionalId(&claim.id))
+        {
+            terms.refusal = Some(denied.into());
+        }
 
         let topic_count = r.array_len(v, topic_size_min(v, by_id))?;
         let mut request = Self {
             header,
-            silent: terms.acks == Acks::None && terms.refusal.is_none(),
+            silent: terms.acks == Acks::None && terms.refusal != Some(ErrorCode::UnsupportedVersion),
             topics: Vec::with_capacity(topic_count),
             partitions: Vec::new(),
             waiting: 0,
@@ -92,8 +104,8 @@ impl Produce {
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, image)?;
             let topic = kafka.authorize_found(image, &header, Operation::Write, &key, topic);
-            // Only the coordinators of groups write committed offsets.
-            let is_internal = topic.is_ok_and(|topic| &*topic.name == OFFSETS_TOPIC);
+            // Only coordinators write to internal topics.
+            let is_internal = topic.is_ok_and(|topic| is_internal(&topic.name));
             let topic = if is_internal { Err(ErrorCode::InvalidTopic) } else { topic };
             let partition_count = r.array_len(v, if v.flexible { 6 } else { 8 })?;
             request.partitions.reserve(partition_count);
@@ -107,13 +119,19 @@ impl Produce {
                     (None, Ok(_), Some(records)) if v.number < ZSTD_FROM && is_zstd(&records) => {
                         Err(ErrorCode::UnsupportedCompressionType)
                     }
+                    (None, Ok(_), Some(records)) if terms.claim.is_none() && is_transactional(&records) => {
+                        Err(ErrorCode::TransactionalIdAuthorizationFailed)
+                    }
                     (None, Ok(topic), Some(records)) => {
                         route(image, kafka.config.node, topic, index).map(|to| (to, records))
                     }
                 };
                 let outcome = match target {
                     Ok(((shard, partition), records)) => {
-                        let op = Op::Append { acks: terms.acks, deadline: terms.deadline, records };
+                        let mut op = Op::Append { acks: terms.acks, deadline: terms.deadline, records };
+                        if let Some(claim) = &terms.claim {
+                            op = Op::InTransaction(claim.clone(), Box::new(op));
+                        }
                         cx.submit(shard, partition, header.token(request.partitions.len()), op);
                         request.waiting += 1;
                         Outcome::Waiting
@@ -142,7 +160,9 @@ impl Produce {
                     log_append_ms: done.log_append_ms.unwrap_or(-1),
                 }
             }
-            Err(error) => Outcome::Refused { code: error.into(), words: Some(error) },
+            Err(error) => {
+                Outcome::Refused { code: for_version(&self.header, error.into()), words: Some(error) }
+            }
         };
         self.waiting -= 1;
     }
@@ -232,7 +252,8 @@ impl Terms {
     fn read(header: &Header, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let v = header.v;
         let too_old = v.number < PRODUCE_VERSION_MIN;
-        let transactional = !too_old && r.str(v)?.is_some();
+        let id = if too_old { None } else { r.str(v)? };
+        let claim = id.map(|id| Claim { id: id.into(), adds: v.number >= ADDS_PARTITIONS_FROM });
         let (acks, wrong_acks) = match r.i16()? {
             0 => (Acks::None, false),
             1 => (Acks::Leader, false),
@@ -244,11 +265,9 @@ impl Terms {
             Some(ErrorCode::UnsupportedVersion)
         } else if wrong_acks {
             Some(ErrorCode::InvalidRequiredAcks)
-        } else if transactional {
-            Some(ErrorCode::TransactionalIdAuthorizationFailed)
         } else {
             None
         };
-        Ok(Self { acks, deadline: header.arrived + Duration::from_millis(timeout_ms), refusal })
+        Ok(Self { acks, deadline: header.arrived + Duration::from_millis(timeout_ms), refusal, claim })
     }
 }

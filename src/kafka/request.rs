@@ -43,6 +43,8 @@ pub struct KafkaConfig {
     pub request_bytes_max: usize,
     /// Maximum number of record bytes in one Fetch response, except for a single larger batch.
     pub fetch_bytes_max: u32,
+    /// The largest `transaction.timeout.ms` that a producer may have.
+    pub transaction_timeout_ms_max: u32,
     /// Maximum number of queued requests per connection; exceeding it closes the connection. The shard stops reading at
     /// a lower limit, so this maximum is reached only if too many requests arrive in one read.
     pub waiting_frames_max: usize,
@@ -73,6 +75,7 @@ impl Default for KafkaConfig {
             topic_defaults: TopicDefaults::default(),
             request_bytes_max: 100 * 1024 * 1024,
             fetch_bytes_max: 55 * 1024 * 1024,
+            transaction_timeout_ms_max: 15 * 60 * 1000,
             waiting_frames_max: 4096,
             waiting_bytes_max: 1024 * 1024,
         }

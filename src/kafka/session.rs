@@ -29,6 +29,7 @@ use super::changes::{Changes, PendingChange, is_change};
 use super::fetch::Fetch;
 use super::gather::Gathering;
 use super::messages::offsets::{DeleteRecordsRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest};
+use super::messages::transactions::DescribeProducersRequest;
 use super::produce::Produce;
 use super::quotas::{self, Client, Meter};
 use super::request::{Header, Kafka, LOGIN, NUMBER_MASK, PAUSE_OVER, Parts, Step, parts_of};
@@ -37,7 +38,7 @@ use super::security::login::Login;
 use super::security::{self, acls, policy, users};
 use super::wire::{DecodeError, Reader};
 use super::{
-    admin, configs, groups, metadata, operations, producer_ids, replicas, throttles, topic_partitions,
+    admin, configs, groups, metadata, operations, replicas, throttles, topic_partitions, transactions,
 };
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::topic_config::timestamp_ahead_ms_max;
@@ -83,7 +84,8 @@ enum Other {
     Replicas(Box<replicas::Waiting>),
     Security(Box<security::changes::Waiting>),
     Operation(Box<operations::Waiting>),
-    ProducerId,
+    Producers(Box<Gathering<DescribeProducersRequest>>),
+    Transaction(Box<transactions::Waiting>),
     Group(Box<groups::Waiting>),
 }
 
@@ -214,11 +216,12 @@ impl Front for Kafka {
                 Other::Offsets(offsets) => offsets.on_answer(self, &header, part, answer),
                 Other::EpochEnds(ends) => ends.on_answer(self, &header, part, answer),
                 Other::Deletions(deletions) => deletions.on_answer(self, &header, part, answer),
+                Other::Producers(producers) => producers.on_answer(self, &header, part, answer),
                 Other::Metadata(_)
                 | Other::Replicas(_)
                 | Other::Security(_)
                 | Other::Operation(_)
-                | Other::ProducerId
+                | Other::Transaction(_)
                 | Other::Group(_) => None,
             };
             self.answer_other(cx, session, answer);
@@ -251,12 +254,14 @@ impl Front for Kafka {
             Other::Operation(waiting) => {
                 Step::Answer(operations::on_reply(self, cx.view, &header, *waiting, reply))
             }
-            Other::ProducerId => Step::Answer(producer_ids::on_reply(self, &header, reply)),
+            Other::Transaction(waiting) => transactions::on_reply(self, cx, &header, part, *waiting, reply)
+                .map(|waiting| Other::Transaction(Box::new(waiting)).into()),
             Other::Group(waiting) => groups::on_reply(self, cx.view, &header, part, *waiting, reply)
                 .map(|waiting| Other::Group(Box::new(waiting)).into()),
             waits_for_shards @ (Other::Fetch(_)
             | Other::Offsets(_)
             | Other::EpochEnds(_)
+            | Other::Producers(_)
             | Other::Deletions(_)) => Step::Wait(waits_for_shards.into()),
         };
         self.settle(cx, session, &header, step);
@@ -472,9 +477,17 @@ impl Kafka {
                 .map(|deletions| Other::Deletions(Box::new(deletions)).into()),
             ApiKey::Metadata => metadata::start(self, cx, &header, r)?
                 .map(|waiting| Other::Metadata(Box::new(waiting)).into()),
-            ApiKey::InitProducerId => {
-                producer_ids::start(self, cx, &header, r)?.map(|()| Other::ProducerId.into())
-            }
+            ApiKey::InitProducerId
+            | ApiKey::AddPartitionsToTxn
+            | ApiKey::AddOffsetsToTxn
+            | ApiKey::EndTxn
+            | ApiKey::WriteTxnMarkers
+            | ApiKey::TxnOffsetCommit
+            | ApiKey::DescribeTransactions
+            | ApiKey::ListTransactions => transactions::start(self, cx, &header, r)?
+                .map(|waiting| Other::Transaction(Box::new(waiting)).into()),
+            ApiKey::DescribeProducers => Gathering::start(self, cx, &header, r)?
+                .map(|producers| Other::Producers(Box::new(producers)).into()),
             ApiKey::CreateTopics => admin::create_topics(self, cx, &header, r)?.map(topics),
             ApiKey::DeleteTopics => admin::delete_topics(self, cx, &header, r)?.map(topics),
             ApiKey::CreatePartitions => admin::create_partitions(self, cx, &header, r)?.map(topics),

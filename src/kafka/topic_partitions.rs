@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use highwater_metadata::groups::slots::OFFSETS_TOPIC;
+use highwater_metadata::groups::slots::is_internal;
 use highwater_metadata::image::{Image, PartitionState};
 use highwater_metadata::topic_name;
 
@@ -76,7 +76,7 @@ pub(super) fn describe(
         room -= partitions.len();
         response.topics.push(Topic {
             topic_id: topic.id,
-            is_internal: name == OFFSETS_TOPIC,
+            is_internal: is_internal(name),
             partitions,
             topic_authorized_operations,
             ..bare(kafka, name, ErrorCode::None)

@@ -62,6 +62,8 @@ impl FeatureLevel {
     pub const LOST_DISKS: Self = Self(2);
     /// At this level and above, the metadata log may hold consumer groups.
     pub const GROUPS: Self = Self(3);
+    /// At this level and above, partition logs may hold transactions, whose markers older releases cannot parse.
+    pub const TRANSACTIONS: Self = Self(5);
     /// At this level and above, the metadata log may hold the key-value space of an embedding program.
     pub const STORE: Self = Self(4);
     /// At this level and above, nodes may advertise named listeners.

@@ -20,3 +20,4 @@ pub mod security;
 pub mod snapshot;
 pub mod topic_config;
 pub mod topic_name;
+pub mod transactions;

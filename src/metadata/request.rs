@@ -15,6 +15,7 @@ use super::quotas::QuotaChange;
 use super::security::SecurityChange;
 use super::security::acl::{Acl, ResourceType};
 use super::security::login::{LoginCheck, Verdict};
+use super::transactions::{TxnOffsets, TxnRequest, TxnResult};
 
 /// A request to the control core from a client session, an embedder or the admin HTTP server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -93,6 +94,11 @@ pub enum Request {
         /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
+    /// A request about transactions.
+    Transaction(TxnRequest),
+    /// A transactional offset commit. The reply is [`Reply::Transaction`] if the transaction coordinator refuses it, and
+    /// [`Reply::Group`] otherwise.
+    TxnOffsets(Box<TxnOffsets>),
     /// A request to the coordinator of a consumer group.
     Group(GroupRequest),
     /// An operation on the embedding program's key-value space.
@@ -171,6 +177,8 @@ pub enum Reply {
     ElectLeaders(Result<Elections, Refusal>),
     /// Whether the cluster now has the requested feature level.
     SetFeatureLevel(Result<(), Refusal>),
+    /// The result of a request about transactions.
+    Transaction(TxnResult),
     /// The group coordinator's reply.
     Group(GroupReply),
     /// Whether the operation took effect.

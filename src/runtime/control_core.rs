@@ -297,7 +297,12 @@ impl Loop {
                         let effect = self.cluster.dial(shard, node, remote, self.core.control.image());
                         self.carry_out(effect.into_iter().collect())?;
                     }
-                    ToControl::Request { request: Request::Group(_), .. } | ToControl::Answer { .. } => {
+                    ToControl::Request {
+                        request: Request::Group(_) | Request::Transaction(_) | Request::TxnOffsets(_),
+                        ..
+                    }
+                    | ToControl::Verify(_)
+                    | ToControl::Answer { .. } => {
                         self.for_groups.push_back(Input::FromShard { shard, message });
                     }
                     message => self.handle(Input::FromShard { shard, message })?,
@@ -362,6 +367,7 @@ impl Loop {
                 Output::AskForLease { leader, asking, asked } => {
                     self.cluster.ask_for_lease(leader, &asking, asked);
                 }
+                Output::CallTxn { id, node, request } => self.cluster.call_txn(id, node, &request),
                 Output::AnswerLease { id, granted } => self.cluster.answer_lease(id, granted),
                 Output::LocalReply { id, reply } => {
                     if let Some(at) = self.waiting.iter().position(|(waiting, _)| *waiting == id)

@@ -214,6 +214,7 @@ mod tests {
             epochs: Vec::new(),
             producers: Vec::new(),
             superseded: Vec::new(),
+            ledger: None,
         }
     }
 

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use super::{Command, ask};
 use crate::control::PARTITIONS_PER_REQUEST_MAX;
-use crate::metadata::groups::slots::OFFSETS_TOPIC;
+use crate::metadata::groups::slots::is_internal;
 use crate::metadata::image::{Image, Topic};
 use crate::metadata::key_values::StoreOp;
 use crate::metadata::request::{
@@ -81,7 +81,7 @@ fn missing(backup: &Image, now: &Image) -> Vec<Item> {
         let resources = vec![AlterConfig { resource: ConfigResource::Cluster, changes }];
         add("cluster setting", key, vec![Request::AlterConfigs { resources, validate_only: false }]);
     }
-    for topic in backup.topics().filter(|topic| &*topic.name != OFFSETS_TOPIC) {
+    for topic in backup.topics().filter(|topic| !is_internal(&topic.name)) {
         let has = now.topic(&topic.name).map_or(0, |topic| topic.partitions.len());
         if has < topic.partitions.len() {
             let steps = (has..topic.partitions.len()).step_by(PARTITIONS_PER_REQUEST_MAX);

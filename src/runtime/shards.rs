@@ -53,6 +53,7 @@ pub(super) fn shard_setups(
         topic_defaults: config.topic_defaults(),
         request_bytes_max: usize::try_from(kafka.request_bytes_max).unwrap_or(usize::MAX),
         fetch_bytes_max: bounded(kafka.fetch_bytes_max),
+        transaction_timeout_ms_max: kafka.transaction_timeout_ms_max,
         ..KafkaConfig::default()
     };
     let mut owned = vec![BTreeSet::new(); count];

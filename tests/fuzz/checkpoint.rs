@@ -56,6 +56,7 @@ fn log(index: u32, segments: u64, producers: u64) -> LogState {
         epochs: (0..3).map(|i| (LeaderEpoch(i * 2), Offset(u64::from(i) * 500))).collect(),
         producers: (0..producers).map(producer).collect(),
         superseded: (0..2 * producers).map(superseded).collect(),
+        ledger: None,
     }
 }
 

@@ -2,7 +2,7 @@
 # Applies each planted bug to a copy of the last commit, builds the simulator with it, and requires that the simulator finds
 # the bug, and nothing in the source as it is. The first line of a patch names the world that has to find it
 # (`world: NAME.`). Without that line it is the log's. A world has 2,000 seeds for it, the log and the Raft group 1,000, and
-# consumer groups 500. A patch that does not apply or build any more is a failure, too. The copy and what is built stay in one
+# groups and transactions 500. A patch that does not apply or build any more is a failure, too. The copy and what is built stay in one
 # place, so that only what a patch touches is compiled again.
 #
 # Usage: tests/planted/run.sh [--world WORLD | NAME...]   (names of patches without .patch; default: all)
@@ -31,6 +31,7 @@ simulate() {
     case $1 in
         log | raft) seeds=0..1000 ;;
         groups) node=cluster seeds=4294967296..4294967796 ;;
+    transactions) node=cluster seeds=8589934592..8589935092 ;;
         *) seeds=0..2000 ;;
     esac
     said=$("$built/release/highwater-sim" --node "$node" --seeds "$seeds" 2>&1)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use highwater_shards::mail::Durability;
-use highwater_sim::cluster::config::{self, GROUPS_FROM};
+use highwater_sim::cluster::config::{self, GROUPS_FROM, TRANSACTIONS_FROM};
 use highwater_sim::cluster::{self, ClusterBuilder};
 use highwater_sim::config::{Config, Features, Topic};
 use highwater_sim::disk::Crash;
@@ -59,7 +59,8 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let mut counts = Counts::default();
     let without_groups = 0..share_of(60);
     let with_groups = GROUPS_FROM..GROUPS_FROM + share_of(20);
-    for seed in without_groups.chain(with_groups) {
+    let with_transactions = TRANSACTIONS_FROM..TRANSACTIONS_FROM + share_of(12);
+    for seed in without_groups.chain(with_groups).chain(with_transactions) {
         let outcome = cluster::run(seed, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counts.add(&outcome.counts);

@@ -83,6 +83,8 @@ pub struct Config {
     pub batch_records_max: u32,
     /// Whether consumer groups share partitions. Their offsets are in the last one of `topics`.
     pub groups: bool,
+    /// Whether there are transactions. The last three of `topics` have their records, their state and their offsets.
+    pub transactions: bool,
     pub features: Features,
     /// Faults at fixed times, for tests of one scenario. Random
     /// faults come in addition, as far as `features` allows them.
@@ -166,6 +168,7 @@ impl Config {
             value_max: *r.pick(&[16, 100, 1000, 6000]),
             batch_records_max: *r.pick(&[1, 3, 10]),
             groups: false,
+            transactions: false,
             features,
             script: Vec::new(),
             crash_at: None,
@@ -208,7 +211,12 @@ impl Config {
 
     /// Whether clients produce to the partition and read it. They leave the offsets of groups alone.
     pub fn is_for_clients(&self, partition: PartitionId) -> bool {
-        !self.groups || partition.topic.0 < self.topics.len() as u128
+        !(self.groups || self.transactions) || partition.topic.0 <= self.client_topics() as u128
+    }
+
+    /// Returns the number of topics for plain producers. They come first in `topics`.
+    pub fn client_topics(&self) -> usize {
+        self.topics.len() - if self.transactions { 3 } else { usize::from(self.groups) }
     }
 
     /// Whether the run must limit how many nodes lose unflushed records at the same time, because a topic of

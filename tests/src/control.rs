@@ -137,6 +137,7 @@ impl<W: Wire> Plane<W> for ScriptedControl {
             ToControl::Stats { .. }
             | ToControl::AlterIsr { .. }
             | ToControl::Answer { .. }
+            | ToControl::Verify(_)
             | ToControl::Dial { .. } => {}
             ToControl::Stopped => state.stopped = true,
         }

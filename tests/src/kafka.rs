@@ -96,6 +96,9 @@ impl Wire for KafkaWire {
             Request::Security(_) | Request::Login(_) => unreachable!("simulated clients do not log in"),
             Request::AlterQuotas { changes, .. } => Reply::AlterQuotas(vec![Err(refusal()); changes.len()]),
             Request::Operation(_) => Reply::Operation(Err(refusal())),
+            Request::Transaction(_) | Request::TxnOffsets(_) => {
+                unreachable!("these clients have no transactions")
+            }
             Request::Store(_) => Reply::Store(Err(refusal())),
             Request::Group(request) => Reply::Group(request.refused(GroupError::NotCoordinator)),
         }

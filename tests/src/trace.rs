@@ -210,6 +210,7 @@ impl Trace {
             }
             FromControl::CatchUpLimit(limit) => self.word("catch-up limit", limit.as_slice()),
             FromControl::Lease { until } => self.word("lease until", &[until.as_nanos()]),
+            FromControl::Verified { numbers, .. } => self.word("verified", numbers),
             FromControl::Stats { id } => self.word("stats", &[*id]),
             FromControl::Op { number, partition, op } => {
                 self.partition(*partition);
@@ -238,6 +239,7 @@ impl Trace {
             }
             ToControl::Dial { node, shard } => self.word("dial", &[u64::from(node.0), u64::from(shard.0)]),
             ToControl::Stats { id, .. } => self.word("stats", &[*id]),
+            ToControl::Verify(all) => self.word("verify", &[all.len() as u64]),
             ToControl::Stopped => self.word("stopped", &[]),
         }
     }
@@ -254,6 +256,9 @@ impl Trace {
             Op::Unwatch => self.word("unwatch", &[]),
             Op::Locate { .. } => self.word("locate", &[]),
             Op::EpochEnd { epoch, .. } => self.word("epoch end", &[u64::from(epoch.0)]),
+            Op::Committed(op) | Op::InTransaction(_, op) => self.op(op),
+            Op::WriteTransactional { writes, .. } => self.word("write transactional", &[writes.len() as u64]),
+            Op::DescribeProducers => self.word("describe producers", &[]),
             Op::DeleteRecords { before, .. } => {
                 self.word("delete", &[before.map_or(u64::MAX, |before| before.0)]);
             }
@@ -274,6 +279,7 @@ impl Trace {
             Answer::Located(Err(e)) | Answer::EpochEnd(Err(e)) | Answer::Deleted(Err(e)) => {
                 self.text(&e.to_string())
             }
+            Answer::Producers(_) => self.word("producers", &[]),
             Answer::Deleted(Ok(start)) => self.word("deleted", &[start.0]),
             Answer::EpochEnd(Ok(e)) => self.word("epoch end", &[e.map_or(u64::MAX, |e| e.end.0)]),
         }

@@ -52,6 +52,7 @@ pub use writer::BatchWriter;
 
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
 use crate::mail::PartitionError;
+use crate::transaction::Producer;
 
 /// Size of a batch's header, in bytes. The records follow it.
 pub const HEADER_BYTES: usize = 61;
@@ -92,6 +93,11 @@ pub enum Compression {
 pub struct Attributes(pub u16);
 
 impl Attributes {
+    /// The attributes of an uncompressed batch within a transaction.
+    pub const OF_TRANSACTION: Self = Self(Self::TRANSACTIONAL);
+    /// The attributes of a transaction marker.
+    pub const OF_MARKER: Self = Self(Self::TRANSACTIONAL | Self::CONTROL);
+
     const CODEC: u16 = 0x07;
     const LOG_APPEND_TIME: u16 = 0x08;
     const TRANSACTIONAL: u16 = 0x10;
@@ -166,6 +172,16 @@ pub struct BatchProducer {
     pub base_sequence: Sequence,
 }
 
+/// The base sequence -1, which markers and transactional offset commits have.
+const NO_SEQUENCE: Sequence = Sequence(u32::MAX);
+
+impl BatchProducer {
+    /// Returns the fields of a transactional batch that a node writes on behalf of `producer`.
+    pub fn without_sequence(producer: Producer) -> Self {
+        Self { id: producer.id, epoch: producer.epoch, base_sequence: NO_SEQUENCE }
+    }
+}
+
 /// The fields of a batch's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BatchHeader {
@@ -191,6 +207,13 @@ pub struct BatchHeader {
 }
 
 impl BatchHeader {
+    /// Returns the producer if the batch is part of a transaction, or its marker.
+    #[inline]
+    pub fn transactional(&self) -> Option<Producer> {
+        let producer = self.producer.filter(|_| self.attributes.is_transactional())?;
+        Some(Producer { id: producer.id, epoch: producer.epoch })
+    }
+
     /// Returns the number of offsets that the batch takes up. After compaction, it may hold fewer records.
     pub fn offsets(&self) -> u64 {
         u64::from(self.last_offset_delta) + 1
@@ -222,9 +245,9 @@ impl BatchHeader {
     }
 
     /// Returns the sequence number of the batch's last record, or `None` if the
-    /// producer is not idempotent. Sequence numbers wrap to 0 after `i32::MAX`.
+    /// batch has no sequence numbers. Sequence numbers wrap to 0 after `i32::MAX`.
     pub fn last_sequence(&self) -> Option<Sequence> {
-        let producer = self.producer?;
+        let producer = self.producer.filter(|producer| producer.base_sequence != NO_SEQUENCE)?;
         Some(Sequence(producer.base_sequence.0.wrapping_add(self.last_offset_delta) & i32::MAX as u32))
     }
 }
@@ -296,10 +319,10 @@ pub fn parse_header(bytes: &[u8]) -> Result<BatchHeader, BatchError> {
                 u16::try_from(i16::from_be_bytes(field(h, 51)))
                     .map_err(|_| BatchError::Invalid("negative producer epoch"))?,
             ),
-            base_sequence: Sequence(not_negative(
-                i32::from_be_bytes(field(h, 53)),
-                "negative base sequence",
-            )?),
+            base_sequence: match i32::from_be_bytes(field(h, 53)) {
+                -1 if is_transactional(h) => NO_SEQUENCE,
+                sequence => Sequence(not_negative(sequence, "negative base sequence")?),
+            },
         }),
     };
     Ok(BatchHeader {
@@ -312,6 +335,14 @@ pub fn parse_header(bytes: &[u8]) -> Result<BatchHeader, BatchError> {
         max_timestamp_ms: i64::from_be_bytes(field(h, 35)),
         producer,
         records: not_negative(i32::from_be_bytes(field(h, 57)), "negative number of records")?,
+    })
+}
+
+/// Whether `bytes` begin with a batch of format 2 that has the transactional attribute. Nothing else is checked.
+#[inline]
+pub fn is_transactional(bytes: &[u8]) -> bool {
+    bytes.first_chunk().is_some_and(|h| {
+        Attributes(u16::from_be_bytes(field(h, 21))).is_transactional() && h[MAGIC_AT] == MAGIC
     })
 }
 
@@ -397,8 +428,7 @@ impl<'a> Batches<'a> {
 ///
 /// The returned headers contain the largest timestamp even if the producer has left it out.
 ///
-/// Control and transactional batches are refused. A batch of an
-/// idempotent producer must come alone and with base offset 0.
+/// Control batches are refused. A batch of an idempotent producer must come alone and with base offset 0.
 pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, BatchError> {
     if records.is_empty() {
         return Err(BatchError::Invalid("the record set is empty"));
@@ -448,8 +478,8 @@ fn validate_one(
     if attributes.is_control() {
         return invalid("clients may not send control batches");
     }
-    if attributes.is_transactional() {
-        return invalid("transactions are not supported");
+    if attributes.is_transactional() && header.last_sequence().is_none() {
+        return invalid("a transactional batch needs a producer id and a sequence number");
     }
     if attributes.timestamp_type() == TimestampType::LogAppend {
         return invalid("clients may not set the timestamp type to log append time");

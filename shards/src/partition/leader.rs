@@ -1,13 +1,15 @@
 //! The leader's part of a replica: it accepts followers, tracks their progress, and decides what is committed. Pure.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::isr::{Ends, EntryThreshold, InSync, NodeStatus};
 use super::{Partition, Role};
-use crate::ids::{LeaderEpoch, NodeId, Offset, RegistrationEpoch};
+use crate::ids::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, RegistrationEpoch};
 use crate::mail::{Assignment, IsrChange, PartitionError};
 use crate::stream::{Refusal, Subscribe};
 use crate::time::Instant;
+use crate::transaction::Stamp;
 
 /// The state of a replica that leads, during one leader epoch.
 #[derive(Debug)]
@@ -17,6 +19,10 @@ pub(super) struct Leader {
     /// reached it, the leader does not know which records earlier leaders committed (R16).
     pub epoch_start: Offset,
     pub in_sync: InSync,
+    /// The producers whose transactions were verified in this epoch, and have no marker yet.
+    pub verified: BTreeMap<ProducerId, ProducerEpoch>,
+    /// The stamp of each producer's last marker in this epoch.
+    pub marked: BTreeMap<ProducerId, Stamp>,
 }
 
 /// The leader's response to a subscription request.
@@ -44,7 +50,13 @@ impl Partition {
         self.epochs.begin(epoch, self.ends.log);
         let mut in_sync = InSync::new(self.node, now, &assignment.replicas, &assignment.isr);
         in_sync.on_local(now, self.ends);
-        self.role = Role::Leader(Leader { epoch, epoch_start: self.ends.log, in_sync });
+        self.role = Role::Leader(Leader {
+            epoch,
+            epoch_start: self.ends.log,
+            in_sync,
+            verified: BTreeMap::new(),
+            marked: BTreeMap::new(),
+        });
     }
 
     /// Validates a follower's request to subscribe at its log end offset. On acceptance, that offset becomes the

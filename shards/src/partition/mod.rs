@@ -9,6 +9,7 @@ pub mod follower;
 pub mod isr;
 pub mod leader;
 pub mod producers;
+mod transactions;
 pub mod waiters;
 
 use crate::batch::{BatchHeader, Batches as ProducedBatches};
@@ -17,6 +18,7 @@ use crate::log::checkpoint::LogState;
 use crate::mail::{Assignment, Durability, EpochEnd, PartitionConfig, PartitionError, ReadEnds};
 use crate::stream::Handle;
 use crate::time::Instant;
+use crate::transaction::ledger::Ledger;
 
 use epochs::EpochCache;
 use follower::Follower;
@@ -48,6 +50,8 @@ pub struct Partition {
     producers: Producers,
     /// Whether a timer will call [`Partition::expire_producers`].
     producers_armed: bool,
+    ledger: Option<Box<Ledger>>,
+    is_fully_replicated: bool,
     log_start: Offset,
     ends: Ends,
     high_watermark: Offset,
@@ -126,6 +130,8 @@ impl Partition {
             epochs: EpochCache::default(),
             producers: Producers::default(),
             producers_armed: false,
+            ledger: None,
+            is_fully_replicated: false,
             log_start: Offset::ZERO,
             ends: Ends::default(),
             high_watermark: Offset::ZERO,
@@ -177,6 +183,7 @@ impl Partition {
         }
         self.partition_epoch = assignment.partition_epoch;
         self.config = assignment.config;
+        self.is_fully_replicated = assignment.isr.len() == assignment.replicas.len();
         if assignment.leader != Some(self.node) {
             return self.assign_follower(assignment);
         }
@@ -222,15 +229,17 @@ impl Partition {
         self.high_watermark = state.high_watermark;
         self.epochs = EpochCache::from_list(&state.epochs);
         self.producers = Producers::from_list(now, &state.producers, &state.superseded);
+        self.ledger.clone_from(&state.ledger);
     }
 
-    /// Adds the replica's high watermark, leader epochs and producers to
+    /// Adds the replica's high watermark, leader epochs, producers and transactions to
     /// `state`, which a checkpoint will hold. [`Self::restore`] reads them back.
     pub fn note(&self, state: &mut LogState) {
         state.high_watermark = self.high_watermark;
         state.epochs = self.epochs.to_list();
         state.producers = self.producers.to_list();
         state.superseded = self.producers.superseded(self.settled());
+        state.ledger.clone_from(&self.ledger);
     }
 
     /// Applies a batch that recovery found in the journal. `is_noted` means that the restored leader epochs,
@@ -261,6 +270,10 @@ impl Partition {
         self.high_watermark = self.high_watermark.min(end);
         self.epochs.cut(end);
         self.producers.cut(end);
+        if let Some(ledger) = &mut self.ledger {
+            ledger.cut(end);
+        }
+        self.trim_ledger();
     }
 
     /// Applies a truncation that recovery found in the journal. `is_noted` means that the
@@ -275,12 +288,21 @@ impl Partition {
 
     /// Advances the log start to `start`, because the records before it were deleted.
     pub fn start_at(&mut self, start: Offset) {
+        self.replay_start(start, false);
+    }
+
+    /// Applies a new log start that recovery found in the journal. `is_noted` means that the restored transactions
+    /// already reflect it.
+    pub fn replay_start(&mut self, start: Offset, is_noted: bool) {
         self.log_start = self.log_start.max(start);
         // A log that ended before `start` is now empty and continues at `start`.
         self.ends.log = self.ends.log.max(self.log_start);
         self.ends.flushed = self.ends.flushed.max(self.log_start);
         self.high_watermark = self.high_watermark.max(self.log_start);
         self.epochs.start_at(self.log_start);
+        if !is_noted {
+            self.trim_ledger();
+        }
     }
 
     /// Ends recovery, and clamps the restored state to the recovered log end offset.
@@ -294,7 +316,7 @@ impl Partition {
     /// # Errors
     /// - [`PartitionError::NotLeader`] if this replica does not lead
     /// - [`PartitionError::NotEnoughReplicas`] if `needs_quorum` is set and the ISR is too small (R12)
-    /// - the errors of [`Producers::check`] for batches of idempotent producers
+    /// - the errors of [`Self::check_transaction`] and [`Producers::check`] for batches of idempotent producers
     pub fn admit(
         &self,
         batches: &ProducedBatches<'_>,
@@ -305,6 +327,7 @@ impl Partition {
             return Err(PartitionError::NotEnoughReplicas);
         }
         for (header, _) in batches.iter() {
+            self.check_transaction(header)?;
             match self.producers.check(header)? {
                 Check::New => {}
                 Check::Duplicate { base_offset } => {

@@ -175,6 +175,15 @@ impl Producers {
         }
     }
 
+    /// Returns each producer with its epoch, its last sequence number, and the time of its last batch to within a second.
+    pub(super) fn last_batches(
+        &self,
+    ) -> impl Iterator<Item = (ProducerId, ProducerEpoch, Sequence, Instant)> {
+        self.by_id
+            .iter()
+            .map(|(&id, known)| (id, known.epoch, known.batches[known.kept - 1].last, known.noted))
+    }
+
     /// Returns the state of all producers for a checkpoint, ordered by id.
     pub fn to_list(&self) -> Vec<ProducerState> {
         self.by_id.iter().map(|(&id, producer)| producer.state(id)).collect()

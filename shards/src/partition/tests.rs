@@ -30,6 +30,7 @@ fn replica(start: u64, epochs: &[(u32, u64)], end: u64) -> Partition {
             epochs: epochs.iter().map(|&(epoch, at)| (LeaderEpoch(epoch), Offset(at))).collect(),
             producers: Vec::new(),
             superseded: Vec::new(),
+            ledger: None,
         },
     );
     partition

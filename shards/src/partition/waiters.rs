@@ -38,6 +38,8 @@ pub struct Waiters {
     /// When this partition's timer fires. The timer is not cancelled when its requests complete.
     armed: Option<Instant>,
     watches: Vec<Watch>,
+    /// The watches of `read_committed` fetch requests, which wait for the last stable offset.
+    stable_watches: Vec<Watch>,
 }
 
 impl Waiters {
@@ -86,15 +88,30 @@ impl Waiters {
         self.watches.push(Watch { offset, reply_to });
     }
 
+    /// Registers a fetch request to be notified once, when the last stable offset passes `offset`.
+    pub fn watch_stable(&mut self, offset: Offset, reply_to: ReplyTo) {
+        self.stable_watches.push(Watch { offset, reply_to });
+    }
+
     /// Removes the fetch requests registered for `reply_to`, without notifying them.
     pub fn unwatch(&mut self, reply_to: ReplyTo) {
         self.watches.retain(|w| w.reply_to != reply_to);
+        self.stable_watches.retain(|w| w.reply_to != reply_to);
     }
 
     /// Removes the fetch requests whose offset lies below the high watermark, and passes them to `tell`.
-    pub fn readable(&mut self, high_watermark: Offset, mut tell: impl FnMut(ReplyTo)) {
-        self.watches.retain(|w| {
-            let keep = w.offset >= high_watermark;
+    pub fn readable(&mut self, high_watermark: Offset, tell: impl FnMut(ReplyTo)) {
+        Self::wake(&mut self.watches, high_watermark, tell);
+    }
+
+    /// Like [`Self::readable`], for the fetch requests that wait for the last stable offset.
+    pub fn stable(&mut self, last_stable: Offset, tell: impl FnMut(ReplyTo)) {
+        Self::wake(&mut self.stable_watches, last_stable, tell);
+    }
+
+    fn wake(watches: &mut Vec<Watch>, end: Offset, mut tell: impl FnMut(ReplyTo)) {
+        watches.retain(|w| {
+            let keep = w.offset >= end;
             if !keep {
                 tell(w.reply_to);
             }
@@ -104,6 +121,7 @@ impl Waiters {
 
     /// Removes and returns all pending fetch requests.
     pub fn take_watches(&mut self) -> impl Iterator<Item = ReplyTo> + use<> {
+        self.watches.append(&mut self.stable_watches);
         std::mem::take(&mut self.watches).into_iter().map(|w| w.reply_to)
     }
 }

@@ -25,7 +25,7 @@ pub use io::{ClientInput, FatalReason, Input, Output, PeerInput};
 pub use look::ReplicaLook;
 
 use crate::front::{ClientCertificate, Front};
-use crate::ids::{ConnId, NodeId, PartitionId, Revision, ShardId, TopicId};
+use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
 use crate::log::journal::{Cut, RecoveryReport};
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
@@ -240,7 +240,16 @@ impl<F: Front> Shard<F> {
             FromControl::Op { number, partition, op } => {
                 let to = ReplyTo { shard: self.config.shard, conn: CONTROL, token: Token(number) };
                 // The control core relies on the order of its appends and reads, so they never queue.
-                self.run_now(to, partition, op);
+                if let Some(op) = self.replicas.verify(to, partition, op) {
+                    self.run_now(to, partition, op);
+                }
+            }
+            FromControl::Verified { numbers, verdict } => {
+                for number in numbers {
+                    if let Some((partition, appends)) = self.replicas.on_verified(number, verdict) {
+                        appends.into_iter().for_each(|(to, op)| self.run(to, partition, op));
+                    }
+                }
             }
             FromControl::Lease { until } => self.replicas.on_lease(until),
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
@@ -262,7 +271,9 @@ impl<F: Front> Shard<F> {
 
     /// Executes an operation on a partition of this shard.
     fn run(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
-        if let Some(op) = self.replicas.admit(to, partition, op) {
+        if let Some(op) = self.replicas.verify(to, partition, op)
+            && let Some(op) = self.replicas.admit(to, partition, op)
+        {
             self.run_now(to, partition, op);
         }
     }
@@ -299,6 +310,11 @@ impl<F: Front> Shard<F> {
                 StorageEvent::Restored { slot, state } => replicas.restore(slot, &state),
                 StorageEvent::ReplayedBatch { slot, header, base, is_noted } => {
                     replicas.replay(slot, &header, base, is_noted);
+                }
+                StorageEvent::ReplayedTransactional { slot, entry } => {
+                    if let Some(partition) = replicas.partitions.get_mut(slot) {
+                        partition.record_transactional(entry, Offset::ZERO);
+                    }
                 }
                 StorageEvent::ReplayedNote { slot, note, is_noted } => {
                     replicas.replay_note(slot, note, is_noted);
@@ -441,6 +457,10 @@ impl<F: Front> Machine for Shard<F> {
             // event of the disk. Handling them may lead to further disk operations.
             let is_any = self.drain_storage();
             self.deliver();
+            if !self.replicas.unverified.requests.is_empty() {
+                let requests = std::mem::take(&mut self.replicas.unverified.requests);
+                self.outputs.push_back(Output::Control(ToControl::Verify(requests)));
+            }
             if !is_any && self.outputs.is_empty() && self.replicas.mail.is_empty() {
                 return None;
             }

@@ -293,12 +293,18 @@ impl Member {
             member_epoch: self.membership.epoch,
             topics: Some(vec![topic]),
         };
-        let request = OffsetFetchRequest { groups: vec![group], ..OffsetFetchRequest::default() };
+        let request =
+            OffsetFetchRequest { groups: vec![group], require_stable: true, ..OffsetFetchRequest::default() };
         // The first version that asks for several groups, and the last one that names topics.
         let answer = self.coordinator()?.call_up_to(8, 9, &request)?;
         let group = answer.groups.first().ok_or(Refused::Elsewhere)?;
         check(group.error_code, None)?;
         let told: Vec<_> = group.topics.iter().flat_map(|topic| &topic.partitions).collect();
+        if told.iter().any(|told| told.error_code == ErrorCode::UnstableOffsetCommit.wire()) {
+            // A transaction of the previous owner is still open.
+            std::thread::sleep(RETRY);
+            return Err(Refused::Behind);
+        }
         let offset = |partition: &u32| {
             let told = told.iter().find(|told| u32::try_from(told.partition_index) == Ok(*partition));
             (*partition, told.and_then(|told| u64::try_from(told.committed_offset).ok()))

@@ -101,7 +101,7 @@ impl Followed {
 }
 
 fn read_op(current_epoch: Option<LeaderEpoch>, offset: Offset, watch_below_bytes: u32) -> Op {
-    Op::Read {
+    Op::Committed(Box::new(Op::Read {
         from_follower: false,
         nearer: Vec::new(),
         current_epoch,
@@ -109,13 +109,13 @@ fn read_op(current_epoch: Option<LeaderEpoch>, offset: Offset, watch_below_bytes
         bytes_max: READ_BYTES,
         first_batch_whole: true,
         watch_below_bytes,
-    }
+    }))
 }
 
 /// Translates the response to a [`Core::read`].
 fn records_of(partition: &Partition, from: Offset, read: Result<ReadOut, ReadError>) -> Result<Records> {
     match read {
-        Ok(read) => Records::new(partition.index(), from, read.records),
+        Ok(read) => Records::new(partition.index(), from, read),
         Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) }) => {
             let (start, end) = (ends.log_start, ends.high_watermark);
             let words = format!("{partition} has the offsets {start}..{end}; {from} is outside of them");
@@ -166,8 +166,8 @@ impl<R: Resident> Tenant<R> {
         self.call(cx, |state, core| state.begins(core, &followed.partition, saved.map(|saved| saved.state)));
     }
 
-    fn apply(&mut self, cx: &mut Cx<'_, Host<R>>, followed: &mut Followed, batches: Vec<Bytes>) {
-        match Records::new(followed.partition.index(), followed.next, batches) {
+    fn apply(&mut self, cx: &mut Cx<'_, Host<R>>, followed: &mut Followed, read: ReadOut) {
+        match Records::new(followed.partition.index(), followed.next, read) {
             Ok(records) => {
                 followed.next = records.next;
                 self.call(cx, |state, core| state.committed(core, &followed.partition, &records));
@@ -227,7 +227,7 @@ impl<R: Resident> Tenant<R> {
                 self.begin(cx, followed, saved);
             }
             (Answer::Located(Ok(Some(end))), _) => followed.stage = Stage::Reading { until: end.offset },
-            (Answer::Read(Ok(read)), _) if !read.records.is_empty() => self.apply(cx, followed, read.records),
+            (Answer::Read(Ok(read)), _) if !read.records.is_empty() => self.apply(cx, followed, read),
             (Answer::Read(Ok(read)), _) if read.watching => return,
             (
                 Answer::Read(Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) })),

@@ -143,7 +143,10 @@ impl Rig {
         );
         let shown;
         (self.token, shown) = match acts.pop() {
-            Some(Act::Submit { token, op: Op::Read { offset, .. }, .. }) => (token, format!("read {offset}")),
+            Some(Act::Submit { token, op: Op::Committed(op), .. }) => {
+                let Op::Read { offset, .. } = *op else { panic!("{op:?}") };
+                (token, format!("read {offset}"))
+            }
             Some(Act::Submit { token, op: Op::Locate { .. }, .. }) => (token, "locate".into()),
             Some(Act::Submit { token, op: Op::EpochEnd { .. }, .. }) => (token, "check".into()),
             Some(Act::SetTimer { token, .. }) => (token, "timer".into()),

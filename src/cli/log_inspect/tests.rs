@@ -158,6 +158,7 @@ impl Data {
             epochs: vec![(LeaderEpoch(3), Offset(100))],
             producers: Vec::new(),
             superseded: Vec::new(),
+            ledger: None,
         };
         let checkpoint = Checkpoint {
             shard: ShardId(0),

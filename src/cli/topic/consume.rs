@@ -10,7 +10,7 @@ use highwater_shards::ids::Offset;
 use super::format::{Line, Template};
 use super::router::{BY_NAME, Router};
 use super::{EARLIEST, LATEST};
-use crate::api::{Records, whole_batches};
+use crate::api::{Records, fetched};
 use crate::cli::NodeArgs;
 use crate::cli::connect::Connection;
 use crate::cli::output::{refused, write};
@@ -41,6 +41,9 @@ pub struct ConsumeArgs {
     /// Wait for new records instead of stopping at the end
     #[arg(long, short)]
     follow: bool,
+    /// Also print the records of open and aborted transactions
+    #[arg(long)]
+    uncommitted: bool,
     /// Stop after this many records
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
@@ -123,7 +126,12 @@ impl ConsumeArgs {
                 name: self.target.topic.clone(),
                 partitions: group.iter().map(asked).collect(),
             };
-            let request = ListOffsetsRequest { replica_id: -1, topics: vec![topic], ..Default::default() };
+            let request = ListOffsetsRequest {
+                replica_id: -1,
+                isolation_level: i8::from(!self.uncommitted),
+                topics: vec![topic],
+                ..Default::default()
+            };
             let answer = router.leader(group[0])?.call(1, &request)?;
             for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
                 router.check(partition.partition_index, partition.error_code, None)?;
@@ -148,6 +156,7 @@ impl ConsumeArgs {
         FetchRequest {
             max_wait_ms,
             min_bytes: 1,
+            isolation_level: i8::from(!self.uncommitted),
             max_bytes: FETCH_BYTES_MAX,
             topics: vec![topic],
             ..FetchRequest::default()
@@ -161,7 +170,7 @@ impl ConsumeArgs {
         range: &mut Range<i64>,
         left: &mut u64,
     ) -> Result<Vec<u8>, Failure> {
-        let batches = whole_batches(data.records.clone().unwrap_or_default());
+        let batches = fetched(data);
         let records =
             Records::new(data.partition_index.cast_unsigned(), Offset(range.start.cast_unsigned()), batches);
         let records = records.map_err(|error| refused(error.to_string()))?;

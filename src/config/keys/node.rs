@@ -172,6 +172,12 @@ pub(super) const KEYS: &[Key] = &[
         ["The most record bytes in one answer to a fetch; a single larger batch is answered whole.",]
     ),
     key!(
+        "kafka.transaction_timeout_ms_max",
+        count("milliseconds", 1, 2_147_483_647),
+        |c| c.kafka.transaction_timeout_ms_max,
+        ["The largest transaction.timeout.ms of a producer (Kafka's transaction.max.timeout.ms).",]
+    ),
+    key!(
         "kafka.connections_max",
         count("a number", 1, 1_000_000),
         |c| c.kafka.connections_max,

@@ -2,13 +2,11 @@
 //!
 //! Control core, pure. Group state changes share the next metadata log entry with the node's other proposals.
 
-use highwater_shards::mail::{Answer, FromControl};
 use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::RngCore as _;
 
 use super::{Asker, Control, Phase};
-use crate::io::Output;
 use highwater_groups::{AskId, Draw, GroupOffset};
 use highwater_metadata::command::Command;
 use highwater_metadata::groups::request::{GroupError, GroupRequest};
@@ -36,30 +34,34 @@ impl Control {
         self.groups.offsets()
     }
 
-    /// Updates the coordinator's clock and lease.
-    fn wind(&mut self) {
+    /// Updates the coordinators' clock and lease.
+    pub(super) fn wind(&mut self) {
         let (at, wall_ms) = self.wall;
         let since_ms = i64::try_from(self.now.since(at).as_millis()).unwrap_or(0);
         self.groups.set_time(self.now, wall_ms.saturating_add(since_ms));
+        self.transactions.set_time(self.now, wall_ms.saturating_add(since_ms));
         self.groups.set_lease(self.lease);
     }
 
+    pub(super) fn next_ask(&mut self) -> AskId {
+        self.ask_last += 1;
+        AskId(self.ask_last)
+    }
+
+    /// Whether this node may act as a coordinator. Another node may take over once this node's lease is over.
+    pub(super) fn may_coordinate(&self) -> bool {
+        self.stop.is_none() && self.lease.is_none_or(|until| until > self.now)
+    }
+
     pub(super) fn on_group_request(&mut self, asker: Asker, request: GroupRequest) {
-        self.group_ask_last += 1;
-        let ask = AskId(self.group_ask_last);
+        let ask = self.next_ask();
         self.group_askers.insert(ask, asker);
         self.wind();
-        // Another node may coordinate the group once this node's lease is over.
-        let leads = self.stop.is_none() && self.lease.is_none_or(|until| until > self.now);
+        let leads = self.may_coordinate();
         self.groups.handle(&mut Entropy(&mut self.entropy), ask, request, leads);
     }
 
-    pub(super) fn on_shard_answer(&mut self, number: u64, answer: Answer) {
-        self.wind();
-        self.groups.on_answer(number, answer);
-    }
-
-    /// Passes the committed metadata to the coordinator. `has_deleted` is true if topics were deleted.
+    /// Passes the committed metadata to the coordinators. `has_deleted` is true if topics were deleted.
     pub(super) fn look_at_groups(&mut self, has_deleted: bool) {
         let takes_part = match self.phase {
             Phase::Assigning { .. } | Phase::Joining { .. } | Phase::Serving | Phase::Leaving { .. } => true,
@@ -71,6 +73,7 @@ impl Control {
         let none = Image::default();
         let image = if takes_part { &self.image } else { &none };
         self.groups.on_image(&mut Entropy(&mut self.entropy), image);
+        self.transactions.on_image(self.config.register.node, image);
         if has_deleted && takes_part {
             self.groups.on_topics_deleted();
         }
@@ -83,18 +86,13 @@ impl Control {
             self.groups.on_timeout(&mut Entropy(&mut self.entropy));
         }
         while let Some((number, partition, op)) = self.groups.poll_op() {
-            // Until the partition has a shard, the coordinator hears nothing and asks again.
-            match self.image.local_shard(partition) {
-                Some(shard) => {
-                    let message = FromControl::Op { number, partition, op };
-                    self.outputs.push_back(Output::ToShard { shard, message });
-                }
-                None => self.groups.on_answer(number, Answer::Readable),
-            }
+            self.submit(number, partition, op);
         }
         for (ask, reply) in self.groups.take_replies() {
             if let Some(asker) = self.group_askers.remove(&ask) {
                 self.send_reply(asker, Reply::Group(reply));
+            } else {
+                self.on_offsets_marked(ask, &reply);
             }
         }
     }

@@ -15,6 +15,7 @@ mod propose;
 mod publish;
 mod readiness;
 mod stop;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -29,6 +30,7 @@ use self::gather::Gather;
 use self::isr::IsrProposals;
 use self::propose::{Proposed, Retry};
 use self::publish::Publications;
+use self::transactions::{Relay, Then};
 use super::io::{ControlFatal, Input, LocalId, Output, ProposalId};
 use super::lease::Times;
 use super::limits::{BALANCE_EVERY, KEEP_RETRY, LEADER_WAIT, REQUEST_TIMEOUT_MAX, REQUESTS_MAX};
@@ -38,6 +40,7 @@ use super::producer_ids::ProducerIds;
 use super::refill::Refill;
 use super::review::Review;
 use super::shard_load::ShardLoad;
+use highwater_groups::transactions::{TxnCoordinator, TxnStats};
 use highwater_groups::{AskId, Coordinator, GroupStats};
 use highwater_metadata::command::{Entry, RegisterNode};
 use highwater_metadata::delta::Delta;
@@ -94,6 +97,8 @@ pub struct ControlStats {
     pub term: u64,
     /// Counters of the consumer groups that this node coordinates.
     pub groups: GroupStats,
+    /// Counters of the transactions that this node coordinates.
+    pub transactions: TxnStats,
 }
 
 /// The control core's state machine. After each [`Self::handle`], drain [`Self::poll_output`].
@@ -128,7 +133,9 @@ pub struct Control {
     groups: Coordinator,
     /// The sender of each pending request to the group coordinator.
     group_askers: BTreeMap<AskId, Asker>,
-    group_ask_last: u64,
+    ask_last: u64,
+    transactions: TxnCoordinator,
+    relay: Relay,
     liveness: Liveness,
     /// Nodes whose fencing is proposed and not committed yet.
     fencing: BTreeSet<NodeId>,
@@ -250,7 +257,9 @@ impl Control {
             wall: (Instant::ZERO, 0),
             groups: Coordinator::new(config.register.node, config.lease.lease, config.first_rebalance_delay),
             group_askers: BTreeMap::new(),
-            group_ask_last: 0,
+            ask_last: 0,
+            transactions: TxnCoordinator::default(),
+            relay: Relay::default(),
             liveness: Liveness::default(),
             fencing: BTreeSet::new(),
             load: ShardLoad::of(&image, config.shards),
@@ -312,9 +321,13 @@ impl Control {
                 self.timers.set(Timer::Keep, now + KEEP_RETRY);
             }
             Input::Local { id, request } => self.on_request(now, Asker::Local(id), request),
+            Input::TxnCalled { id, result } => self.on_txn_result(id.0, result),
             Input::Stop { deadline } => self.on_stop(deadline),
         }
         self.work_groups();
+        while self.work_transactions() {
+            self.work_groups();
+        }
         self.propose_next();
     }
 
@@ -325,7 +338,10 @@ impl Control {
 
     /// Returns the time at which [`Self::handle`] must get the next [`Input::Timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
-        [self.timers.next(), self.groups.poll_timeout()].into_iter().flatten().min()
+        [self.timers.next(), self.groups.poll_timeout(), self.transactions.poll_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns all committed metadata.
@@ -341,8 +357,15 @@ impl Control {
     /// Returns the current counters and state, for metrics.
     pub fn stats(&self) -> ControlStats {
         let (leader, term) = (self.leader, self.term);
-        let groups = self.groups.stats();
-        ControlStats { requests_waiting: self.requests.len() as u64, leader, term, groups, ..self.stats }
+        let (groups, transactions) = (self.groups.stats(), self.transactions.stats());
+        ControlStats {
+            requests_waiting: self.requests.len() as u64,
+            leader,
+            term,
+            groups,
+            transactions,
+            ..self.stats
+        }
     }
 
     /// Returns this node's id.
@@ -385,6 +408,7 @@ impl Control {
                 }
             }
             ToControl::Answer { number, answer } => self.on_shard_answer(number, answer),
+            ToControl::Verify(verifications) => self.on_verifications(shard, verifications),
             ToControl::AlterIsr { changes } => self.on_isr_proposals(changes),
             // The driver collects the counters; no decision depends on them.
             ToControl::Stats { .. } => {}
@@ -397,6 +421,8 @@ impl Control {
         self.stats.requests += 1;
         let request = match request {
             Request::Group(request) => return self.on_group_request(asker, request),
+            Request::Transaction(request) => return self.call(self.node(), request, Then::Reply(asker)),
+            Request::TxnOffsets(offsets) => return self.on_txn_offsets(asker, offsets),
             request => request,
         };
         let refusal = if self.stop.is_some() {

@@ -18,7 +18,7 @@ pub(super) use self::create::Site;
 use super::limits::{ITEMS_MAX, REQUEST_TIMEOUT, STEP_BYTES_MAX, STEP_PARTITIONS_MAX};
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, SetTopicConfig, Stage, replica_set};
-use highwater_metadata::groups::slots::OFFSETS_TOPIC;
+use highwater_metadata::groups::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC, is_internal};
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::operation::Report;
 use highwater_metadata::placement::Placement;
@@ -116,7 +116,9 @@ impl Terms {
             Request::Operation(_) => {
                 (REQUEST_TIMEOUT, false, 1, |results| Reply::Operation(results.only().map(|()| Report::Done)))
             }
-            Request::Group(_) => unreachable!("the coordinator answers requests to groups"),
+            Request::Group(_) | Request::Transaction(_) | Request::TxnOffsets(_) => {
+                unreachable!("the coordinators answer these")
+            }
             Request::NewProducerId => (REQUEST_TIMEOUT, false, 1, |results| {
                 Reply::NewProducerId(match results.only() {
                     Err(refusal) => Err(refusal),
@@ -191,6 +193,7 @@ impl Plan {
                 let level = |topic: &NewTopic| match topic.name.as_str() {
                     // With this topic the cluster begins to store groups.
                     OFFSETS_TOPIC => FeatureLevel::GROUPS,
+                    TRANSACTIONS_TOPIC => FeatureLevel::TRANSACTIONS,
                     _ => configs::level_of(topic.config.iter().map(|(name, value)| (name, value.as_deref()))),
                 };
                 plan.raise_level(topics.iter().map(level), basis.image);
@@ -224,7 +227,9 @@ impl Plan {
                     Err(refusal) => plan.refuse(0, refusal),
                 }
             }
-            Request::Group(_) | Request::NewProducerId => unreachable!("these have no plan"),
+            Request::Group(_) | Request::Transaction(_) | Request::TxnOffsets(_) | Request::NewProducerId => {
+                unreachable!("these have no plan")
+            }
         }
         plan
     }
@@ -469,10 +474,15 @@ fn resolve(topic: &TopicRef, image: &Image) -> Result<TopicId, Refusal> {
     Ok(id)
 }
 
-/// Refuses to delete `__consumer_offsets` or add partitions to it: groups would no longer find their offsets.
+/// Refuses to delete an internal topic or add partitions to it: coordinators would no longer find their state.
 fn check_internal(id: TopicId, image: &Image) -> Result<(), Refusal> {
-    if image.topic_by_id(id).is_some_and(|topic| &*topic.name == OFFSETS_TOPIC) {
-        let words = format!("'{OFFSETS_TOPIC}' holds the offsets of consumer groups and stays as it is");
+    if let Some(name) = image.topic_by_id(id).map(|topic| &*topic.name).filter(|name| is_internal(name)) {
+        let content = if name == OFFSETS_TOPIC {
+            "the offsets of consumer groups"
+        } else {
+            "the state of transactions"
+        };
+        let words = format!("'{name}' holds {content} and stays as it is");
         return Err(Refusal::new(Why::InvalidTopicName, words));
     }
     Ok(())

@@ -22,8 +22,8 @@ use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
 
 use self::assign::{Candidate, assign};
-pub use self::topics::is_pattern;
 use self::topics::{Rights, Topics};
+pub use self::topics::{compile, is_pattern};
 use super::{AskId, Cx};
 use highwater_metadata::groups::GROUP_BYTES_MAX;
 use highwater_metadata::groups::consumer::{

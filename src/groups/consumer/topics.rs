@@ -26,7 +26,7 @@ pub fn is_pattern(text: &str) -> bool {
 }
 
 /// Compiles a pattern that must match the whole name of a topic. Returns `None` if it is not valid.
-fn compile(pattern: &str) -> Option<Regex> {
+pub fn compile(pattern: &str) -> Option<Regex> {
     let build = |text: &str| {
         // Names of topics are ASCII, and so are the classes of RE2, whose syntax this is.
         RegexBuilder::new(text).unicode(false).size_limit(PATTERN_BYTES_MAX).build().ok()

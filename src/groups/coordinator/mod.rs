@@ -7,6 +7,7 @@
 
 mod removal;
 mod sessions;
+mod transactional;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +22,9 @@ use super::consumer::is_pattern;
 use super::group::Group;
 use super::known::Known;
 use super::offsets::{Change, Kept, Offsets};
-use super::slot::{Commit, Heard, Slot};
+use super::record::{Logged, Record as _};
+use super::slot::{Commit, Heard, SLOT_NUMBERS, Slot, Txn, index_of, led_by};
+use super::uncommitted::Uncommitted;
 use super::{AskId, Cx, Draw};
 use highwater_metadata::groups::request::{
     Caller, CommitOffsets, ConsumerHeartbeat, Described, FetchOffsets, GroupError, GroupReply, GroupRequest,
@@ -89,6 +92,8 @@ enum Waiter {
     Delete(AskId),
     /// The group is removed once its offsets are deleted.
     Remove,
+    /// A request to end a transaction.
+    Marker(AskId),
     Nobody,
 }
 
@@ -101,6 +106,7 @@ struct Fetch {
     /// ([`Slot::ended`]) reaches this value.
     after: u64,
     fetch: FetchOffsets,
+    requires_stable: bool,
 }
 
 /// The group coordinator for the partitions of the offsets topic ("slots") that this node leads.
@@ -121,6 +127,7 @@ pub struct Coordinator {
     /// The partition count of the offsets topic.
     slot_count: usize,
     groups: BTreeMap<String, Known>,
+    uncommitted: Uncommitted,
     names: BTreeMap<u64, String>,
     last: u64,
     last_op: u64,
@@ -152,6 +159,7 @@ impl Coordinator {
             image: Image::default(),
             slot_count: 0,
             groups: BTreeMap::new(),
+            uncommitted: Uncommitted::default(),
             names: BTreeMap::new(),
             last: 0,
             last_op: 0,
@@ -197,14 +205,7 @@ impl Coordinator {
     /// Applies new metadata: starts loading the offsets-topic partitions that this node now leads, and unloads those
     /// that it no longer leads.
     pub fn on_image(&mut self, draw: &mut dyn Draw, image: &Image) {
-        let mut led = BTreeMap::new();
-        if let Some(topic) = image.offsets_topic() {
-            for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
-                if state.leader == Some(self.node) {
-                    led.insert(index, (topic.partition_id(index), state.leader_epoch));
-                }
-            }
-        }
+        let led = led_by(self.node, image.offsets_topic());
         let is_current = |index: &PartitionIndex, slot: &Slot<Waiter>| {
             led.get(index) == Some(&(slot.partition, slot.epoch))
         };
@@ -213,8 +214,9 @@ impl Coordinator {
         for index in lost {
             let mut slot = self.slots.remove(&index).expect("its index was just taken");
             self.active.remove(&index);
-            for Commit { changes, waiter } in slot.take_all() {
-                self.end(&changes[0].group, waiter, Err(GroupError::NotCoordinator));
+            self.uncommitted.unload(index);
+            for commit in slot.take_all() {
+                self.end(commit.group(), commit.waiter, Err(GroupError::NotCoordinator));
             }
             self.drop_groups(draw, index);
             self.answer_fetches(index);
@@ -258,14 +260,14 @@ impl Coordinator {
         }
     }
 
-    fn commit(&mut self, group: &str, changes: Vec<Change>, waiter: Waiter) {
+    fn commit(&mut self, group: &str, changes: Vec<Change>, waiter: Waiter, txn: Option<Txn>) {
         if changes.is_empty() {
             return self.end(group, waiter, Ok(()));
         }
         let index = slot_of(group, self.slot_count);
         match self.slots.get_mut(&index) {
             Some(slot) => {
-                slot.commit(Commit { changes, waiter });
+                slot.commit(Commit { changes, waiter, txn });
                 self.active.insert(index);
             }
             None => self.end(group, waiter, Err(GroupError::NotCoordinator)),
@@ -339,6 +341,7 @@ impl Coordinator {
         let named = |this: &Self, group: &str| {
             if group.is_empty() { Err(GroupError::InvalidGroup) } else { check(this, group) }
         };
+        let requires_stable = matches!(request, GroupRequest::FetchStableOffsets(_));
         let reply = match request {
             // As in Kafka, any node can tell that a session timeout is out of range.
             GroupRequest::Join(join) if !join.group.is_empty() && !has_valid_session(&join) => {
@@ -390,16 +393,16 @@ impl Coordinator {
             GroupRequest::CommitOffsets(commit) => {
                 let checked = check(self, &commit.caller.group).and_then(|()| self.may_commit(&commit));
                 match checked {
-                    Ok(()) => return self.commit_offsets(ask, commit),
+                    Ok(()) => return self.commit_offsets(ask, commit, None),
                     Err(error) => GroupReply::CommitOffsets(Err(error)),
                 }
             }
-            GroupRequest::FetchOffsets(fetch) => {
+            GroupRequest::FetchOffsets(fetch) | GroupRequest::FetchStableOffsets(fetch) => {
                 match check(self, &fetch.group).and_then(|()| self.may_fetch(&fetch)) {
                     Ok(()) => {
                         let index = slot_of(&fetch.group, self.slot_count);
                         let after = self.slots[&index].ends_of(&fetch.group);
-                        self.fetches.push(Fetch { ask, index, after, fetch });
+                        self.fetches.push(Fetch { ask, index, after, fetch, requires_stable });
                         return self.answer_fetches(index);
                     }
                     Err(error) => GroupReply::FetchOffsets(Err(error)),
@@ -482,7 +485,7 @@ impl Coordinator {
         }
     }
 
-    fn commit_offsets(&mut self, ask: AskId, commit: CommitOffsets) {
+    fn commit_offsets(&mut self, ask: AskId, commit: CommitOffsets, txn: Option<Txn>) {
         let Caller { group, member, .. } = commit.caller;
         if let Some(Known { group: Group::Classic(classic), .. }) = self.groups.get_mut(&group) {
             classic.on_commit(self.now, &member);
@@ -502,7 +505,7 @@ impl Coordinator {
                 changes.push(change);
             }
         }
-        self.commit(&group, changes, Waiter::Commit(ask, self.now));
+        self.commit(&group, changes, Waiter::Commit(ask, self.now), txn);
     }
 
     /// Answers the OffsetFetch requests whose preceding commits have completed. If this node no longer leads partition
@@ -512,16 +515,13 @@ impl Coordinator {
         let is_due = |f: &Fetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
         let (due, left) = std::mem::take(&mut self.fetches).into_iter().partition(is_due);
         self.fetches = left;
-        for Fetch { ask, fetch, .. } in due {
-            let result = match state {
-                Some((_, true)) => Ok(match self.groups.get(&fetch.group) {
-                    Some(known) => known.offsets.fetch(fetch.topics.as_deref()),
-                    None => Offsets::default().fetch(fetch.topics.as_deref()),
-                }),
-                Some((_, false)) => Err(GroupError::Loading),
-                None => Err(GroupError::NotCoordinator),
+        for Fetch { ask, fetch, requires_stable, .. } in due {
+            let reply = match state {
+                Some((_, true)) => self.fetched(&fetch, requires_stable),
+                Some((_, false)) => GroupReply::FetchOffsets(Err(GroupError::Loading)),
+                None => GroupReply::FetchOffsets(Err(GroupError::NotCoordinator)),
             };
-            self.replies.push((ask, GroupReply::FetchOffsets(result)));
+            self.replies.push((ask, reply));
         }
     }
 
@@ -560,6 +560,7 @@ impl Coordinator {
                 self.to_store.insert(group.to_owned());
             }
             Waiter::Remove => self.end_removal(group, result),
+            Waiter::Marker(ask) => self.replies.push((ask, GroupReply::CommitOffsets(result))),
             Waiter::Nobody => {}
         }
     }
@@ -577,7 +578,7 @@ impl Coordinator {
 
     /// Handles a shard's response to operation `number`.
     pub fn on_answer(&mut self, number: u64, answer: Answer) {
-        let index = PartitionIndex(u32::try_from(number % SLOT_NUMBERS).expect("it is below that"));
+        let index = index_of(number);
         let Some(slot) = self.slots.get_mut(&index) else { return };
         let heard = slot.on_answer(self.now, number, answer);
         if slot.due().is_some() {
@@ -585,24 +586,28 @@ impl Coordinator {
         }
         match heard {
             Heard::Nothing => {}
-            Heard::Read { changes, is_first } => {
-                changes.into_iter().for_each(|change| self.apply(change));
+            Heard::Read { changes, is_first, read_back } => {
+                changes.into_iter().for_each(|logged| self.replay(index, logged));
+                for commit in read_back {
+                    self.stats.commits += commit.changes.len() as u64;
+                    self.end(commit.group(), commit.waiter, Ok(()));
+                }
                 if is_first {
                     self.take_over(index);
                 }
             }
             Heard::Appended(commits) => {
-                for Commit { changes, waiter } in commits {
+                for Commit { changes, waiter, .. } in commits {
                     self.stats.commits += changes.len() as u64;
                     let group = changes[0].group.clone();
-                    changes.into_iter().for_each(|change| self.apply(change));
+                    changes.into_iter().for_each(|change| self.replay(index, Logged::Plain(change)));
                     self.end(&group, waiter, Ok(()));
                 }
             }
             Heard::Failed(commits) => {
-                for Commit { changes, waiter } in commits {
+                for commit in commits {
                     self.stats.commits_failed += 1;
-                    self.end(&changes[0].group, waiter, Err(GroupError::NotAvailable));
+                    self.end(commit.group(), commit.waiter, Err(GroupError::NotAvailable));
                 }
             }
         }
@@ -761,6 +766,3 @@ impl Coordinator {
         }
     }
 }
-
-/// A shard operation's number is `sequence * SLOT_NUMBERS + partition index in the offsets topic`.
-const SLOT_NUMBERS: u64 = 1 << 20;

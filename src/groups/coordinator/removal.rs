@@ -1,5 +1,7 @@
 //! Removes offsets and groups: on request, with their topic, or when they have expired. Pure.
 
+use std::collections::BTreeSet;
+
 use highwater_metadata::groups::CONSUMER;
 use highwater_metadata::groups::request::{GroupError, GroupReply};
 use highwater_metadata::groups::slots::slot_of;
@@ -29,7 +31,11 @@ impl Coordinator {
         let topics = self.groups[group].offsets.topics().filter(|(topic, _)| is_wanted(topic));
         let stored = topics.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p)));
         let pending = self.pending(group).filter(|change| change.new.is_some() && is_wanted(&change.topic));
-        stored.chain(pending.map(|change| (change.topic.clone(), change.partition))).collect()
+        let uncommitted = self.uncommitted.partitions(group).filter(|(topic, _)| is_wanted(topic)).cloned();
+        stored
+            .chain(uncommitted)
+            .chain(pending.map(|change| (change.topic.clone(), change.partition)))
+            .collect()
     }
 
     fn pending(&self, group: &str) -> impl Iterator<Item = &Change> {
@@ -44,7 +50,7 @@ impl Coordinator {
             .into_iter()
             .map(|(topic, partition)| Change { group: group.to_owned(), topic, partition, new: None })
             .collect();
-        self.commit(group, changes, waiter);
+        self.commit(group, changes, waiter, None);
     }
 
     pub(super) fn delete_offsets(
@@ -62,6 +68,7 @@ impl Coordinator {
         let subscribed = known.group.subscribed(&self.image);
         let is_subscribed =
             |topic: &String| !is_empty && subscribed.as_ref().is_none_or(|all| all.contains(topic));
+        let uncommitted: BTreeSet<_> = self.uncommitted.partitions(group).cloned().collect();
         let (mut results, mut gone) = (Vec::new(), Vec::new());
         for (topic, partitions) in topics {
             for partition in partitions {
@@ -69,7 +76,9 @@ impl Coordinator {
                     results.push(Some(Err(GroupError::Subscribed)));
                 } else {
                     results.push(Some(Ok(())));
-                    if known.offsets.get(&topic, partition).is_some() {
+                    if known.offsets.get(&topic, partition).is_some()
+                        || uncommitted.contains(&(topic.clone(), partition))
+                    {
                         gone.push((topic.clone(), partition));
                     }
                 }
@@ -144,8 +153,11 @@ impl Coordinator {
         let oldest_ms = self.wall_ms - RETENTION_MS;
         let names: Vec<String> = self.groups.keys().cloned().collect();
         for name in names {
-            // While the slot is read or a commit is under way, the group's newest offsets are unknown.
-            if self.check(&name).is_err() || self.pending(&name).next().is_some() {
+            // While the slot is read or a commit or transaction is under way, the group's newest offsets are unknown.
+            if self.check(&name).is_err()
+                || self.pending(&name).next().is_some()
+                || self.uncommitted.partitions(&name).next().is_some()
+            {
                 continue;
             }
             self.remove_orphans(&name);

@@ -6,14 +6,18 @@ mod consumer;
 mod limits;
 mod offsets;
 mod sessions;
+mod transactional_offsets;
+mod transactions;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use highwater_shards::batch::put_patched;
+use highwater_shards::batch::{parse_header, put_patched};
 use highwater_shards::ids::{LeaderEpoch, Offset, TopicId};
-use highwater_shards::mail::{Appended, Locate, Located, Op, PartitionError, ReadOut};
+use highwater_shards::mail::{Acks, Appended, Locate, Located, Op, PartitionError, ReadOut};
+use highwater_shards::transaction::marker::TxnMarker;
+use highwater_shards::transaction::{Ending, Write};
 
 use super::coordinator::Coordinator;
 use super::*;
@@ -132,8 +136,23 @@ impl World {
                 let offset = Offset(if at == Locate::Earliest { 0 } else { self.end });
                 Answer::Located(Ok(Some(Located { offset, timestamp_ms: None, leader_epoch: None })))
             }
-            Op::Read { .. } => {
-                let records = self.log.clone();
+            Op::WriteTransactional { deadline, writes, .. } => {
+                let batch = |write| match write {
+                    Write::Records(_, batch) => batch,
+                    Write::End(Ending::Decided(producer, outcome, _)) => {
+                        TxnMarker { outcome, coordinator_epoch: LeaderEpoch(0) }.batch(producer, 0)
+                    }
+                    Write::End(other) => panic!("{other:?}"),
+                };
+                self.answer(Op::Append {
+                    acks: Acks::All,
+                    deadline,
+                    records: writes.into_iter().flat_map(batch).collect(),
+                })
+            }
+            Op::Read { offset, .. } => {
+                let is_wanted = |batch: &&Bytes| parse_header(batch).unwrap().base() >= Some(offset);
+                let records = self.log.iter().filter(is_wanted).cloned().collect();
                 Answer::Read(Ok(ReadOut { high_watermark: Offset(self.end), records, ..ReadOut::default() }))
             }
             Op::Append { mut records, .. } => {
@@ -141,7 +160,7 @@ impl World {
                     return Answer::Appended(Err(error));
                 }
                 let base_offset = Offset(self.end);
-                while let Ok(header) = highwater_shards::batch::parse_header(&records) {
+                while let Ok(header) = parse_header(&records) {
                     let mut stored = BytesMut::new();
                     put_patched(
                         &mut stored,

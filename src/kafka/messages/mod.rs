@@ -30,6 +30,7 @@ pub mod security;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod topic_partitions;
+pub mod transactions;
 
 /// A field's default value: from the table if given there, otherwise the type's default.
 macro_rules! default_of {

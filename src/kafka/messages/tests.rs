@@ -133,8 +133,14 @@ const NOT_OURS: [&str; 6] = [
 /// Prints the fields of a value, without those that only the types of `kafka-protocol` print.
 fn fields(value: &impl Debug) -> String {
     // Where Kafka gives several structures the same name, ours have a prefix.
+    let text = format!("{value:?}")
+        .replace("Requested", "")
+        .replace("ListedTransaction", "Transaction")
+        .replace("Altered", "")
+        .replace("_match", "match");
+    // These fields of AddPartitionsToTxn are for brokers.
     let text =
-        format!("{value:?}").replace("Requested", "").replace("Altered", "").replace("_match", "match");
+        text.replace("{ transactions: [], ", "{ ").replace("error_code: 0, results_by_transaction: [], ", "");
     NOT_OURS.iter().fold(text, |text, extra| text.replace(&format!(", {extra}"), ""))
 }
 
@@ -298,4 +304,19 @@ fn every_message_of_every_version_is_kafkas_in_both_directions() {
         IncrementalAlterConfigsRequest,
         IncrementalAlterConfigsResponse,
     >();
+}
+
+#[test]
+fn messages_about_transactions_are_kafkas_in_both_directions() {
+    use super::transactions as ours;
+    use theirs::*;
+    same_call::<ours::AddPartitionsToTxnRequest, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse>();
+    same_call::<ours::AddOffsetsToTxnRequest, AddOffsetsToTxnRequest, AddOffsetsToTxnResponse>();
+    same_call::<ours::EndTxnRequest, EndTxnRequest, EndTxnResponse>();
+    same_call::<ours::WriteTxnMarkersRequest, WriteTxnMarkersRequest, WriteTxnMarkersResponse>();
+    same_call::<ours::TxnOffsetCommitRequest, TxnOffsetCommitRequest, TxnOffsetCommitResponse>();
+    same_call::<ours::DescribeProducersRequest, DescribeProducersRequest, DescribeProducersResponse>();
+    same_call::<ours::DescribeTransactionsRequest, DescribeTransactionsRequest, DescribeTransactionsResponse>(
+    );
+    same_call::<ours::ListTransactionsRequest, ListTransactionsRequest, ListTransactionsResponse>();
 }

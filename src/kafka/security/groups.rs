@@ -23,7 +23,9 @@ pub(crate) fn authorize(
         GroupRequest::Heartbeat(caller) => check(Operation::Read, &caller.group),
         GroupRequest::Leave { group, .. } => check(Operation::Read, group),
         GroupRequest::CommitOffsets(commit) => check(Operation::Read, &commit.caller.group),
-        GroupRequest::FetchOffsets(fetch) => check(Operation::Describe, &fetch.group),
+        GroupRequest::FetchOffsets(fetch) | GroupRequest::FetchStableOffsets(fetch) => {
+            check(Operation::Describe, &fetch.group)
+        }
         GroupRequest::DeleteOffsets { group, .. } => check(Operation::Delete, group),
         GroupRequest::ConsumerHeartbeat(beat) => {
             check(Operation::Read, &beat.group)?;
@@ -79,7 +81,9 @@ pub(crate) fn redact(kafka: &Kafka, image: &Image, header: &Header, reply: &mut 
         GroupReply::List(Ok(groups)) if !sees(Resource::Cluster) => {
             groups.retain(|listed| sees(Resource::Group(&listed.group)))
         }
-        GroupReply::FetchOffsets(Ok(topics)) => topics.retain(|(name, _)| sees(Resource::Topic(name))),
+        GroupReply::FetchOffsets(Ok(topics)) | GroupReply::UnstableOffsets(topics, _) => {
+            topics.retain(|(name, _)| sees(Resource::Topic(name)))
+        }
         GroupReply::DescribeConsumers(results) => {
             let has_hidden_topic = |member: &ConsumerMember| {
                 let ids = member.assigned.keys().chain(member.target.keys());

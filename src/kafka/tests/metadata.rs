@@ -486,7 +486,7 @@ fn settings_are_altered_by_the_control_core_in_every_version() {
 }
 
 #[test]
-fn producers_get_ids_in_every_version_and_transactions_are_refused_for_good() {
+fn producers_get_ids_in_every_version_and_transactions_need_a_timeout() {
     for version in versions(ApiKey::InitProducerId) {
         let mut client = Client::new();
         client.request(version, 1, &InitProducerIdRequest::default());
@@ -498,16 +498,14 @@ fn producers_get_ids_in_every_version_and_transactions_are_refused_for_good() {
         let transactional =
             InitProducerIdRequest { transactional_id: Some("t".into()), ..InitProducerIdRequest::default() };
         client.request(version, 2, &transactional);
-        assert_eq!(client.response::<InitProducerIdRequest>(version).1.error_code, 53);
+        assert_eq!(client.response::<InitProducerIdRequest>(version).1.error_code, 50);
     }
 }
 
 #[test]
 fn the_leader_of_a_groups_slot_coordinates_it_in_every_version() {
     for version in versions(ApiKey::FindCoordinator) {
-        // Nobody coordinates transactions, and nothing else has coordinators.
-        for (key_type, code) in [(0, 0), (1, 53), (2, 42)].into_iter().take(if version == 0 { 1 } else { 3 })
-        {
+        for (key_type, code) in [(0, 0), (2, 42)].into_iter().take(if version == 0 { 1 } else { 2 }) {
             let mut client = Client::new();
             let body = FindCoordinatorRequest {
                 key: "g".into(),

@@ -15,6 +15,7 @@ mod quotas;
 mod racks;
 mod replicas;
 mod rights;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +42,8 @@ pub struct Submitted {
     pub partition: PartitionId,
     pub token: Token,
     pub op: Op,
+    /// Whether `op` was wrapped in [`Op::Committed`].
+    pub is_committed: bool,
 }
 
 /// One connection: the client's end, the session, and all that the session has asked for.
@@ -129,7 +132,9 @@ impl Client {
         for act in acts {
             match act {
                 Act::Submit { shard, partition, token, op } => {
-                    self.ops.push(Submitted { shard, partition, token, op });
+                    let (op, is_committed) =
+                        if let Op::Committed(op) = op { (*op, true) } else { (op, false) };
+                    self.ops.push(Submitted { shard, partition, token, op, is_committed });
                 }
                 Act::Ask { token, request } => self.asks.push((token, request)),
                 Act::Send { parts } => {
@@ -248,7 +253,7 @@ pub fn read_out(high_watermark: u64, records: &[&'static [u8]], watching: bool) 
         log_start: Offset(0),
         records: records.iter().map(|r| Bytes::from_static(r)).collect(),
         watching,
-        nearer: None,
+        ..ReadOut::default()
     }))
 }
 

@@ -66,7 +66,7 @@ impl Model {
 
     /// Lets the shards handle the operations that were submitted.
     pub fn run_ops(&mut self) {
-        for Submitted { shard, partition, token, op } in self.client.take_ops() {
+        for Submitted { shard, partition, token, op, .. } in self.client.take_ops() {
             let answer = self.run(partition, token, op);
             self.mail.entry(shard).or_default().extend(answer.map(|answer| (token, answer)));
         }
@@ -114,7 +114,13 @@ impl Model {
                     assert!(self.watches.insert((partition, token)), "one watch at a time for a token");
                 }
                 let (high_watermark, log_start) = (Offset(end as u64), Offset(0));
-                Answer::Read(Ok(ReadOut { high_watermark, log_start, records, watching, nearer: None }))
+                Answer::Read(Ok(ReadOut {
+                    high_watermark,
+                    log_start,
+                    records,
+                    watching,
+                    ..ReadOut::default()
+                }))
             }
             Op::Unwatch => {
                 self.watches.remove(&(partition, token));
@@ -122,6 +128,12 @@ impl Model {
             }
             Op::Locate { .. } => Answer::Located(Ok(None)),
             Op::EpochEnd { .. } => Answer::EpochEnd(Ok(None)),
+            Op::Committed(_)
+            | Op::InTransaction(..)
+            | Op::WriteTransactional { .. }
+            | Op::DescribeProducers => {
+                Answer::refusal(&op, highwater_shards::mail::PartitionError::NotLeader)
+            }
             Op::DeleteRecords { before, .. } => {
                 Answer::Deleted(Ok(before.unwrap_or(Offset(log.len() as u64))))
             }
@@ -191,6 +203,8 @@ fn reply(request: Request) -> Reply {
         Request::Login(_) => panic!("the listener has no SASL"),
         Request::AlterQuotas { changes, .. } => Reply::AlterQuotas(vec![Ok(()); changes.len()]),
         Request::Operation(_) => Reply::Operation(Ok(Report::LogDir(LogDir::default()))),
+        Request::Transaction(request) => Reply::Transaction(super::transactions::refused(&request)),
+        Request::TxnOffsets(_) => Reply::Transaction(Err(highwater_metadata::transactions::TxnError::Fenced)),
         Request::NewProducerId => Reply::NewProducerId(Ok((ProducerId(1), ProducerEpoch(0)))),
         Request::ChangeNode { .. } | Request::SetFeatureLevel { .. } | Request::Store(_) => {
             panic!("Kafka's protocol has nothing that asks for this")

@@ -112,13 +112,10 @@ fn what_cannot_be_appended_is_refused_partition_by_partition() {
 }
 
 #[test]
-fn a_whole_request_is_refused_by_its_acks_its_transaction_or_its_version() {
+fn a_whole_request_is_refused_by_its_acks_or_its_version() {
     let mut client = Client::new();
     client.request(9, 1, &request(9, 2, &[0, 9]));
     assert_eq!(codes(&client.response::<ProduceRequest>(9).1), [21, 21]);
-    let transactional = ProduceRequest { transactional_id: Some("t".into()), ..request(9, -1, &[0]) };
-    client.request(9, 2, &transactional);
-    assert_eq!(codes(&client.response::<ProduceRequest>(9).1), [53]);
     for version in 0..=2 {
         client.request(version, 3, &request(version, 1, &[0]));
         assert_eq!(codes(&client.response::<ProduceRequest>(version).1), [35]);

@@ -5,18 +5,20 @@ use std::fmt::Debug;
 use super::*;
 use crate::messages::{
     admin, api_versions, cluster, configs, consumer_describe, consumer_heartbeat, controller, coordinator,
-    groups, log_dirs, metadata, offsets, quotas, replicas, security, topic_partitions,
+    groups, log_dirs, metadata, offsets, quotas, replicas, security, topic_partitions, transactions as txn,
 };
 use crate::security::Operation::{self, *};
 use crate::security::{Resource, SecurityConfig};
 use highwater_metadata::groups::request::{GroupReply, GroupRequest, Listed};
 use highwater_metadata::security::acl::{Acl, Pattern, Permission};
 use highwater_metadata::security::authorizer::Subject;
+use highwater_metadata::transactions::{TxnReply, TxnState};
 
 type Right = (Operation, Resource<'static>);
 
 const EVENTS: Resource<'_> = Resource::Topic("events");
 const GROUP: Resource<'_> = Resource::Group("g");
+const TXN: Resource<'_> = Resource::TransactionalId("t");
 const CLUSTER: Resource<'_> = Resource::Cluster;
 
 /// Builds a message from some of its fields.
@@ -114,7 +116,12 @@ fn check(api: ApiKey, v: i16) -> ApiKey {
         ApiKey::SaslAuthenticate => needs(v, &[], m!(security::SaslAuthenticateRequest)),
         ApiKey::DescribeCluster => needs(v, &[], m!(cluster::DescribeClusterRequest)),
         ApiKey::ListGroups => needs(v, &[], m!(groups::ListGroupsRequest)),
-        ApiKey::Produce => needs(v, &[(Write, EVENTS)], super::produce::request(v, -1, &[0])),
+        ApiKey::Produce => {
+            let mut request = super::produce::request(v, -1, &[0]);
+            needs(v, &[(Write, EVENTS)], request.clone());
+            request.transactional_id = Some("t".into());
+            needs(v, &[(Write, EVENTS), (Write, TXN)], request)
+        }
         ApiKey::Fetch => needs(v, &[(Read, EVENTS)], super::fetch::request(v, &[(0, 0)])),
         ApiKey::Metadata => {
             needs(
@@ -136,7 +143,66 @@ fn check(api: ApiKey, v: i16) -> ApiKey {
             let topic = m!(offsets::DeleteRecordsTopic, name = "events", partitions = one());
             needs(v, &[(Delete, EVENTS)], m!(offsets::DeleteRecordsRequest, topics = [topic]))
         }
-        ApiKey::InitProducerId => needs(v, &[(IdempotentWrite, CLUSTER)], m!(offsets::InitProducerIdRequest)),
+        ApiKey::InitProducerId => {
+            needs(v, &[(Write, TXN)], m!(offsets::InitProducerIdRequest, transactional_id = "t".to_owned()));
+            needs(v, &[(IdempotentWrite, CLUSTER)], m!(offsets::InitProducerIdRequest))
+        }
+        ApiKey::AddPartitionsToTxn => {
+            let topic = m!(txn::AddPartitionsToTxnTopic, name = "events", partitions = [0]);
+            needs(
+                v,
+                &[(Write, TXN), (Write, EVENTS)],
+                m!(
+                    txn::AddPartitionsToTxnRequest,
+                    v3_and_below_transactional_id = "t",
+                    v3_and_below_topics = [topic]
+                ),
+            )
+        }
+        ApiKey::AddOffsetsToTxn => needs(
+            v,
+            &[(Write, TXN), (Read, GROUP)],
+            m!(txn::AddOffsetsToTxnRequest, transactional_id = "t", group_id = "g"),
+        ),
+        ApiKey::EndTxn => needs(v, &[(Write, TXN)], m!(txn::EndTxnRequest, transactional_id = "t")),
+        ApiKey::TxnOffsetCommit => {
+            let topic = m!(txn::TxnOffsetCommitRequestTopic, name = "events", partitions = one());
+            needs(
+                v,
+                &[(Write, TXN), (Read, GROUP), (Read, EVENTS)],
+                m!(txn::TxnOffsetCommitRequest, transactional_id = "t", group_id = "g", topics = [topic]),
+            )
+        }
+        ApiKey::WriteTxnMarkers => {
+            let topic = m!(txn::WritableTxnMarkerTopic, name = "events", partition_indexes = [0]);
+            let request =
+                m!(txn::WriteTxnMarkersRequest, markers = [m!(txn::WritableTxnMarker, topics = [topic])]);
+            for (operation, is_denied) in [(Alter, false), (ClusterAction, false), (Describe, true)] {
+                assert_eq!(
+                    Client::with_rights(&[(operation, CLUSTER), (All, EVENTS)]).is_denied(v, &request),
+                    is_denied
+                );
+            }
+            api
+        }
+        ApiKey::DescribeProducers => {
+            let topic = m!(txn::TopicRequest, name = "events", partition_indexes = [0]);
+            needs(v, &[(Read, EVENTS)], m!(txn::DescribeProducersRequest, topics = [topic]))
+        }
+        ApiKey::DescribeTransactions => needs(
+            v,
+            &[(Describe, TXN)],
+            m!(txn::DescribeTransactionsRequest, transactional_ids = ["t".to_owned()]),
+        ),
+        ApiKey::ListTransactions => {
+            let mut client = Client::with_rights(&[(Describe, TXN)]);
+            client.request(v, 1, &m!(txn::ListTransactionsRequest));
+            let all = ["hidden", "t"].map(|id| (id.into(), Default::default(), TxnState::Empty));
+            client.reply(client.asks[0].0, Reply::Transaction(Ok(TxnReply::Listed(all.into()))));
+            let listed = client.response::<txn::ListTransactionsRequest>(v).1.transaction_states;
+            assert!(listed.iter().map(|txn| &txn.transactional_id).eq(["t"]));
+            api
+        }
         ApiKey::CreateTopics => {
             let request =
                 m!(admin::CreateTopicsRequest, topics = [m!(admin::CreatableTopic, name = "events")]);

@@ -30,6 +30,9 @@ pub enum GroupRequest {
     CommitOffsets(CommitOffsets),
     /// OffsetFetch: reads a group's committed offsets.
     FetchOffsets(FetchOffsets),
+    /// OffsetFetch with `require_stable` (KIP-447). The reply is [`GroupReply::UnstableOffsets`] if a transaction may still
+    /// change an offset of the group, and [`GroupReply::FetchOffsets`] otherwise.
+    FetchStableOffsets(FetchOffsets),
     /// OffsetDelete: deletes committed offsets of topics that the group is not subscribed to.
     DeleteOffsets {
         /// The group's name (`group.id`).
@@ -66,7 +69,7 @@ impl GroupRequest {
             Self::ConsumerHeartbeat(_) => GroupReply::ConsumerHeartbeat(Err(error)),
             Self::Leave { .. } => GroupReply::Leave(Err(error)),
             Self::CommitOffsets(_) => GroupReply::CommitOffsets(Err(error)),
-            Self::FetchOffsets(_) => GroupReply::FetchOffsets(Err(error)),
+            Self::FetchOffsets(_) | Self::FetchStableOffsets(_) => GroupReply::FetchOffsets(Err(error)),
             Self::DeleteOffsets { .. } => GroupReply::DeleteOffsets(Err(error)),
             Self::List(_) => GroupReply::List(Err(error)),
             Self::Describe { groups } => GroupReply::Describe(groups.iter().map(|_| Err(error)).collect()),
@@ -236,6 +239,8 @@ pub enum GroupReply {
     CommitOffsets(Result<(), GroupError>),
     /// The committed offsets, or an error for the whole group.
     FetchOffsets(Result<FetchedOffsets, GroupError>),
+    /// The committed offsets, and the partitions for which an open transaction has another one.
+    UnstableOffsets(FetchedOffsets, BTreeSet<(String, i32)>),
     /// One result per requested partition, or an error for the whole request.
     DeleteOffsets(Result<Vec<Result<(), GroupError>>, GroupError>),
     /// The groups that this node coordinates and that match the filters.

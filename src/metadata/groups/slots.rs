@@ -1,4 +1,5 @@
 //! Maps each consumer group to its slot, a partition of `__consumer_offsets`, and so to its coordinator.
+//! Transactional ids map to partitions of `__transaction_state` in the same way.
 
 use std::sync::Arc;
 
@@ -9,17 +10,30 @@ use crate::request::NewTopic;
 
 /// The internal topic of committed offsets, in Kafka's format, so that tools can read it.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
-/// Number of partitions with which the topic is created.
+/// The internal topic with the state of each transactional id, in Kafka's format.
+pub const TRANSACTIONS_TOPIC: &str = "__transaction_state";
+
+/// Number of partitions with which an internal topic is created.
 pub const SLOTS: u32 = 50;
-/// Replication factor of the offsets topic, if the cluster has enough nodes.
+/// Replication factor of an internal topic, if the cluster has enough nodes.
 pub const REPLICAS: usize = 3;
 
 /// Returns the definition from which the offsets topic is created on first use.
 pub fn new_offsets_topic(image: &Image) -> NewTopic {
+    new_internal_topic(OFFSETS_TOPIC, image)
+}
+
+/// Whether only coordinators write to the topic with this name.
+pub fn is_internal(topic: &str) -> bool {
+    topic == OFFSETS_TOPIC || topic == TRANSACTIONS_TOPIC
+}
+
+/// Returns the definition from which an internal topic is created on first use.
+pub fn new_internal_topic(name: &str, image: &Image) -> NewTopic {
     let nodes = image.nodes.values().filter(|node| node.takes_replicas()).count();
     let setting = |name: &str, value: &str| (name.to_owned(), Some(value.to_owned()));
     NewTopic {
-        name: OFFSETS_TOPIC.to_owned(),
+        name: name.to_owned(),
         partitions: Some(SLOTS),
         replication_factor: Some(u16::try_from(nodes.clamp(1, REPLICAS)).unwrap_or(1)),
         config: vec![setting("cleanup.policy", "compact"), setting("segment.bytes", "16777216")],
@@ -54,11 +68,31 @@ impl Image {
 
     /// Returns the group's `__consumer_offsets` partition and its leader, or `None` while that topic does not exist.
     pub fn slot_of_group(&self, group: &str) -> Option<Slot> {
-        let topic = self.offsets_topic()?;
-        let index = slot_of(group, topic.partitions.len());
+        Slot::of(self.offsets_topic()?, group)
+    }
+
+    /// Returns the transaction state topic, if it exists and the cluster's feature level allows transactions.
+    pub fn transactions_topic(&self) -> Option<&Arc<Topic>> {
+        self.topic(TRANSACTIONS_TOPIC).filter(|_| self.feature_level >= FeatureLevel::TRANSACTIONS)
+    }
+
+    /// Returns the id's `__transaction_state` partition and its leader, or `None` while that topic does not exist.
+    pub fn slot_of_transaction(&self, id: &str) -> Option<Slot> {
+        Slot::of(self.transactions_topic()?, id)
+    }
+
+    /// Returns the internal topics that are in use.
+    pub fn internal_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
+        self.offsets_topic().into_iter().chain(self.transactions_topic())
+    }
+}
+
+impl Slot {
+    fn of(topic: &Topic, key: &str) -> Option<Self> {
+        let index = slot_of(key, topic.partitions.len());
         let state = topic.partition(index)?;
         let partition = topic.partition_id(index);
-        Some(Slot { partition, coordinator: state.leader, epoch: state.leader_epoch })
+        Some(Self { partition, coordinator: state.leader, epoch: state.leader_epoch })
     }
 }
 

@@ -372,8 +372,8 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
         value(setting, Some(topic), image, defaults).0
     };
     let mut log = log_config(value);
-    // Retention would delete the offsets of groups that commit rarely, whoever created this topic.
-    log.delete &= image.offsets_topic().is_none_or(|offsets| offsets.id != topic.id);
+    // Retention would delete offsets and transactional ids that change rarely, whoever created their topic.
+    log.delete &= image.internal_topics().all(|internal| internal.id != topic.id);
     // Values were checked when they were set. A value that a later release does not accept any more counts as unset.
     PartitionConfig {
         durability: settings(&topic.config, image).durability,

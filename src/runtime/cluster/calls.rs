@@ -12,6 +12,7 @@ use highwater_shards::time::Instant;
 use super::lease::on_asking;
 use super::orders::CALL_ORDER;
 use super::quorum::{self, CALL_QUORUM};
+use super::transactions::{CALL_TXN, on_txn_call};
 use super::{CALL_QUERY, Cluster, Effect, OnChanged, Running, State};
 use crate::config::HostPort;
 use crate::control::forming::wire::{
@@ -63,6 +64,8 @@ impl Cluster {
                     self.on_order(call);
                 } else if call.kind == CALL_QUORUM {
                     quorum::on_call(&running.raft.status(), call);
+                } else if call.kind == CALL_TXN {
+                    return Ok(on_txn_call(call).into_iter().collect());
                 } else if call.kind == CALL_LEASE {
                     return Ok(on_asking(running, call).map(Effect::Input).into_iter().collect());
                 } else if let (CALL_QUERY, Some(on_query)) = (call.kind, &self.on_query) {

@@ -13,6 +13,7 @@ mod members;
 mod orders;
 mod quorum;
 mod streams;
+mod transactions;
 mod transport;
 
 use std::cell::Cell;
@@ -106,6 +107,8 @@ pub(in crate::runtime) struct Cluster {
     told: mpsc::Receiver<TaskResult>,
     /// Takes the orders of operators. `None` if the program that runs this node takes none.
     program: Option<mpsc::Sender<Order>>,
+    /// Counts the calls about transactions that are in flight to each node.
+    txn_calls: std::collections::BTreeMap<NodeId, Slots>,
     pin: Pin,
 }
 
@@ -198,6 +201,10 @@ pub(in crate::runtime) enum ClusterEvent {
 
 /// The result of a task that sends requests to other nodes.
 pub(in crate::runtime) enum TaskResult {
+    TxnCalled {
+        id: control::TxnCallId,
+        result: crate::metadata::transactions::TxnResult,
+    },
     Heard {
         call: CallId,
         from: Result<Vec<Heard>, String>,
@@ -324,6 +331,7 @@ impl Cluster {
             tell,
             told,
             program: None,
+            txn_calls: Default::default(),
             pin,
         })
     }
@@ -436,6 +444,9 @@ impl Cluster {
                     running.members.leave(node);
                 }
                 Ok(Vec::new())
+            }
+            TaskResult::TxnCalled { id, result } => {
+                Ok(vec![Effect::Input(control::Input::TxnCalled { id, result })])
             }
             TaskResult::Leased { asked } => Ok(vec![Effect::Input(control::Input::Leased { asked })]),
         }

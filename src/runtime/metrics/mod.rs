@@ -67,7 +67,7 @@ const fn gauge<S>(name: &'static str, help: &'static str, value: fn(&S) -> u64) 
     Family { name, kind: Kind::Gauge, help, value }
 }
 
-const CONTROL: [Family<ControlStats>; 17] = [
+const CONTROL: [Family<ControlStats>; 21] = [
     counter("control_requests_total", "Requests to the control core.", |s| s.requests),
     gauge("control_requests_waiting", "Requests that the control core has not answered yet.", |s| {
         s.requests_waiting
@@ -112,6 +112,12 @@ const CONTROL: [Family<ControlStats>; 17] = [
     counter("group_commits_total", "Offsets that groups committed.", |s| s.groups.commits),
     counter("group_commits_failed_total", "Commits of groups that could not be stored.", |s| {
         s.groups.commits_failed
+    }),
+    gauge("transactional_ids", "Transactional ids that this node coordinates.", |s| s.transactions.ids),
+    counter("transactions_committed_total", "Committed transactions.", |s| s.transactions.committed),
+    counter("transactions_aborted_total", "Aborted transactions.", |s| s.transactions.aborted),
+    counter("transactions_timed_out_total", "Transactions that were aborted by their timeout.", |s| {
+        s.transactions.timed_out
     }),
 ];
 

@@ -54,10 +54,10 @@ build_java() {
   ) 9> "$tools/java.lock"
 }
 
-# They run for seconds: the first compiler is enough for them.
+# They run for seconds: the first compiler is enough for them. $3 comes first in the class path.
 run_java() {
-  run_script "$1" "${JAVA_HOME:+$JAVA_HOME/bin/}java" -Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 \
-    -Dorg.slf4j.simpleLogger.defaultLogLevel=off -cp "$tools/java/target/classes:$tools/java/target/lib/*" "$2" "$bootstrap"
+  run_script "$1" "${JAVA_HOME:+$JAVA_HOME/bin/}java" -Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel="${JAVA_TIER:-1}" \
+    -Dorg.slf4j.simpleLogger.defaultLogLevel=off -cp "${3:+$3:}$tools/java/target/classes:$tools/java/target/lib/*" "$2" "$bootstrap"
 }
 
 # Without optimisation and C, which takes half as long when nothing is built yet.
@@ -122,13 +122,17 @@ run_client() {
         why="see above"
       fi
       ;;
-    java | java-cli)
+    java | java-cli | java-speed)
       if ! command -v mvn > /dev/null; then
         echo "left out $name: mvn is not installed" > "$results/$name"
       elif ! build_java; then
         why="mvn could not build it"
       elif [ "$name" = java ]; then
+        run_java "$name.old" live.TransactionChecks "$tools/java/target/old/*" &
         run_java "$name" live.Client
+      elif [ "$name" = java-speed ]; then
+        # A measurement, which runs only by name and with the optimising compiler.
+        JAVA_TIER=4 run_java "$name" live.TransactionSpeed
       else
         run_java "$name" live.CommandLine
       fi

@@ -15,6 +15,7 @@ pub mod liveness;
 pub mod maximal_isr;
 pub mod order;
 pub mod revisions;
+pub mod transactions;
 pub mod truncation;
 pub mod visible;
 pub mod watermarks;

@@ -12,6 +12,8 @@ use crate::rng::Rng;
 
 /// The runs of seeds from this one on have consumer groups. They take longer than the others.
 pub const GROUPS_FROM: u64 = 1 << 32;
+/// The runs of seeds from this one on have transactions instead of consumer groups.
+pub const TRANSACTIONS_FROM: u64 = 1 << 33;
 
 /// Returns the configuration of a cluster for a seed, with every feature
 /// on, or, in a `swarm`, with a random subset of the features on.
@@ -44,7 +46,17 @@ pub fn with(seed: u64, features: Features) -> Config {
     // About as long as a leadership lease: the control planes derive their timeouts from the session.
     let session = ms(r.range(60..300));
     let mut topics: Vec<Topic> = (0..r.range(1..3)).map(|_| topic(r)).collect();
-    let groups = seed >= GROUPS_FROM;
+    let transactions = seed >= TRANSACTIONS_FROM;
+    if transactions {
+        let (replicas, isr_min) = (nodes.min(3), small(r, 1..3));
+        topics.extend([3, 2, 1].map(|partitions| Topic {
+            partitions,
+            replicas,
+            isr_min,
+            durability: Durability::Fsync,
+        }));
+    }
+    let groups = seed >= GROUPS_FROM && !transactions;
     if groups {
         let replicas = nodes.min(3);
         let isr_min = small(&mut Rng::new(seed, "groups", 0), 1..3);
@@ -91,6 +103,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         // because it does not know it yet. The lag limit must be longer.
         lag_max: session * 5 / 4 + ms(r.range(0..300)),
         groups,
+        transactions,
         file_bytes: file_kib * 1024,
         batch_bytes_max: u32::try_from(file_kib * 1024 / 4).expect("small"),
         flush_interval: ms(r.range(1..30)),
@@ -101,12 +114,12 @@ pub fn with(seed: u64, features: Features) -> Config {
         crash_at: None,
         rot: false,
     };
-    if groups && !r.chance(100) { with_few_records(config) } else { config }
+    if (groups || transactions) && !r.chance(100) { with_few_records(config) } else { config }
 }
 
-/// Shrinks the traffic that has nothing to do with groups. The faults stay the same.
+/// Shrinks the traffic that has nothing to do with groups or transactions. The faults stay the same.
 fn with_few_records(mut config: Config) -> Config {
-    config.topics.drain(1..config.topics.len() - 1);
+    config.topics.drain(1..config.client_topics());
     config.shards[1..].fill(1);
     // Leases are renewed several times in a session.
     let session = config.session.max(Duration::from_millis(250));

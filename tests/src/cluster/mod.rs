@@ -4,7 +4,7 @@
 //!
 //! - [`config`] draws the sizes, speeds and faults of a run
 //! - [`controls`] runs the control planes; [`plane`] has the types that they exchange with the world
-//! - [`groups`] are members of consumer groups
+//! - [`groups`] are members of consumer groups, and [`transactions`] are transactional clients
 //! - [`judge`] checks the invariants against what clients heard and what the replicas hold
 
 pub mod config;
@@ -12,6 +12,7 @@ pub mod controls;
 pub mod groups;
 pub mod judge;
 pub mod plane;
+pub mod transactions;
 
 use highwater_shards::shard::Shard;
 

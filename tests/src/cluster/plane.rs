@@ -53,6 +53,7 @@ pub fn translated(message: FromControl<Arc<Image>, Reply>, config: &Config) -> T
         }
         FromControl::CatchUpLimit(limit) => FromControl::CatchUpLimit(limit),
         FromControl::Lease { until } => FromControl::Lease { until },
+        FromControl::Verified { numbers, verdict } => FromControl::Verified { numbers, verdict },
         FromControl::Stats { id } => FromControl::Stats { id },
         FromControl::Op { number, partition, op } => FromControl::Op { number, partition, op },
         FromControl::Stop { deadline } => FromControl::Stop { deadline },

@@ -103,6 +103,7 @@ impl Checkers {
                 _,
                 Reply::CreateTopics(_)
                 | Reply::Group(_)
+                | Reply::Transaction(_)
                 | Reply::Operation(_)
                 | Reply::Security(_)
                 | Reply::Login(_),

@@ -260,7 +260,10 @@ impl World {
                 };
                 self.checkers.answered(&request, reply, &mut self.counts)?;
             }
-            Output::AskForLease { .. } | Output::AnswerLease { .. } | Output::Ready => {}
+            Output::AskForLease { .. }
+            | Output::AnswerLease { .. }
+            | Output::CallTxn { .. }
+            | Output::Ready => {}
             Output::Stopped { late, .. } => {
                 if !late.is_empty() {
                     return Err(broken(

@@ -228,8 +228,8 @@ impl Toy {
                 Op::Read { .. } => Some(Answer::Read(Err(ReadError { error, ends: None }))),
                 Op::Locate { .. } => Some(Answer::Located(Err(error))),
                 Op::EpochEnd { .. } => Some(Answer::EpochEnd(Err(error))),
-                Op::DeleteRecords { .. } => Some(Answer::Deleted(Err(error))),
                 Op::Unwatch => None,
+                op => Some(Answer::refusal(&op, error)),
             };
         };
         match op {
@@ -266,6 +266,7 @@ impl Toy {
             }
             Op::EpochEnd { .. } => Some(Answer::EpochEnd(Ok(None))),
             Op::DeleteRecords { .. } => Some(Answer::Deleted(Ok(Offset::ZERO))),
+            op => unreachable!("the toy has no transactions: {op:?}"),
         }
     }
 
@@ -453,6 +454,7 @@ impl Toy {
             | FromControl::Nodes(_)
             | FromControl::IsrRefused { .. }
             | FromControl::CatchUpLimit(_)
+            | FromControl::Verified { .. }
             | FromControl::Lease { .. } => {}
             FromControl::Stop { .. } => {
                 self.stopping = true;

@@ -50,4 +50,6 @@ counts! {
     seeds_with_groups,
     group_commits,
     group_rebalances,
+    transactions_committed,
+    aborted_batches_skipped,
 }

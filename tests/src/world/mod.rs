@@ -306,7 +306,9 @@ impl<B: Builder> World<B> {
         if self.trace.events() > EVENTS_MAX {
             return Err(broken(liveness::NAME, "the nodes go round in circles"));
         }
-        if self.phase != Phase::Faults && self.now > self.healed_at + liveness::bound(self.config.groups) {
+        if self.phase != Phase::Faults
+            && self.now > self.healed_at + liveness::bound(self.config.groups || self.config.transactions)
+        {
             return Err(liveness::stuck(&self.what_is_open()));
         }
         Ok(())

@@ -50,6 +50,9 @@
 //! - producers: their number, then for each: id, epoch, number of batches, and for each batch: first, last, base;
 //! - superseded: their number, then for each: `by` minus the previous `by`, then `before` in the form of a producer. If
 //!   `before` is `None`, the epoch is 0 and there are no batches.
+//! - only for a log with transactions: its ledger, see `format/ledger.rs`.
+
+mod ledger;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -68,6 +71,8 @@ const VERSION: u32 = 2;
 /// The format version of a checkpoint that references an adopted segment (a hard-linked journal file). No field
 /// changes: the version only stops older releases, which would delete such a segment as an unknown file.
 const VERSION_ADOPTED: u32 = 3;
+/// The format version of a checkpoint in which a log has transactions.
+const VERSION_TRANSACTIONS: u32 = 4;
 const HEADER_BYTES: usize = 32;
 /// Length of the part of a record before its varints, in bytes.
 const RECORD_HEADER_BYTES: usize = 24;
@@ -87,7 +92,7 @@ pub struct Encoder {
     bytes: usize,
     crc: u32,
     records: u32,
-    names_adopted: bool,
+    version: u32,
 }
 
 impl Encoder {
@@ -101,13 +106,14 @@ impl Encoder {
         header[24..].copy_from_slice(&incarnation.to_be_bytes());
         let crc = seal(&mut header, 4, 0);
         let part = BytesMut::from(&header[..]);
-        Self { full: Vec::new(), part, bytes: HEADER_BYTES, crc, records: 0, names_adopted: false }
+        Self { full: Vec::new(), part, bytes: HEADER_BYTES, crc, records: 0, version: VERSION }
     }
 
     /// Adds the state of one log. Each log is added once, in any order.
     pub fn log(&mut self, log: &LogState) {
-        if !self.names_adopted && log.segments.iter().any(SegmentMeta::is_adopted) {
-            self.raise_version();
+        let version = version_for(log);
+        if version > self.version {
+            self.raise_version(version);
         }
         let start = self.part.len();
         self.part.put_bytes(0, RECORD_PREFIX_BYTES);
@@ -123,13 +129,13 @@ impl Encoder {
         }
     }
 
-    /// Sets the format version to [`VERSION_ADOPTED`] and recomputes the CRC chain.
-    fn raise_version(&mut self) {
-        self.names_adopted = true;
+    /// Sets the format version and recomputes the CRC chain.
+    fn raise_version(&mut self, version: u32) {
+        self.version = version;
         self.full.push(self.part.split().freeze());
         let mut all = std::mem::take(&mut self.full).concat();
         let (header, mut left) = all.split_at_mut(HEADER_BYTES);
-        header[8..12].copy_from_slice(&VERSION_ADOPTED.to_be_bytes());
+        header[8..12].copy_from_slice(&version.to_be_bytes());
         self.crc = seal(header, 4, 0);
         while !left.is_empty() {
             let (record, rest) = left.split_at_mut(RECORD_PREFIX_BYTES + u32_at(left, 4) as usize);
@@ -160,6 +166,17 @@ impl Encoder {
         self.part.put_slice(&t);
         self.full.push(self.part.freeze());
         self.full
+    }
+}
+
+/// Returns the oldest format version that can hold `log`.
+fn version_for(log: &LogState) -> u32 {
+    if log.ledger.is_some() {
+        VERSION_TRANSACTIONS
+    } else if log.segments.iter().any(SegmentMeta::is_adopted) {
+        VERSION_ADOPTED
+    } else {
+        VERSION
     }
 }
 
@@ -217,6 +234,9 @@ fn put_log(out: &mut BytesMut, log: &LogState) {
             superseded.before.as_ref().map_or((ProducerEpoch(0), &[][..]), |p| (p.epoch, &p.batches));
         put_producer(out, superseded.id, epoch, batches);
         before = superseded.by;
+    }
+    if let Some(transactions) = &log.ledger {
+        ledger::put(out, transactions);
     }
 }
 
@@ -296,7 +316,7 @@ impl Checkpoint {
         let (header, mut left) = before.split_at(HEADER_BYTES);
         let mut crc = check(header, 4, 0).ok_or(BadCheckpoint::Crc(0))?;
         let version = u32_at(header, 8);
-        if version != VERSION && version != VERSION_ADOPTED {
+        if !(VERSION..=VERSION_TRANSACTIONS).contains(&version) {
             return Err(BadCheckpoint::Version(version));
         }
         let mut logs = Vec::new();
@@ -307,7 +327,7 @@ impl Checkpoint {
             let len = RECORD_PREFIX_BYTES + u32_at(prefix, 4) as usize;
             let (record, after) = left.split_at_checked(len).ok_or(bad)?;
             crc = check(record, 0, crc).ok_or(bad)?;
-            let log = parse_log(record).map_err(|what| BadCheckpoint::Value { position, what })?;
+            let log = parse_log(record, version).map_err(|what| BadCheckpoint::Value { position, what })?;
             logs.push(log);
             left = after;
         }
@@ -317,10 +337,8 @@ impl Checkpoint {
         if u32_at(trailer, 4) as usize != logs.len() {
             return Err(value("the number of logs does not match the count at the end of the file"));
         }
-        if logs.iter().flat_map(|log| &log.segments).any(SegmentMeta::is_adopted)
-            != (version == VERSION_ADOPTED)
-        {
-            return Err(value("the version does not match the kinds of segments"));
+        if logs.iter().map(version_for).max().unwrap_or(VERSION) != version {
+            return Err(value("the version does not match the content of the logs"));
         }
         logs.sort_unstable_by_key(|log| log.partition);
         if logs.windows(2).any(|pair| pair[0].partition == pair[1].partition) {
@@ -362,7 +380,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 }
 
 /// Parses a record whose CRC was right. The values are validated nevertheless.
-fn parse_log(record: &[u8]) -> Result<LogState, &'static str> {
+fn parse_log(record: &[u8], version: u32) -> Result<LogState, &'static str> {
     let Some(topic) = record[RECORD_PREFIX_BYTES..].first_chunk() else {
         return Err("the record is shorter than a topic id");
     };
@@ -382,6 +400,8 @@ fn parse_log(record: &[u8]) -> Result<LogState, &'static str> {
     let epochs = r.epochs()?;
     let producers = r.list(3, Reader::producer)?;
     let superseded = r.superseded()?;
+    let has_ledger = version >= VERSION_TRANSACTIONS && !r.left.is_empty();
+    let ledger = if has_ledger { Some(Box::new(r.ledger()?)) } else { None };
     if !r.left.is_empty() {
         return Err("the record has bytes left after its last field");
     }
@@ -397,6 +417,7 @@ fn parse_log(record: &[u8]) -> Result<LogState, &'static str> {
         epochs,
         producers,
         superseded,
+        ledger,
     })
 }
 

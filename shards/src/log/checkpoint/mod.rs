@@ -12,6 +12,7 @@ pub use format::{BadCheckpoint, CHECKPOINT_MAGIC, Encoder};
 use super::Lsn;
 use super::segment::SegmentMeta;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerEpoch, ProducerId, Sequence, ShardId};
+use crate::transaction::ledger::Ledger;
 
 /// The content of a checkpoint file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,7 +36,7 @@ pub struct LogState {
     pub partition: PartitionId,
     /// The log's segments reflect its journal entries up to and including this position, and none after it.
     pub moved: Lsn,
-    /// `high_watermark`, `epochs`, `producers` and `superseded` reflect the log's
+    /// `high_watermark`, `epochs`, `producers`, `superseded` and `ledger` reflect the log's
     /// journal entries up to and including this position. `moved <= noted`.
     pub noted: Lsn,
     /// Log start offset; `start <= end`. It may lie inside the first segment.
@@ -55,6 +56,8 @@ pub struct LogState {
     pub producers: Vec<ProducerState>,
     /// The undo log that restores producer state after a truncation, ordered by batch offset.
     pub superseded: Vec<Superseded>,
+    /// The log's transactions, or `None` if it never had any.
+    pub ledger: Option<Box<Ledger>>,
 }
 
 /// The state that a partition keeps of one idempotent producer, to detect duplicate and out-of-order batches.

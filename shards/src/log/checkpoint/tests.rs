@@ -33,6 +33,7 @@ fn log(index: u32) -> LogState {
         epochs: vec![(LeaderEpoch(3), Offset(1_000)), (LeaderEpoch(9), Offset(80_000))],
         producers: Vec::new(),
         superseded: Vec::new(),
+        ledger: None,
     }
 }
 
@@ -181,6 +182,7 @@ fn random_checkpoint(random: &mut Random) -> Checkpoint {
             epochs,
             producers,
             superseded,
+            ledger: None,
         });
     }
     let (file, sequence) = (FileNo(any(random, 64)), any(random, 64));

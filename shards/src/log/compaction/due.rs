@@ -11,7 +11,7 @@ pub struct Sealed<'a> {
     pub segments: &'a [SegmentMeta],
     /// Compaction has processed everything before this offset.
     pub cleaned: Offset,
-    /// The high watermark. Records at or after this offset are not compacted, since they may still be truncated.
+    /// The last stable offset. Records at or after it are not compacted, since they may still be truncated or aborted.
     pub stable: Offset,
 }
 

@@ -1,6 +1,6 @@
 //! Runs a compaction job: two passes over the segments, with one disk operation at a time. Pure.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use super::stay::{Fate, Rule, Scratch, records};
 use super::{Damage, Done, Failure, GENERATION_MAX, Job, Outcome};
 use crate::batch::{max_timestamp_ms, parse_header};
 use crate::ids::{Map, Offset, PartitionId, ProducerId};
+use crate::transaction::ledger::Ledger;
 
 /// A running compaction job. The module [`compaction`](super) describes what it does.
 ///
@@ -142,6 +143,9 @@ impl Cleaning {
             tombstone_ms: job.tombstone_ms,
             decompressed_bytes_max: limits.decompressed_bytes_max,
             batch_bytes_max: limits.batch_bytes_max,
+            ledger: Ledger::default(),
+            removes_markers: false,
+            unmarked: BTreeSet::new(),
         };
         let done = Done {
             replaced: Vec::new(),
@@ -175,6 +179,13 @@ impl Cleaning {
             done,
             outcome: first.is_none().then_some(Outcome::Nothing),
         }
+    }
+
+    /// Makes the job remove the records that `ledger` lists as aborted and, if `removes_markers`, obsolete markers.
+    #[must_use]
+    pub fn with_transactions(mut self, ledger: Ledger, removes_markers: bool) -> Self {
+        (self.rule.ledger, self.rule.removes_markers) = (ledger, removes_markers);
+        self
     }
 
     /// Returns the next disk operation, and takes its number from `next`. At most one operation is in flight at a time.
@@ -397,7 +408,8 @@ impl Cleaning {
     /// Adds the keys of a batch to the map, in the first pass.
     fn map(&mut self, frame: &Frame, batch: &[u8], has_batch: bool) {
         self.scratch.clear();
-        if frame.end() <= self.rule.dirty.start || frame.header.attributes.is_control() {
+        let is_aborted = self.rule.ledger.aborted_of(&frame.header).is_some();
+        if frame.end() <= self.rule.dirty.start || frame.header.attributes.is_control() || is_aborted {
             return;
         }
         let bytes_max = self.rule.decompressed_bytes_max;
@@ -476,6 +488,7 @@ impl Cleaning {
             Fate::Anew { records } => (records, true),
         };
         self.done.records_out += u64::from(records);
+        self.rule.on_kept(&frame.header, records);
         let output = self.output.get_or_insert_with(|| {
             let segments = &self.segments[group];
             let newest = segments.iter().map(SegmentMeta::compactions).max().expect("a group has a segment");

@@ -21,7 +21,9 @@
 //!   key. The first job that keeps a tombstone and removes all older values of its key sets the horizon of its batch
 //!   to now + `tombstone_ms`. This happens only once for each batch. Attribute bit 6 marks a batch with a horizon.
 //!   Its base timestamp is the horizon, and the timestamp deltas of its records are relative to it (KIP-534).
-//! - Control batches, and intact batches whose records cannot be read (see [`Done::kept_whole`]). Since an unreadable
+//! - Transaction markers, while records of their transaction are left or a replica is out of sync. After that, a marker
+//!   gets a delete horizon like a tombstone.
+//! - Intact batches whose records cannot be read (see [`Done::kept_whole`]). Since an unreadable
 //!   batch may hold values of any key, no horizon is set for later tombstones.
 //! - The header of a batch whose records are all removed, if it is the newest batch of a producer that the partition
 //!   tracks, or the last batch of a new segment. So a log that is read from its start still shows the state of its
@@ -38,7 +40,7 @@
 //! A new segment has the same end offset as the segments it replaces, so it covers them completely. If two segments
 //! with valid headers overlap, a rebuild without a checkpoint uses the later generation.
 //!
-//! Compaction does not check for aborted transactions, because the data plane accepts no transactions.
+//! Records of aborted transactions are removed. Their keys never enter the map, so they replace no committed record.
 //!
 //! Source: Apache Kafka, log cleaner; KIP-534.
 

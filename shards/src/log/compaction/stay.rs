@@ -1,5 +1,7 @@
 //! Decides which records of a batch are kept, and makes the new batch. Pure.
 
+use std::collections::BTreeSet;
+
 use super::super::segment::scan::Frame;
 use super::keys::KeyMap;
 use crate::batch::codec::{self, CodecError};
@@ -7,7 +9,8 @@ use crate::batch::{
     BatchError, BatchHeader, Compression, HEADER_BYTES, Rebuilt, Records, TimestampType, plain_records,
     put_rebuilt,
 };
-use crate::ids::Offset;
+use crate::ids::{Offset, ProducerId};
+use crate::transaction::ledger::Ledger;
 
 /// Decides which records are kept. Holds the state that this decision needs.
 #[derive(Debug)]
@@ -19,6 +22,10 @@ pub(super) struct Rule {
     pub tombstone_ms: i64,
     pub decompressed_bytes_max: usize,
     pub batch_bytes_max: usize,
+    pub ledger: Ledger,
+    pub removes_markers: bool,
+    /// The producers of whom the second pass has kept transactional records since their last marker.
+    pub unmarked: BTreeSet<ProducerId>,
 }
 
 /// What the second pass does with a batch.
@@ -95,6 +102,17 @@ pub(super) fn records<'a>(
     Ok(Records::new(header, plain_records(header, batch, bytes_max, unpacked)?))
 }
 
+/// Returns the fate of a batch that keeps no record. If `header_stays`, the header is written to `out`.
+fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec<u8>) -> Fate {
+    if !header_stays {
+        return Fate::Gone;
+    }
+    let attributes = header.attributes.without_records();
+    let new = Rebuilt { attributes, base_timestamp_ms: -1, max_timestamp_ms: -1, records: 0, body: &[] };
+    put_rebuilt(out, batch, new);
+    Fate::Anew { records: 0 }
+}
+
 impl Rule {
     /// Decides whether to keep, rewrite or remove the batch in `frame`. If `header_stays`, at least its header is kept.
     /// `is_behind_whole` means that an earlier batch was copied uncompacted and may hold older values of any key.
@@ -108,13 +126,56 @@ impl Rule {
     ) -> Fate {
         scratch.clear();
         let header = &frame.header;
-        if frame.base >= self.dirty.end || header.attributes.is_control() {
+        if frame.base >= self.dirty.end {
             return Fate::AsItIs;
+        }
+        if header.attributes.is_control() {
+            return self.fate_of_marker(header, batch, header_stays, scratch);
         }
         if header.records == 0 && batch.len() == HEADER_BYTES {
             return if header_stays { Fate::AsItIs } else { Fate::Gone };
         }
+        if self.ledger.aborted_of(header).is_some() {
+            return emptied(header, batch, header_stays, &mut scratch.batch);
+        }
         self.try_fate(frame, batch, header_stays, is_behind_whole, scratch).unwrap_or(Fate::Whole)
+    }
+
+    /// Registers that the second pass has kept a batch, with `records` of its records.
+    pub fn on_kept(&mut self, header: &BatchHeader, records: u32) {
+        let Some(producer) = header.transactional() else { return };
+        if header.attributes.is_control() {
+            self.unmarked.remove(&producer.id);
+        } else if records > 0 {
+            self.unmarked.insert(producer.id);
+        }
+    }
+
+    fn fate_of_marker(
+        &self,
+        header: &BatchHeader,
+        batch: &[u8],
+        header_stays: bool,
+        scratch: &mut Scratch,
+    ) -> Fate {
+        let is_needed = header.transactional().is_none_or(|producer| self.unmarked.contains(&producer.id));
+        if is_needed || !self.removes_markers {
+            return Fate::AsItIs;
+        }
+        if let Some(horizon_ms) = header.delete_horizon_ms() {
+            return if horizon_ms <= self.now_ms && !header_stays { Fate::Gone } else { Fate::AsItIs };
+        }
+        let Some(Ok(record)) = Records::new(header, &batch[HEADER_BYTES..]).next() else {
+            return Fate::AsItIs;
+        };
+        let base_timestamp_ms = self.now_ms.saturating_add(self.tombstone_ms);
+        let (attributes, max_timestamp_ms) =
+            (header.attributes.with_delete_horizon(), header.max_timestamp_ms);
+        record.put_with_timestamp_delta(&mut scratch.body, max_timestamp_ms.wrapping_sub(base_timestamp_ms));
+        let new =
+            Rebuilt { attributes, base_timestamp_ms, max_timestamp_ms, records: 1, body: &scratch.body };
+        put_rebuilt(&mut scratch.batch, batch, new);
+        Fate::Anew { records: 1 }
     }
 
     fn try_fate(
@@ -165,14 +226,7 @@ impl Rule {
             return Ok(Fate::AsItIs);
         }
         if left == 0 {
-            if !header_stays {
-                return Ok(Fate::Gone);
-            }
-            let attributes = header.attributes.without_records();
-            let new =
-                Rebuilt { attributes, base_timestamp_ms: -1, max_timestamp_ms: -1, records: 0, body: &[] };
-            put_rebuilt(out, batch, new);
-            return Ok(Fate::Anew { records: 0 });
+            return Ok(emptied(header, batch, header_stays, out));
         }
         let base_timestamp_ms = new_horizon_ms.unwrap_or(header.base_timestamp_ms);
         let mut max_timestamp_ms = -1;

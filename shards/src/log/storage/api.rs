@@ -12,6 +12,7 @@ use crate::log::compaction::CleanerLimits;
 use crate::log::journal::{JournalConfig, Marker, RecoveryReport};
 use crate::log::reader::{ReadFault, ReaderConfig};
 use crate::log::{FatalReason, Note, Slot};
+use crate::transaction::ledger::Entry;
 
 /// Configuration and limits of one shard's log.
 #[derive(Clone, Debug)]
@@ -99,12 +100,22 @@ impl Owned {
 
 /// Access to the replication state that a shard keeps for each log. [`super::Storage::poll_op`] needs it.
 pub trait Noted {
-    /// Fills in the fields `high_watermark`, `epochs`, `producers` and
-    /// `superseded` of `state`, as they are after the log's last entry.
+    /// Fills in the fields `high_watermark`, `epochs`, `producers`, `superseded`
+    /// and `ledger` of `state`, as they are after the log's last entry.
     fn noted(&self, slot: Slot, state: &mut LogState);
 
     /// Returns the high watermark of the log. Retention and compaction do not touch the records at or after it.
     fn high_watermark(&self, slot: Slot) -> Offset;
+
+    /// Returns the last stable offset of the log. Compaction ends there, because later records may still be aborted.
+    fn last_stable(&self, slot: Slot) -> Offset {
+        self.high_watermark(slot)
+    }
+
+    /// Whether all replicas are in sync. Otherwise compaction keeps transaction markers, which a replica may still need.
+    fn is_fully_replicated(&self, _: Slot) -> bool {
+        false
+    }
 }
 
 /// The offset range, size limit and priority of a read from one log.
@@ -165,6 +176,13 @@ pub enum StorageEvent {
         base: Offset,
         /// Whether the restored leader epochs, producers and high watermark already include the batch.
         is_noted: bool,
+    },
+    /// The preceding [`Self::ReplayedBatch`] is transactional, and the restored ledger does not include it.
+    ReplayedTransactional {
+        /// The log that the batch was added to.
+        slot: Slot,
+        /// The batch's effect on the ledger.
+        entry: Entry,
     },
     /// Recovery has truncated a log, advanced its start or dropped it.
     ReplayedNote {

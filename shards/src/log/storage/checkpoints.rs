@@ -136,6 +136,11 @@ impl Checkpoints {
     /// Refuses appends until the next checkpoint is complete. This is necessary when the
     /// journal has lost entries that the last checkpoint includes. New entries would get
     /// the positions of the lost ones, and recovery from that checkpoint would skip them.
+    /// Whether a checkpoint holds lists of segments for which it has not yet noted the replication state.
+    pub fn is_syncing(&self) -> bool {
+        matches!(self.state, State::Syncing(_))
+    }
+
     pub fn need(&mut self) {
         self.is_needed = true;
     }
@@ -606,6 +611,7 @@ pub(super) fn state_of(log: &Log) -> LogState {
         epochs: Vec::new(),
         producers: Vec::new(),
         superseded: Vec::new(),
+        ledger: None,
     }
 }
 
@@ -622,5 +628,6 @@ fn tomb(partition: PartitionId, lsn: Lsn) -> LogState {
         epochs: Vec::new(),
         producers: Vec::new(),
         superseded: Vec::new(),
+        ledger: None,
     }
 }

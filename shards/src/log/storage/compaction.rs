@@ -27,7 +27,7 @@ use crate::time::Instant;
 const SLICE_BYTES: u64 = 256 * 1024;
 /// The token bucket holds 1 / `BURST_PER_SECOND` seconds of bandwidth, but at least `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
-/// Time after which a log is examined again if its records were not yet below the high watermark.
+/// Time after which a log is examined again if its records were not yet below the last stable offset.
 const AGAIN_MS: i64 = 10_000;
 /// Delay before retrying a compaction after a disk error.
 const RETRY_MS: i64 = 60_000;
@@ -184,6 +184,13 @@ impl Compactions {
 }
 
 impl Storage {
+    /// Returns an offset before which the log has no aborted records, now and in every checkpoint that is encoded later.
+    pub fn compacted_before(&self, slot: Slot) -> Offset {
+        // A pending truncation may lower `cleaned`.
+        let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());
+        log.map_or(Offset::ZERO, |log| log.cleaned)
+    }
+
     /// Schedules a compaction check of the log for this or the next event loop iteration.
     pub(super) fn compact_soon(&mut self, slot: Slot) {
         match self.live(slot) {
@@ -278,7 +285,7 @@ impl Storage {
         } else {
             &log.segments[..count]
         };
-        let stable = noted.high_watermark(slot).min(log.end);
+        let stable = noted.last_stable(slot).min(log.end);
         let sealed = Sealed { segments, cleaned: log.cleaned, stable };
         if let Some(due) = due(sealed, &log.config, now_ms) {
             return Look::Due(due);
@@ -326,7 +333,9 @@ impl Storage {
                 %partition, segments = segment_count, upto = %due.upto, dirty_permille = due.dirty_permille,
                 "compacting"
             );
-            self.compactions.job = Some(Running { slot, cleaning: Box::new(Cleaning::new(job)) });
+            let ledger = *state.ledger.unwrap_or_default();
+            let cleaning = Cleaning::new(job).with_transactions(ledger, noted.is_fully_replicated(slot));
+            self.compactions.job = Some(Running { slot, cleaning: Box::new(cleaning) });
             return;
         }
     }

@@ -24,6 +24,7 @@ use crate::log::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, Segment
 use crate::log::segment::index::NO_TIMESTAMP;
 use crate::log::segment::scan::{Check, Order, Scanned, Scanner};
 use crate::log::{FatalReason, Lsn};
+use crate::transaction::ledger::Entry;
 
 /// A gap in a log. The records from offset `end` up to `next`, exclusive, are missing.
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +96,7 @@ impl Rebuilding {
             epochs: Vec::new(),
             producers: Vec::new(),
             superseded: Vec::new(),
+            ledger: None,
         };
         Self {
             state,
@@ -135,7 +137,10 @@ impl Rebuilding {
         None
     }
 
-    fn take(&mut self, header: &BatchHeader, base: Offset, epoch: LeaderEpoch) {
+    fn take(&mut self, header: &BatchHeader, base: Offset, epoch: LeaderEpoch, batch: &[u8]) {
+        if let Some(entry) = Entry::of(header, base, batch) {
+            self.state.ledger.get_or_insert_default().record(entry, base);
+        }
         if self.state.epochs.last().is_none_or(|&(last, _)| last < epoch) {
             self.state.epochs.push((epoch, base));
         }
@@ -187,7 +192,7 @@ impl Rebuilding {
                 }
                 Scanned::Frame(frame) => match segment.order.check(&frame) {
                     Ok(()) => {
-                        self.take(&frame.header, frame.base, frame.epoch);
+                        self.take(&frame.header, frame.base, frame.epoch, &frames[frame.batch.clone()]);
                         segment.meta.bytes = frame.end_position();
                         segment.meta.end = frame.end();
                         let newest_ms = max_timestamp_ms(&frame.header, &frames[frame.batch.clone()]);

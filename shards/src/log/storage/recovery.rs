@@ -26,6 +26,7 @@ use crate::log::checkpoint::{BadCheckpoint, Checkpoint, LogState, Resume};
 use crate::log::disk::{DiskEvent, DiskOp, FileName};
 use crate::log::journal::{Journal, JournalStart, OnDamage, RecoveryReport};
 use crate::log::{FatalReason, Lsn, Note, Slot};
+use crate::transaction::ledger::Entry;
 
 /// Maximum number of logs that are restored in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
@@ -272,8 +273,10 @@ impl Storage {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         recovery.entries += 1;
         let timestamp_ms = header.max_timestamp_ms;
+        let entry = Entry::of(header, base, &bytes).filter(|_| !is_noted);
         self.keep(slot, TailBatch { base, next, max_timestamp_ms: timestamp_ms, timestamp_ms, lsn, bytes });
         self.events.push_back(StorageEvent::ReplayedBatch { slot, header: *header, base, is_noted });
+        self.events.extend(entry.map(|entry| StorageEvent::ReplayedTransactional { slot, entry }));
         if base > end && is_unknown {
             // The log has no segments, and nothing is known of its earlier
             // records. So it starts at its first batch in the journal.

@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::tracer::Candidate;
 use super::{Replicas, Timer, refused};
-use crate::batch::{self, Intake, Limits};
-use crate::ids::{Offset, PartitionId};
+use crate::batch::{self, BatchHeader, Intake, Limits};
+use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::Slot;
 use crate::log::journal::{Marker, Urgency};
 use crate::mail::{Acks, Answer, Appended, Durability, PartitionError, ReplyTo};
@@ -88,30 +88,40 @@ impl Replicas {
         if batches.idempotent().is_some() {
             self.arm_producers(slot);
         }
-        let partition = &mut self.partitions[slot];
-        let urgency = urgency(partition.durability());
-        let base_offset = partition.log_end();
+        let base_offset = self.partitions[slot].log_end();
         for (header, bytes) in batches.iter() {
-            let partition = &mut self.partitions[slot];
-            let base = partition.log_end();
-            let marker = self
-                .storage
-                .append(self.now, slot, base, epoch, header, bytes, urgency)
-                // The batches before this one stay in the log, as if their answer had been lost. An
-                // idempotent producer sends one batch at a time, so nothing is duplicated for it.
-                .map_err(refused)?;
-            partition.appended(self.now, header, base);
-            let end = partition.log_end();
-            self.stats.records_appended += u64::from(header.records);
-            self.stats.batches_appended += 1;
-            self.stats.bytes_appended += u64::from(header.len);
-            self.partitions.note_flushing(marker, slot, end);
+            // After an error, the batches before this one stay in the log, as if their answer had been
+            // lost. An idempotent producer sends one batch at a time, so nothing is duplicated for it.
+            self.put(slot, epoch, header, bytes)?;
         }
         Ok((base_offset, self.partitions[slot].log_end()))
     }
 
-    fn wall_ms(&self) -> i64 {
+    pub(super) fn wall_ms(&self) -> i64 {
         self.storage.wall_ms_at(self.now)
+    }
+
+    /// Appends one accepted batch to the leader's log.
+    #[inline]
+    pub(super) fn put(
+        &mut self,
+        slot: Slot,
+        epoch: LeaderEpoch,
+        header: &BatchHeader,
+        bytes: &[u8],
+    ) -> Result<(), PartitionError> {
+        let partition = &mut self.partitions[slot];
+        let (base, urgency) = (partition.log_end(), urgency(partition.durability()));
+        let marker =
+            self.storage.append(self.now, slot, base, epoch, header, bytes, urgency).map_err(refused)?;
+        partition.appended(self.now, header, base);
+        let end = partition.log_end();
+        self.note_transactional(slot, header, base, bytes);
+        self.stats.records_appended += u64::from(header.records);
+        self.stats.batches_appended += 1;
+        self.stats.bytes_appended += u64::from(header.len);
+        self.partitions.note_flushing(marker, slot, end);
+        Ok(())
     }
 
     /// Sets the timer that expires idle producers of the partition, unless it is set already.
@@ -123,7 +133,7 @@ impl Replicas {
 
     /// Answers an append whose records are in the log. With `Acks::All`,
     /// the answer waits until the high watermark has reached `end`.
-    fn acknowledge(&mut self, slot: Slot, terms: Terms, base_offset: Offset, end: Offset) {
+    pub(super) fn acknowledge(&mut self, slot: Slot, terms: Terms, base_offset: Offset, end: Offset) {
         let Terms { to, acks, deadline } = terms;
         let log_append_ms = self.partitions[slot].config().intake.log_append_time.then(|| self.wall_ms());
         let partition = &mut self.partitions[slot];
@@ -204,6 +214,7 @@ impl Replicas {
         }
         let mut readers = Vec::new();
         partition.waiters.readable(high_watermark, |to| readers.push(to));
+        partition.waiters.stable(partition.last_stable(), |to| readers.push(to));
         for waiter in released {
             if enough {
                 self.answer_appended(waiter, is_flushed);
@@ -229,8 +240,9 @@ impl Replicas {
     }
 
     pub(super) fn expire_producers(&mut self, slot: Slot) {
-        let partition = self.partitions.get_mut(slot);
-        if let Some(next) = partition.and_then(|partition| partition.expire_producers(self.now)) {
+        let Some(partition) = self.partitions.get_mut(slot) else { return };
+        partition.expire_fences(self.storage.wall_ms());
+        if let Some(next) = partition.expire_producers(self.now) {
             self.timers.set(Timer::Producers(slot), next);
         }
     }

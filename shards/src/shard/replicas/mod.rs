@@ -12,6 +12,7 @@ mod reads;
 mod search;
 mod table;
 mod tracer;
+mod transactions;
 
 use std::collections::VecDeque;
 
@@ -29,7 +30,7 @@ use crate::log::disk::{DiskEvent, DiskOp, FileName, OpNo};
 use crate::log::journal::{AppendRefused, Marker};
 use crate::log::storage::Storage;
 use crate::log::{Note, Slot};
-use crate::mail::{Answer, Durability, Locate, Located, Op, PartitionError, ReplyTo, ShardMail, Token};
+use crate::mail::{Acks, Answer, Durability, Locate, Located, Op, PartitionError, ReplyTo, ShardMail, Token};
 use crate::stats::ShardStats;
 use crate::time::{Instant, TimerTable};
 
@@ -47,6 +48,8 @@ pub enum Timer {
     Deletions,
     /// The leadership lease has expired.
     Lease,
+    /// The verification with this number has had no answer.
+    Verification(u64),
 }
 
 /// A shard's partition replicas, with their logs and pending requests.
@@ -69,6 +72,7 @@ pub struct Replicas {
     /// records of partitions with `Durability::Replicated` a crash can destroy.
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
+    pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,
     /// The journal flushes in progress, each with the time at which it began.
     flushes: Map<OpNo, Instant>,
@@ -101,6 +105,7 @@ impl Replicas {
             lease: None,
             held: VecDeque::new(),
             queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
+            unverified: transactions::Unverified::default(),
             deletions: VecDeque::new(),
             flushes: Map::default(),
             timers: TimerTable::default(),
@@ -143,6 +148,10 @@ impl Replicas {
         if self.is_lease_over() {
             return self.answer(to, Answer::refusal(&op, PartitionError::NotLeader));
         }
+        let (op, is_committed) = match op {
+            Op::Committed(op) => (*op, true),
+            op => (op, false),
+        };
         match op {
             Op::Append { acks, deadline, records } => {
                 let terms = appends::Terms { to, acks, deadline };
@@ -158,6 +167,8 @@ impl Replicas {
                 watch_below_bytes,
             } => {
                 let wanted = reads::ReadOp {
+                    is_committed,
+                    forgotten: Offset::ZERO,
                     from_follower,
                     current_epoch,
                     from: offset,
@@ -168,7 +179,7 @@ impl Replicas {
                 self.read_or_point(to, slot, wanted, &nearer);
             }
             Op::Locate { current_epoch, at } => match self.partitions[slot].check_epoch(current_epoch) {
-                Ok(()) => self.locate(to, slot, at),
+                Ok(()) => self.locate(to, slot, at, is_committed),
                 Err(error) => self.answer(to, Answer::Located(Err(error))),
             },
             Op::EpochEnd { current_epoch, epoch } => {
@@ -182,19 +193,29 @@ impl Replicas {
                     self.answer(to, Answer::Deleted(Err(error)));
                 }
             }
+            Op::WriteTransactional { current_epoch, deadline, writes } => {
+                let terms = appends::Terms { to, acks: Acks::All, deadline };
+                self.write_transactional(slot, terms, current_epoch, &writes);
+            }
+            Op::DescribeProducers => {
+                let all = self.partitions[slot].active_producers(self.now, self.wall_ms());
+                self.answer(to, Answer::Producers(Ok(all)));
+            }
+            Op::Committed(_) | Op::InTransaction(..) => unreachable!("an operation is wrapped at most once"),
             Op::Unwatch => unreachable!("handled above"),
         }
     }
 
-    fn locate(&mut self, to: ReplyTo, slot: Slot, at: Locate) {
+    fn locate(&mut self, to: ReplyTo, slot: Slot, at: Locate, is_committed: bool) {
         let partition = &self.partitions[slot];
+        let below = reads::visible_end(partition, is_committed);
         let end_of_log =
             |offset| Located { offset, timestamp_ms: None, leader_epoch: partition.epoch_of(offset) };
         let result = match at {
             Locate::Earliest => Ok(Some(end_of_log(partition.log_start()))),
-            Locate::Latest => partition.latest().map(|offset| Some(end_of_log(offset))),
-            Locate::LargestTimestamp => return self.locate_largest(to, slot),
-            Locate::Timestamp(timestamp_ms) => return self.locate_at_or_after(to, slot, timestamp_ms),
+            Locate::Latest => partition.latest().map(|_| Some(end_of_log(below))),
+            Locate::LargestTimestamp => return self.locate_largest(to, slot, below),
+            Locate::Timestamp(timestamp_ms) => return self.locate_at_or_after(to, slot, timestamp_ms, below),
         };
         self.answer(to, Answer::Located(result));
     }
@@ -252,7 +273,7 @@ impl Replicas {
         match (note, self.partitions.get_mut(slot)) {
             (Note::Dropped, _) => self.partitions.remove(slot),
             (Note::Truncated { end }, Some(partition)) => partition.replay_cut(end, is_noted),
-            (Note::Started { start }, Some(partition)) => partition.start_at(start),
+            (Note::Started { start }, Some(partition)) => partition.replay_start(start, is_noted),
             (_, None) => {}
         }
     }
@@ -321,6 +342,7 @@ impl Replicas {
                 Timer::Held => self.expire_held(),
                 Timer::Deletions => self.expire_deletions(),
                 Timer::Lease => self.on_lease_over(),
+                Timer::Verification(number) => self.on_verification_overdue(number),
             }
         }
         if self.storage.poll_timeout().is_some_and(|at| at <= self.now) {

@@ -84,7 +84,7 @@ impl Replicas {
         }
     }
 
-    fn leading_epoch(&self, id: PartitionId) -> Option<LeaderEpoch> {
+    pub(super) fn leading_epoch(&self, id: PartitionId) -> Option<LeaderEpoch> {
         self.partitions[self.slot(id)?].leading_epoch()
     }
 
@@ -100,7 +100,7 @@ impl Replicas {
         }
     }
 
-    fn refuse_as_overloaded(&mut self, to: ReplyTo) {
+    pub(super) fn refuse_as_overloaded(&mut self, to: ReplyTo) {
         self.stats.appends_refused += 1;
         self.stats.appends_overloaded += 1;
         self.answer(to, Answer::Appended(Err(PartitionError::Overloaded)));

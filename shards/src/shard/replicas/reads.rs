@@ -11,6 +11,7 @@ use crate::log::Slot;
 use crate::log::reader::ReadFault;
 use crate::log::storage::{Found, FoundBatch, ReadRequest};
 use crate::mail::{Answer, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
+use crate::partition::Partition;
 use crate::shard::replication::StreamRead;
 
 /// The fields of [`crate::mail::Op::Read`], with sizes as `usize`.
@@ -22,6 +23,10 @@ pub(super) struct ReadOp {
     pub bytes_max: usize,
     pub first_whole: bool,
     pub watch_below_bytes: usize,
+    /// Whether the read has `read_committed` isolation.
+    pub is_committed: bool,
+    /// The offset before which the ledger had forgotten aborted transactions when the read began.
+    pub forgotten: Offset,
 }
 
 /// Pending disk reads, keyed by a ticket that the log returns with the result. There is at most one read per partition
@@ -69,6 +74,18 @@ fn end_of(records: &[Bytes]) -> Option<Offset> {
     Some(header.base()?.plus(header.offsets()))
 }
 
+/// Returns the offset at which the log ends for a consumer with or without `read_committed` isolation.
+pub(super) fn visible_end(partition: &Partition, is_committed: bool) -> Offset {
+    if is_committed { partition.last_stable() } else { partition.high_watermark() }
+}
+
+/// Returns the answer to a read without any records.
+fn ends_of(partition: &Partition) -> ReadOut {
+    let ReadEnds { high_watermark, log_start } = partition.read_ends();
+    let first_unstable = Some(partition.last_stable()).filter(|stable| *stable < high_watermark);
+    ReadOut { high_watermark, log_start, first_unstable, ..ReadOut::default() }
+}
+
 impl Replicas {
     /// Serves a read, or redirects the client to one of the `nearer` followers if that follower can serve it.
     pub(super) fn read_or_point(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, nearer: &[NodeId]) {
@@ -79,16 +96,16 @@ impl Replicas {
             return self.read(to, slot, op);
         }
         self.stats.reads_pointed += 1;
-        let ReadEnds { high_watermark, log_start } = partition.read_ends();
-        let out = ReadOut { high_watermark, log_start, nearer, ..ReadOut::default() };
+        let out = ReadOut { nearer, ..ends_of(partition) };
         self.answer(to, Answer::Read(Ok(out)));
     }
 
-    pub(super) fn read(&mut self, to: ReplyTo, slot: Slot, op: ReadOp) {
+    pub(super) fn read(&mut self, to: ReplyTo, slot: Slot, mut op: ReadOp) {
         self.stats.reads += 1;
         let partition = &self.partitions[slot];
+        op.forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten);
         let below = match partition.readable(op.current_epoch, op.from, op.from_follower) {
-            Ok(below) => below,
+            Ok(_) => visible_end(partition, op.is_committed),
             Err(error) => {
                 let ends = Some(partition.read_ends());
                 self.answer(to, Answer::Read(Err(ReadError { error, ends })));
@@ -120,18 +137,24 @@ impl Replicas {
             self.answer(to, Answer::Read(Err(error)));
             return;
         };
+        let aborted = match partition.ledger().filter(|_| op.is_committed) {
+            // Deletion or compaction overtook the disk read, so the ledger no longer knows which records are aborted.
+            Some(ledger) if ledger.forgotten > op.forgotten.max(op.from) => return self.read(to, slot, op),
+            Some(ledger) => ledger.aborted_among(&records),
+            None => Vec::new(),
+        };
         let bytes: usize = records.iter().map(Bytes::len).sum();
-        let ends = partition.read_ends();
+        let end = visible_end(partition, op.is_committed);
         // A read from disk may end before the high watermark. In that case
         // more records can already be read, so there is nothing to wait for.
-        let watching =
-            bytes < op.watch_below_bytes && end_of(&records).unwrap_or(op.from) >= ends.high_watermark;
-        if watching {
-            partition.waiters.watch(ends.high_watermark.max(op.from), to);
+        let watching = bytes < op.watch_below_bytes && end_of(&records).unwrap_or(op.from) >= end;
+        if watching && op.is_committed {
+            partition.waiters.watch_stable(end.max(op.from), to);
+        } else if watching {
+            partition.waiters.watch(end.max(op.from), to);
         }
         self.stats.bytes_read += bytes as u64;
-        let ReadEnds { high_watermark, log_start } = ends;
-        let out = ReadOut { high_watermark, log_start, records, watching, nearer: None };
+        let out = ReadOut { records, watching, aborted, ..ends_of(partition) };
         self.answer(to, Answer::Read(Ok(out)));
     }
 
@@ -175,22 +198,22 @@ impl Replicas {
         None
     }
 
-    /// Finds the first committed record whose timestamp is `timestamp_ms` or later.
-    pub(super) fn locate_at_or_after(&mut self, to: ReplyTo, slot: Slot, timestamp_ms: i64) {
-        let below = self.partitions[slot].high_watermark();
-        self.search(to, slot, Search::first_at_or_after(timestamp_ms, below));
+    /// Finds the first record before `below` whose timestamp is `timestamp_ms` or later.
+    pub(super) fn locate_at_or_after(&mut self, to: ReplyTo, slot: Slot, timestamp_ms: i64, below: Offset) {
+        let high_watermark = self.partitions[slot].high_watermark();
+        self.search(to, slot, Search::first_at_or_after(timestamp_ms, high_watermark).before(below));
     }
 
-    /// Finds the first committed record with the largest timestamp.
-    pub(super) fn locate_largest(&mut self, to: ReplyTo, slot: Slot) {
+    /// Finds the first record before `below` with the largest timestamp.
+    pub(super) fn locate_largest(&mut self, to: ReplyTo, slot: Slot, below: Offset) {
         // Until the high watermark has reached the start of this leader epoch,
         // records above it may be committed and have a larger timestamp.
-        let below = match self.partitions[slot].latest() {
-            Ok(below) => below,
+        let high_watermark = match self.partitions[slot].latest() {
+            Ok(latest) => latest,
             Err(error) => return self.answer(to, Answer::Located(Err(error))),
         };
         match self.storage.largest_timestamp(slot, below) {
-            Some(upto_ms) => self.search(to, slot, Search::largest(upto_ms, below)),
+            Some(upto_ms) => self.search(to, slot, Search::largest(upto_ms, high_watermark).before(below)),
             None => self.answer(to, Answer::Located(Ok(None))),
         }
     }
@@ -218,7 +241,7 @@ impl Replicas {
                 timestamp_ms: Some(found.timestamp_ms),
                 leader_epoch: partition.epoch_of(found.offset),
             })),
-            None => partition.check_committed_before(search.below).map(|()| None),
+            None => partition.check_committed_before(search.high_watermark).map(|()| None),
         };
         self.answer(to, Answer::Located(result));
     }

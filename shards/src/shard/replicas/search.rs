@@ -20,6 +20,8 @@ const QUESTIONS_MAX: u32 = 66;
 pub(super) struct Search {
     /// Only batches that end at or before this offset are searched.
     pub below: Offset,
+    /// The high watermark when the search began. `below <= high_watermark`.
+    pub high_watermark: Offset,
     goal: Goal,
     /// The best batch found so far.
     best: Option<Bytes>,
@@ -39,13 +41,18 @@ enum Goal {
 
 impl Search {
     pub fn first_at_or_after(timestamp_ms: i64, below: Offset) -> Self {
-        Self { below, goal: Goal::AtOrAfter(timestamp_ms), best: None, questions: 0 }
+        Self { below, high_watermark: below, goal: Goal::AtOrAfter(timestamp_ms), best: None, questions: 0 }
     }
 
     /// Begins a search for the first record with the largest timestamp, which is at most `upto_ms`.
     pub fn largest(upto_ms: i64, below: Offset) -> Self {
         let goal = Goal::Largest { known_ms: TIMESTAMP_MS_MIN - 1, upto_ms };
-        Self { below, goal, best: None, questions: 0 }
+        Self { below, high_watermark: below, goal, best: None, questions: 0 }
+    }
+
+    /// Narrows the search to the records before `below`.
+    pub fn before(self, below: Offset) -> Self {
+        Self { below, ..self }
     }
 
     /// Returns the next timestamp to look up in the log, or `None` when the search is done. Pass

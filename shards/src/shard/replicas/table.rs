@@ -134,4 +134,12 @@ impl Noted for Partitions {
     fn high_watermark(&self, slot: Slot) -> Offset {
         self.get(slot).map_or(Offset::ZERO, Partition::high_watermark)
     }
+
+    fn last_stable(&self, slot: Slot) -> Offset {
+        self.get(slot).map_or(Offset::ZERO, Partition::last_stable)
+    }
+
+    fn is_fully_replicated(&self, slot: Slot) -> bool {
+        self.get(slot).is_some_and(Partition::is_fully_replicated)
+    }
 }

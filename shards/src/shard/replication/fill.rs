@@ -102,6 +102,7 @@ mod tests {
             ],
             producers: Vec::new(),
             superseded: Vec::new(),
+            ledger: None,
         };
         partition.restore(Instant::ZERO, &state);
         let both = Bytes::from([stored(40, 4), stored(50, 4)].concat());

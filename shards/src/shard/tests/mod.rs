@@ -10,6 +10,7 @@ mod observation;
 mod overload;
 mod random;
 mod streams;
+mod transactions;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

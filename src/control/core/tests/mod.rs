@@ -137,7 +137,7 @@ impl World {
                     self.shards[usize::from(shard.0)].told.push_back(message);
                 }
                 Output::LocalReply { id, reply } => self.local.push((id, reply)),
-                Output::AskForLease { .. } | Output::AnswerLease { .. } => {}
+                Output::AskForLease { .. } | Output::AnswerLease { .. } | Output::CallTxn { .. } => {}
                 Output::Ready => assert!(!std::mem::replace(&mut self.ready, true), "ready once"),
                 Output::Stopped { late, clean } => self.stopped = Some((late, clean.is_some())),
                 Output::Fatal(reason) => self.fatal = Some(reason),
@@ -207,7 +207,7 @@ impl World {
             FromControl::IsrRefused { partition, refusal, .. } => state.refused.push((partition, refusal)),
             FromControl::CatchUpLimit(_) => {}
             FromControl::Lease { until } => state.lease = Some(until),
-            FromControl::Stats { .. } | FromControl::Op { .. } => {}
+            FromControl::Stats { .. } | FromControl::Op { .. } | FromControl::Verified { .. } => {}
         }
         true
     }
@@ -305,6 +305,6 @@ fn refusals(reply: &Reply) -> Vec<Option<Why>> {
             all(std::slice::from_ref(slot))
         }
         Reply::Operation(result) => vec![result.as_ref().err().map(|refusal| refusal.why)],
-        Reply::Group(reply) => panic!("{reply:?}"),
+        Reply::Group(_) | Reply::Transaction(_) => panic!("{reply:?}"),
     }
 }

@@ -16,7 +16,7 @@ use highwater::metadata::image::{FeatureLevel, Incarnation};
 use highwater::metadata::placement::Placement;
 use highwater::metadata::request::{Reply, Request};
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
-use highwater_shards::mail::{Assignment, FromControl, ToControl};
+use highwater_shards::mail::{Assignment, FromControl, Op, ToControl};
 use highwater_shards::time::Instant;
 
 use self::leader::is_reached;
@@ -24,6 +24,7 @@ use super::config::Config;
 use super::groups::{self, Groups};
 use super::judge::ClusterCheckers;
 use super::plane::{Cx, FromShard, assignment, translated};
+use super::transactions::{OF_CLIENT, Workload};
 use super::{index_of, node_id};
 use crate::checkers::{Verdict, broken};
 use crate::clocks;
@@ -57,6 +58,7 @@ pub struct Planes {
     last_lease: u64,
     stops_before_registration: u64,
     groups: Groups,
+    transactions: Workload,
 }
 
 #[derive(Debug)]
@@ -93,6 +95,8 @@ pub enum Event {
     /// Something happens to a node in one of its incarnations.
     Node(usize, u32, ForNode),
     Group(groups::Event),
+    /// The transactional client that waits for this number takes its turn.
+    Transaction(u64),
 }
 
 #[derive(Debug)]
@@ -103,6 +107,8 @@ pub enum ForNode {
     Timer(u64),
     /// The node asks for its leadership lease.
     AskForLease,
+    /// A transactional client's operation, with its number, reaches the node.
+    Op(u64, PartitionId, Op),
 }
 
 impl Member {
@@ -166,6 +172,12 @@ impl Planes {
                     cx.later.push((soon, to_host(node, life, host::Event::Input(Input::Leased { asked }))));
                 }
             }
+            Output::CallTxn { id, node: to, request } => {
+                self.transactions.call(node, id, index_of(to), request, cx)
+            }
+            Output::LocalReply { id, reply } if cx.config.transactions => {
+                self.transactions.on_reply(node, id, reply, cx)?
+            }
             Output::LocalReply { id, reply } => {
                 if let Reply::Group(reply) = reply {
                     cx.judge.tell(|| format!("node {} answers {id:?}: {reply:?}", node_id(node)));
@@ -217,6 +229,17 @@ impl Planes {
                 None
             }
             ForNode::Host(event) => self.members[node].host.on_event(event),
+            ForNode::Op(number, partition, op) => {
+                let shard = self.members[node]
+                    .host
+                    .control
+                    .as_ref()
+                    .expect("it is up")
+                    .image()
+                    .local_shard(partition);
+                cx.out.extend(shard.map(|shard| (node, shard, FromControl::Op { number, partition, op })));
+                None
+            }
             ForNode::Deliver => return self.on_deliver(node, cx),
             ForNode::Timer(number) if number != self.members[node].timers => None,
             ForNode::Timer(number) => {
@@ -271,7 +294,7 @@ impl Planes {
     }
 }
 
-fn to_host(node: usize, life: u32, event: host::Event) -> Event {
+pub(super) fn to_host(node: usize, life: u32, event: host::Event) -> Event {
     Event::Node(node, life, ForNode::Host(event))
 }
 
@@ -321,6 +344,7 @@ impl Plane<SimWire> for Planes {
             last_lease: 0,
             stops_before_registration: 0,
             groups: Groups::default(),
+            transactions: Workload::default(),
         }
     }
 
@@ -339,7 +363,11 @@ impl Plane<SimWire> for Planes {
             placement: Placement::default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
-            feature_level: if cx.config.groups { FeatureLevel::HIGHEST } else { FeatureLevel::FIRST },
+            feature_level: if cx.config.groups || cx.config.transactions {
+                FeatureLevel::HIGHEST
+            } else {
+                FeatureLevel::FIRST
+            },
         };
         let member = &mut self.members[node];
         (member.stopped, member.timer) = (false, None);
@@ -376,6 +404,10 @@ impl Plane<SimWire> for Planes {
             ToControl::Recovered { partitions } => ToControl::Recovered { partitions },
             ToControl::Applied { revision } => ToControl::Applied { revision },
             ToControl::AlterIsr { changes } => ToControl::AlterIsr { changes },
+            ToControl::Verify(verifications) => ToControl::Verify(verifications),
+            ToControl::Answer { number, answer } if number & OF_CLIENT != 0 => {
+                return self.transactions.on_answer(number, answer, cx);
+            }
             ToControl::Answer { number, answer } => ToControl::Answer { number, answer },
             ToControl::Stopped => ToControl::Stopped,
             ToControl::Dial { .. } | ToControl::Stats { .. } => return Ok(()),
@@ -404,6 +436,12 @@ impl Plane<SimWire> for Planes {
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         match event {
             Event::Tick => self.on_tick(cx),
+            Event::Transaction(number) => {
+                if self.is_healing {
+                    self.transactions.heal();
+                }
+                self.transactions.turn(number, self.oracle.newest(), cx)
+            }
             Event::Create => {
                 self.on_create(cx);
                 Ok(())
@@ -503,7 +541,7 @@ impl Plane<SimWire> for Planes {
     }
 
     fn unrest(&self) -> Option<String> {
-        self.replicas_unrest().or_else(|| self.groups.unrest())
+        self.replicas_unrest().or_else(|| self.groups.unrest()).or_else(|| self.transactions.unrest())
     }
 
     fn registration(&self, node: usize) -> Option<RegistrationEpoch> {
@@ -518,6 +556,7 @@ impl Plane<SimWire> for Planes {
 
     fn count(&self, counts: &mut world::Counts) {
         counts.stops_before_registration = self.stops_before_registration;
+        (counts.transactions_committed, counts.aborted_batches_skipped) = self.transactions.checker.counts();
         counts.group_commits = self.groups.commits;
         counts.group_rebalances = self.groups.rebalances;
     }

@@ -3,7 +3,7 @@
 use highwater::metadata::command::{
     Command, CreateTopic, ElectLeaders, ElectionKind, Entry, NewReplicas, ReassignTopic,
 };
-use highwater::metadata::groups::slots::OFFSETS_TOPIC;
+use highwater::metadata::groups::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use highwater::metadata::image::FeatureLevel;
 use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 use highwater_shards::mail::{Assignment, Durability};
@@ -20,12 +20,18 @@ impl Planes {
             cx.later.push((cx.now + self.patience, Event::Create));
             return;
         }
-        if cx.config.groups {
-            let commands = vec![Command::SetFeatureLevel(FeatureLevel::GROUPS)];
+        let has_offsets = cx.config.groups || cx.config.transactions;
+        if has_offsets {
+            let level = if cx.config.groups { FeatureLevel::GROUPS } else { FeatureLevel::TRANSACTIONS };
+            let commands = vec![Command::SetFeatureLevel(level)];
             self.append(Entry { commands }, None, cx);
         }
         for (at, made) in (1..).zip(&cx.config.topics) {
-            let is_of_groups = cx.config.groups && at == cx.config.topics.len() as u128;
+            let name = match cx.config.topics.len() as u128 - at {
+                0 if has_offsets => OFFSETS_TOPIC.to_owned(),
+                1 if cx.config.transactions => TRANSACTIONS_TOPIC.to_owned(),
+                _ => format!("t{at}"),
+            };
             let replicas = (0..made.partitions).map(|_| {
                 let first = cx.rng.index(nodes.len());
                 (0..made.replicas).map(|n| nodes[(first + n) % nodes.len()]).collect()
@@ -36,7 +42,7 @@ impl Planes {
             };
             let topic = CreateTopic {
                 id: TopicId(at),
-                name: if is_of_groups { OFFSETS_TOPIC.to_owned() } else { format!("t{at}") },
+                name,
                 replicas: replicas.collect(),
                 config: vec![
                     ("min.insync.replicas".to_owned(), made.isr_min.to_string()),
@@ -47,6 +53,9 @@ impl Planes {
             };
             let entry = Entry { commands: vec![Command::CreateTopics(vec![topic])] };
             self.append(entry, None, cx);
+        }
+        if cx.config.transactions {
+            self.transactions.begin(cx);
         }
     }
 

@@ -560,6 +560,7 @@ impl World {
                 p.slot = Some(slot);
                 p.heard.restored(i, &state, fresh, &self.digests.borrow())
             }
+            StorageEvent::ReplayedTransactional { .. } => unreachable!("these logs have no transactions"),
             StorageEvent::ReplayedBatch { slot, header, base, is_noted } => {
                 let Some(i) = self.of_replayed(slot)? else { return Ok(()) };
                 let p = &mut self.partitions[i];

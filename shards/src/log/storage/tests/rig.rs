@@ -220,6 +220,7 @@ impl Rig {
             StorageEvent::Fatal(reason) => self.fatal = Some(reason),
             StorageEvent::ReplayedBatch { .. }
             | StorageEvent::ReplayedNote { .. }
+            | StorageEvent::ReplayedTransactional { .. }
             | StorageEvent::BacklogCleared
             | StorageEvent::Room => {}
         }

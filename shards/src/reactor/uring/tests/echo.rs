@@ -206,6 +206,7 @@ impl Machine for Echo {
                 | FromControl::IsrRefused { .. }
                 | FromControl::Op { .. }
                 | FromControl::CatchUpLimit(_)
+                | FromControl::Verified { .. }
                 | FromControl::Lease { .. },
             ) => unreachable!("no test tells it so"),
             // Tests use this message to start a round of mail, or a timer.

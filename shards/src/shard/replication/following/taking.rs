@@ -427,6 +427,7 @@ impl Replication {
         let end = partition.log_end();
         if header.producer.is_some() {
             replicas.arm_producers(slot);
+            replicas.note_transactional(slot, &header, base, batch);
         }
         replicas.partitions.note_flushing(marker, slot, end);
         self.counters.bytes_in += len as u64;

@@ -1,12 +1,14 @@
 package live;
 
-/** Kafka's own client: records, the admin client and consumer groups. Its one argument is the node's HOST:PORT. */
+/** Kafka's own client: records, administration, groups, transactions and Streams. Its argument is HOST:PORT. */
 final class Client {
     private Client() {}
 
     public static void main(String[] arguments) throws InterruptedException {
         var checks = new Checks("java");
         var cluster = new Cluster(arguments[0], "java");
+        checks.add("Kafka Streams counts words with exactly_once_v2", () -> WordCount.check(cluster));
+        new TransactionChecks(cluster, 2).addTo(checks);
         for (var protocol : GroupChecks.PROTOCOLS) {
             new GroupChecks(cluster, protocol).addTo(checks);
         }

@@ -20,6 +20,7 @@ import org.apache.kafka.tools.DeleteRecordsCommand;
 import org.apache.kafka.tools.GetOffsetShell;
 import org.apache.kafka.tools.GroupsCommand;
 import org.apache.kafka.tools.TopicCommand;
+import org.apache.kafka.tools.TransactionsCommand;
 import org.apache.kafka.tools.consumer.ConsoleConsumer;
 import org.apache.kafka.tools.consumer.group.ConsumerGroupCommand;
 
@@ -71,6 +72,7 @@ final class CommandLine {
         checks.add("kafka-topics: create, describe, alter, list, delete", this::topics);
         checks.add("kafka-configs: alter and describe", this::configs);
         checks.add("kafka-console-producer, kafka-console-consumer, kafka-get-offsets, kafka-delete-records", this::records);
+        checks.add("kafka-transactions: list, describe, describe-producers, find-hanging, abort", this::transactions);
         for (var protocol : GroupChecks.PROTOCOLS) {
             var suffix = " (group.protocol=" + protocol + ")";
             checks.add("kafka-consumer-groups: a group with a member" + suffix, () -> activeGroup(protocol));
@@ -219,6 +221,24 @@ final class CommandLine {
         }
         groups("--describe", "--group", group).shows("has no active members.")
             .shows(group, group, 0, 15, 15, 0, "-", "-", "-");
+    }
+
+    private void transactions() throws Exception {
+        var topic = cluster.topic("transactions", 1);
+        Program tool = TransactionsCommand::main;
+        try (var producer = TransactionChecks.producer(cluster, topic, 600_000)) {
+            TransactionChecks.begin(producer, topic, "stuck");
+            cluster.append(topic, 1, 1);
+            var state = cluster.admin.describeTransactions(List.of(topic)).description(topic).get();
+            succeed(tool, "list").shows(topic, state.coordinatorId(), state.producerId(), "Ongoing");
+            succeed(tool, "describe", "--transactional-id", topic).shows("Ongoing", 600_000).shows(topic + "-0");
+            succeed(tool, "describe-producers", "--topic", topic, "--partition", "0").shows(state.producerId(), 0, -1, 0);
+            succeed(tool, "find-hanging", "--topic", topic, "--max-transaction-timeout", "0").lacks(topic);
+            succeed(tool, "abort", "--topic", topic, "--partition", "0", "--start-offset", "0");
+            TransactionChecks.expect(cluster, topic, 0, "value");
+            succeed(tool, "forceTerminateTransaction", "--transactionalId", topic);
+            succeed(tool, "describe", "--transactional-id", topic).shows("Empty");
+        }
     }
 
     private void resetOffsets(String protocol) throws Exception {

@@ -1,0 +1,74 @@
+//! The transactions of a log in a checkpoint. Pure.
+//!
+//! The offset `forgotten` comes first. Four lists follow, each with its length:
+//! - open: producer id, epoch, first offset;
+//! - ended, then aborted: producer id, epoch, first offset, marker offset minus first offset;
+//! - fences: producer id, epoch, coordinator epoch, timestamp (signed).
+
+use bytes::BytesMut;
+
+use super::{Reader, put_signed, put_varint};
+use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
+use crate::transaction::ledger::{Begun, Fence, Ledger};
+
+type Ended = ((ProducerId, Offset), Begun);
+
+pub(super) fn put(out: &mut BytesMut, ledger: &Ledger) {
+    put_all(out, &[ledger.forgotten.0, ledger.open().len() as u64]);
+    for (id, begun) in ledger.open() {
+        put_all(out, &[id.0, begun.epoch.0.into(), begun.first.0]);
+    }
+    put_ended(out, ledger.ended.iter().copied());
+    put_ended(out, ledger.aborted.iter().map(|(key, begun)| (*key, *begun)));
+    put_varint(out, ledger.fences.len() as u64);
+    for (id, fence) in &ledger.fences {
+        put_all(out, &[id.0, fence.epoch.0.into(), fence.coordinator_epoch.0.into()]);
+        put_signed(out, fence.timestamp_ms);
+    }
+}
+
+fn put_ended(out: &mut BytesMut, all: impl ExactSizeIterator<Item = Ended>) {
+    put_varint(out, all.len() as u64);
+    for ((id, marker), Begun { epoch, first }) in all {
+        put_all(out, &[id.0, epoch.0.into(), first.0, marker.0 - first.0]);
+    }
+}
+
+fn put_all(out: &mut BytesMut, values: &[u64]) {
+    values.iter().for_each(|value| put_varint(out, *value));
+}
+
+/// Returns `list` if its keys strictly ascend, as those of a map do.
+fn ordered<K: Ord, V>(list: Vec<(K, V)>) -> Result<Vec<(K, V)>, &'static str> {
+    if list.is_sorted_by(|a, b| a.0 < b.0) { Ok(list) } else { Err("transactions are out of order") }
+}
+
+impl Reader<'_> {
+    pub(super) fn ledger(&mut self) -> Result<Ledger, &'static str> {
+        let mut ledger = Ledger::default();
+        ledger.forget_before(self.offset(Offset::ZERO)?);
+        for (id, begun) in ordered(self.list(3, Self::begun)?)? {
+            ledger.begin(id, begun);
+        }
+        ledger.ended.extend(self.list(4, Self::ended)?);
+        ledger.aborted.extend(ordered(self.list(4, Self::ended)?)?);
+        ledger.fences.extend(ordered(self.list(4, Self::fence)?)?);
+        Ok(ledger)
+    }
+
+    fn begun(&mut self) -> Result<(ProducerId, Begun), &'static str> {
+        let (id, epoch) = (ProducerId(self.varint()?), ProducerEpoch(self.small()?));
+        Ok((id, Begun { epoch, first: self.offset(Offset::ZERO)? }))
+    }
+
+    fn ended(&mut self) -> Result<Ended, &'static str> {
+        let (id, begun) = self.begun()?;
+        Ok(((id, self.offset(begun.first)?), begun))
+    }
+
+    fn fence(&mut self) -> Result<(ProducerId, Fence), &'static str> {
+        let (id, epoch) = (ProducerId(self.varint()?), ProducerEpoch(self.small()?));
+        let coordinator_epoch = LeaderEpoch(self.small::<i32>()?.cast_unsigned());
+        Ok((id, Fence { epoch, coordinator_epoch, timestamp_ms: self.signed()? }))
+    }
+}

@@ -1,0 +1,179 @@
+//! The transaction rules of a replica: its last stable offset, and which batches and markers a leader accepts. Pure.
+//!
+//! A batch opens a transaction only after the coordinator has verified it, so every open transaction gets a marker.
+//! Verifications and markers are valid in one leader epoch, and [`Stamp`]s order them within it.
+
+use std::collections::BTreeMap;
+
+use super::{Partition, Role, producers};
+use crate::batch::BatchHeader;
+use crate::ids::{Offset, ProducerId};
+use crate::mail::PartitionError;
+use crate::time::Instant;
+use crate::transaction::ledger::{Entry, FENCES_MAX, Fence, Ledger};
+use crate::transaction::marker::TxnMarker;
+use crate::transaction::{ActiveProducer, Ending, Outcome, Producer, Stamp};
+
+impl Partition {
+    /// Returns the log's transaction state, or `None` if it never had a transaction.
+    pub fn ledger(&self) -> Option<&Ledger> {
+        self.ledger.as_deref()
+    }
+
+    /// Returns the last stable offset (LSO): all transactions that begin before it have ended.
+    /// `log_start <= last_stable <= high_watermark`.
+    #[inline]
+    pub fn last_stable(&self) -> Offset {
+        let first = self.ledger().and_then(|ledger| ledger.first_unstable(self.high_watermark));
+        first.map_or(self.high_watermark, |first| first.max(self.log_start).min(self.high_watermark))
+    }
+
+    /// Whether the ISR has all replicas of the partition.
+    pub fn is_fully_replicated(&self) -> bool {
+        self.is_fully_replicated
+    }
+
+    /// Registers a transactional batch that was appended. Compaction has removed the aborted records before `compacted`.
+    pub fn record_transactional(&mut self, entry: Entry, compacted: Offset) {
+        let settled = self.settled();
+        let ledger = self.ledger.get_or_insert_default();
+        ledger.record(entry, settled);
+        ledger.forget_before(compacted);
+    }
+
+    /// Forgets the transactions whose records were deleted.
+    pub(super) fn trim_ledger(&mut self) {
+        match &mut self.ledger {
+            Some(ledger) if self.log_start == self.ends.log => ledger.clear(self.log_start),
+            Some(ledger) => ledger.forget_before(self.log_start),
+            None => {}
+        }
+    }
+
+    /// Forgets the last markers of producers that have been idle for [`producers::EXPIRY`].
+    pub fn expire_fences(&mut self, wall_ms: i64) {
+        if let Some(ledger) = &mut self.ledger {
+            ledger.expire(wall_ms.saturating_sub_unsigned(producers::EXPIRY.as_secs() * 1000));
+        }
+    }
+
+    fn fence(&self, id: ProducerId) -> Option<&Fence> {
+        self.ledger()?.fences.get(&id)
+    }
+
+    fn is_fenced(&self, producer: Producer) -> bool {
+        self.fence(producer.id).is_some_and(|fence| producer.epoch < fence.epoch)
+    }
+
+    /// Returns the producer in the epoch of its open transaction.
+    fn open_transaction(&self, id: ProducerId) -> Option<Producer> {
+        Some(Producer { id, epoch: self.ledger()?.open().get(&id)?.epoch })
+    }
+
+    /// Whether a transactional batch of `producer` must wait for the coordinator before it is accepted or refused.
+    pub fn needs_verification(&self, producer: Producer) -> bool {
+        self.leader().is_ok_and(|leader| leader.verified.get(&producer.id) != Some(&producer.epoch))
+            && self.open_transaction(producer.id) != Some(producer)
+            && !self.is_fenced(producer)
+    }
+
+    /// Checks a new batch against its producer's transaction.
+    ///
+    /// # Errors
+    /// [`PartitionError::InvalidProducerEpoch`] if a marker has fenced the producer, and
+    /// [`PartitionError::NotInTransaction`] if the batch neither continues the open transaction nor may open one.
+    #[inline]
+    pub fn check_transaction(&self, header: &BatchHeader) -> Result<(), PartitionError> {
+        let open = header.producer.and_then(|producer| self.open_transaction(producer.id));
+        match (header.transactional(), open) {
+            (None, None) => Ok(()),
+            (Some(producer), _) if self.is_fenced(producer) => Err(PartitionError::InvalidProducerEpoch),
+            (Some(producer), Some(open)) if producer == open => Ok(()),
+            (Some(producer), None) if !self.needs_verification(producer) => Ok(()),
+            _ => Err(PartitionError::NotInTransaction),
+        }
+    }
+
+    /// Returns the stamp of the producer's last marker. Its serial is 0 if an earlier leader wrote the marker.
+    fn last_stamp(&self, id: ProducerId) -> Stamp {
+        let own = self.leader().ok().and_then(|leader| leader.marked.get(&id).copied());
+        let stored =
+            self.fence(id).map(|fence| Stamp { coordinator_epoch: fence.coordinator_epoch, serial: 0 });
+        own.or(stored).unwrap_or_default()
+    }
+
+    /// Allows `producer` to open a transaction, and returns `true`, unless a marker has overtaken the verification.
+    /// The verification must have been requested in the current leader epoch.
+    pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
+        let is_current = stamp > self.last_stamp(producer.id);
+        if is_current && let Role::Leader(leader) = &mut self.role {
+            leader.verified.insert(producer.id, producer.epoch);
+        }
+        is_current
+    }
+
+    /// Returns the marker to append for `ending`, or `None` if the log has it already.
+    ///
+    /// # Errors
+    /// If the coordinator is fenced, or if an operator names a transaction that is not open.
+    pub fn marker_for(&self, ending: Ending) -> Result<Option<(Producer, TxnMarker)>, PartitionError> {
+        match ending {
+            Ending::Decided(producer, outcome, stamp) => {
+                let (last, coordinator_epoch) = (self.last_stamp(producer.id), stamp.coordinator_epoch);
+                if coordinator_epoch < last.coordinator_epoch {
+                    return Err(PartitionError::FencedCoordinator);
+                }
+                Ok((stamp > last).then_some((producer, TxnMarker { outcome, coordinator_epoch })))
+            }
+            Ending::Forced(producer) => {
+                if self.open_transaction(producer.id).ok_or(PartitionError::NotInTransaction)? != producer {
+                    return Err(PartitionError::InvalidProducerEpoch);
+                }
+                let Stamp { coordinator_epoch, .. } = self.last_stamp(producer.id);
+                Ok(Some((producer, TxnMarker { outcome: Outcome::Abort, coordinator_epoch })))
+            }
+        }
+    }
+
+    /// Updates the leader's state after it has appended the marker for `ending`.
+    pub fn on_marked(&mut self, ending: Ending) {
+        let (Role::Leader(leader), Some(ledger)) = (&mut self.role, &self.ledger) else { return };
+        let (Ending::Decided(producer, ..) | Ending::Forced(producer)) = ending;
+        leader.verified.remove(&producer.id);
+        if let Ending::Decided(.., stamp) = ending {
+            leader.marked.insert(producer.id, stamp);
+        }
+        if leader.marked.len() > 2 * FENCES_MAX {
+            leader.marked.retain(|id, _| ledger.fences.contains_key(id));
+        }
+    }
+
+    /// Returns the idempotent and transactional producers, ordered by id. The wall clock reads `wall_ms` at `now`.
+    pub fn active_producers(&self, now: Instant, wall_ms: i64) -> Vec<ActiveProducer> {
+        let blank = |id, epoch| ActiveProducer {
+            producer: Producer { id, epoch },
+            last_sequence: None,
+            last_ms: -1,
+            coordinator_epoch: None,
+            open_since: None,
+        };
+        let mut all = BTreeMap::new();
+        for (id, epoch, last, at) in self.producers.last_batches() {
+            let last_ms = wall_ms.saturating_sub(i64::try_from((now - at).as_millis()).unwrap_or(0));
+            all.insert(id, ActiveProducer { last_sequence: Some(last), last_ms, ..blank(id, epoch) });
+        }
+        for (&id, fence) in self.ledger.iter().flat_map(|ledger| &ledger.fences) {
+            let active = all.entry(id).or_insert_with(|| blank(id, fence.epoch));
+            if active.producer.epoch < fence.epoch {
+                *active = blank(id, fence.epoch);
+            }
+            active.last_ms = active.last_ms.max(fence.timestamp_ms);
+            active.coordinator_epoch = Some(fence.coordinator_epoch);
+        }
+        for (&id, begun) in self.ledger.iter().flat_map(|ledger| ledger.open()) {
+            let active = all.entry(id).or_insert_with(|| blank(id, begun.epoch));
+            (active.producer.epoch, active.open_since) = (begun.epoch, Some(begun.first));
+        }
+        all.into_values().collect()
+    }
+}

@@ -1,0 +1,188 @@
+//! Transactional appends: batches of clients that wait for verification, and the control core's markers and offsets.
+//!
+//! The first batch of a transaction waits here while the coordinator verifies it, and the producer's later batches
+//! queue behind it, so that they keep their order. Only a definite answer ends the wait before its deadline.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::appends::Terms;
+use super::{Replicas, Timer};
+use crate::batch::{self, BatchHeader};
+use crate::ids::{LeaderEpoch, Offset, PartitionId};
+use crate::log::Slot;
+use crate::mail::{Answer, Op, PartitionError, ReplyTo};
+use crate::time::Instant;
+use crate::transaction::ledger::Entry;
+use crate::transaction::{Claim, Producer, Stamp, Verification, Write};
+
+/// Time after which an unanswered verification is requested again.
+const RETRY: Duration = Duration::from_millis(200);
+/// How long a batch waits for verification at most, whatever its request allows.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+/// Limit on the memory of the waiting batches. Further ones are refused as overload.
+const BYTES_MAX: usize = 64 << 20;
+/// The memory that a waiting batch needs besides its bytes and its transactional id, roughly.
+const OVERHEAD_BYTES: usize = 512;
+
+/// The appends that wait for verification.
+#[derive(Debug, Default)]
+pub struct Unverified {
+    by_number: BTreeMap<u64, Parked>,
+    numbers: BTreeMap<(PartitionId, Producer), u64>,
+    last_number: u64,
+    bytes: usize,
+    /// Requests that are not yet sent to the control core.
+    pub requests: Vec<Verification>,
+}
+
+/// The waiting appends of one producer to one partition.
+#[derive(Debug)]
+struct Parked {
+    request: Verification,
+    epoch: Option<LeaderEpoch>,
+    deadline: Instant,
+    bytes: usize,
+    appends: VecDeque<(ReplyTo, Op)>,
+}
+
+impl Replicas {
+    /// Returns the operation to run now. A transactional append that needs verification is held back instead.
+    #[inline]
+    pub fn verify(&mut self, to: ReplyTo, partition: PartitionId, op: Op) -> Option<Op> {
+        match op {
+            Op::InTransaction(claim, op) => self.park(to, partition, claim, op),
+            op => Some(op),
+        }
+    }
+
+    fn park(&mut self, to: ReplyTo, partition: PartitionId, claim: Claim, op: Box<Op>) -> Option<Op> {
+        let Op::Append { deadline, records, .. } = &*op else { return Some(*op) };
+        let producer = batch::parse_header(records).ok().and_then(|header| header.transactional());
+        let (Some(producer), Some(slot)) = (producer, self.slot(partition)) else { return Some(*op) };
+        let (replica, all) = (&self.partitions[slot], &mut self.unverified);
+        if !replica.needs_verification(producer) && !all.numbers.contains_key(&(partition, producer)) {
+            return Some(*op);
+        }
+        if all.bytes >= BYTES_MAX {
+            self.refuse_as_overloaded(to);
+            return None;
+        }
+        all.last_number += 1;
+        let number = *all.numbers.entry((partition, producer)).or_insert(all.last_number);
+        let parked = all.by_number.entry(number).or_insert_with(|| {
+            let request = Verification { number, claim: claim.clone(), producer, partition };
+            all.requests.push(request.clone());
+            self.timers.set(Timer::Verification(number), self.now + RETRY);
+            let deadline = (self.now + WAIT_MAX).min(*deadline);
+            Parked { request, epoch: replica.leads(), deadline, bytes: 0, appends: VecDeque::new() }
+        });
+        let bytes = OVERHEAD_BYTES + claim.id.len() + records.len();
+        parked.bytes += bytes;
+        all.bytes += bytes;
+        parked.appends.push_back((to, Op::InTransaction(claim, op)));
+        None
+    }
+
+    fn unpark(&mut self, number: u64) -> VecDeque<(ReplyTo, Op)> {
+        let parked = self.unverified.by_number.remove(&number).expect("the caller found it");
+        self.unverified.numbers.remove(&(parked.request.partition, parked.request.producer));
+        self.unverified.bytes -= parked.bytes;
+        self.timers.cancel(Timer::Verification(number));
+        parked.appends
+    }
+
+    /// Applies the coordinator's answer to a verification. Returns the appends to run again, in order.
+    pub fn on_verified(
+        &mut self,
+        number: u64,
+        verdict: Result<Stamp, PartitionError>,
+    ) -> Option<(PartitionId, VecDeque<(ReplyTo, Op)>)> {
+        let parked = self.unverified.by_number.get(&number)?;
+        let Verification { partition, producer, .. } = parked.request;
+        let slot = self.slot(partition).filter(|&slot| self.partitions[slot].leads() == parked.epoch)?;
+        if verdict.is_ok_and(|stamp| !self.partitions[slot].on_verified(producer, stamp)) {
+            return None;
+        }
+        let mut appends = self.unpark(number);
+        // Later batches are verified again, because the producer may have added the partition since.
+        if let Err(error) = verdict
+            && let Some((to, _)) = appends.pop_front()
+        {
+            self.refuse_append(to, error);
+        }
+        Some((partition, appends))
+    }
+
+    /// Repeats an unanswered verification, or fails its appends.
+    pub(super) fn on_verification_overdue(&mut self, number: u64) {
+        let parked = &self.unverified.by_number[&number];
+        let error = if self.is_lease_over() || self.leading_epoch(parked.request.partition) != parked.epoch {
+            PartitionError::NotLeader
+        } else if parked.deadline <= self.now {
+            PartitionError::TimedOut
+        } else {
+            self.unverified.requests.push(parked.request.clone());
+            return self.timers.set(Timer::Verification(number), self.now + RETRY);
+        };
+        self.unpark(number).into_iter().for_each(|(to, _)| self.refuse_append(to, error));
+    }
+
+    fn refuse_append(&mut self, to: ReplyTo, error: PartitionError) {
+        self.stats.appends_refused += 1;
+        self.answer(to, Answer::Appended(Err(error)));
+    }
+
+    /// Runs an [`Op::WriteTransactional`]. The answer to a repeated marker waits for the whole log, which has the marker.
+    pub(super) fn write_transactional(
+        &mut self,
+        slot: Slot,
+        terms: Terms,
+        epoch: LeaderEpoch,
+        writes: &[Write],
+    ) {
+        let base = self.partitions[slot].log_end();
+        match writes.iter().try_for_each(|write| self.write_one(slot, epoch, write)) {
+            Ok(()) => self.acknowledge(slot, terms, base, self.partitions[slot].log_end()),
+            Err(error) => self.refuse_append(terms.to, error),
+        }
+        self.settle(slot);
+    }
+
+    fn write_one(&mut self, slot: Slot, epoch: LeaderEpoch, write: &Write) -> Result<(), PartitionError> {
+        let partition = &mut self.partitions[slot];
+        partition.check_epoch(Some(epoch))?;
+        if partition.is_under_min() {
+            return Err(PartitionError::NotEnoughReplicas);
+        }
+        match write {
+            Write::Records(stamp, batch) => {
+                let header = batch::parse_header(batch)?;
+                if header.len > self.batch_bytes_max {
+                    return Err(PartitionError::BatchTooLarge);
+                }
+                if !header.transactional().is_some_and(|producer| partition.on_verified(producer, *stamp)) {
+                    return Err(PartitionError::NotInTransaction);
+                }
+                partition.check_transaction(&header)?;
+                self.put(slot, epoch, &header, batch)
+            }
+            Write::End(ending) => {
+                let Some((producer, marker)) = partition.marker_for(*ending)? else { return Ok(()) };
+                let batch = marker.batch(producer, self.wall_ms());
+                self.put(slot, epoch, &batch::parse_header(&batch)?, &batch)?;
+                self.partitions[slot].on_marked(*ending);
+                self.arm_producers(slot);
+                Ok(())
+            }
+        }
+    }
+
+    /// Updates the replica's transactions after the batch at `base` was appended.
+    #[inline]
+    pub fn note_transactional(&mut self, slot: Slot, header: &BatchHeader, base: Offset, batch: &[u8]) {
+        if let Some(entry) = Entry::of(header, base, batch) {
+            self.partitions[slot].record_transactional(entry, self.storage.compacted_before(slot));
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! The open and the aborted transactions of one log. Pure.
+//!
+//! The ledger follows from the log's batches alone. Leaders, followers, journal replay and a rebuild from segments all
+//! pass them to [`Ledger::record`], and a checkpoint stores the result. A log without transactions has no ledger.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use super::marker::TxnMarker;
+use super::{Aborted, Outcome, Producer};
+use crate::batch::{BatchHeader, parse_header};
+use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
+
+/// Maximum number of producers whose last marker is remembered. Beyond it, the older half is evicted.
+pub(crate) const FENCES_MAX: usize = 10_000;
+
+/// The effect of one transactional batch on a [`Ledger`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Entry {
+    producer: Producer,
+    base: Offset,
+    timestamp_ms: i64,
+    marker: Option<TxnMarker>,
+}
+
+impl Entry {
+    /// Returns the entry for the batch at `base`, or `None` if the batch is not transactional.
+    #[inline]
+    pub fn of(header: &BatchHeader, base: Offset, batch: &[u8]) -> Option<Self> {
+        // A header that compaction left without records opens no transaction, because its marker may be gone.
+        let producer = header.transactional().filter(|_| header.records > 0)?;
+        let marker =
+            if header.attributes.is_control() { Some(TxnMarker::parse(header, batch)?) } else { None };
+        Some(Self { producer, base, timestamp_ms: header.max_timestamp_ms, marker })
+    }
+}
+
+/// The producer epoch and the offset of a transaction's first batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Begun {
+    pub epoch: ProducerEpoch,
+    pub first: Offset,
+}
+
+/// The epochs and the time of a producer's last marker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Fence {
+    pub epoch: ProducerEpoch,
+    pub coordinator_epoch: LeaderEpoch,
+    pub timestamp_ms: i64,
+}
+
+/// The transaction state of one log.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Ledger {
+    /// The transactions without a marker.
+    open: BTreeMap<ProducerId, Begun>,
+    /// The first offsets of `open`.
+    firsts: BTreeSet<Offset>,
+    /// Transactions whose markers may still be truncated, with producer and marker offset, in the order of the markers.
+    pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
+    /// The aborted transactions, by producer and marker offset.
+    pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
+    /// Aborted transactions that ended before this offset are forgotten, because their records are deleted.
+    pub(crate) forgotten: Offset,
+    /// A truncation keeps these: the coordinator had stored the epochs before it sent the marker.
+    pub(crate) fences: BTreeMap<ProducerId, Fence>,
+}
+
+impl Ledger {
+    /// Registers the log's next transactional batch. Only an unclean election truncates below `settled`.
+    pub fn record(&mut self, entry: Entry, settled: Offset) {
+        let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
+        let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {
+            return self.begin(id, Begun { epoch, first: base });
+        };
+        while self.ended.front().is_some_and(|((_, marker), _)| *marker < settled) {
+            self.ended.pop_front();
+        }
+        if let Some(begun) = self.open.remove(&id) {
+            self.firsts.remove(&begun.first);
+            self.ended.push_back(((id, base), begun));
+            if outcome == Outcome::Abort {
+                self.aborted.insert((id, base), begun);
+            }
+        }
+        if self.fences.len() >= FENCES_MAX {
+            let mut times: Vec<i64> = self.fences.values().map(|fence| fence.timestamp_ms).collect();
+            self.expire(*times.select_nth_unstable(FENCES_MAX / 2).1);
+        }
+        self.fences.insert(id, Fence { epoch, coordinator_epoch, timestamp_ms });
+    }
+
+    /// Opens a transaction, unless the producer has an open one.
+    pub(crate) fn begin(&mut self, id: ProducerId, begun: Begun) {
+        self.open.entry(id).or_insert_with(|| {
+            self.firsts.insert(begun.first);
+            begun
+        });
+    }
+
+    pub(crate) fn open(&self) -> &BTreeMap<ProducerId, Begun> {
+        &self.open
+    }
+
+    /// Forgets the epochs of producers whose last marker was written at or before `oldest_ms`.
+    pub(crate) fn expire(&mut self, oldest_ms: i64) {
+        self.fences.retain(|_, fence| fence.timestamp_ms > oldest_ms);
+    }
+
+    /// Returns the first offset of the oldest transaction that has no marker below the high watermark.
+    pub fn first_unstable(&self, high_watermark: Offset) -> Option<Offset> {
+        let unreplicated = self.ended.iter().rev().take_while(|((_, marker), _)| *marker >= high_watermark);
+        unreplicated.map(|(_, begun)| begun.first).chain(self.firsts.first().copied()).min()
+    }
+
+    /// Returns the aborted transaction that a stored batch or marker belongs to.
+    pub fn aborted_of(&self, header: &BatchHeader) -> Option<Aborted> {
+        let (producer, base) = (header.transactional()?.id, header.base()?);
+        let (_, begun) = self.aborted.range((producer, base)..=(producer, Offset(u64::MAX))).next()?;
+        (begun.first <= base).then_some(Aborted { first: begun.first, producer })
+    }
+
+    /// Returns the aborted transactions that have records or their marker among `batches`, ordered by first offset.
+    pub fn aborted_among(&self, batches: &[Bytes]) -> Vec<Aborted> {
+        if self.aborted.is_empty() {
+            return Vec::new();
+        }
+        let headers = batches.iter().filter_map(|batch| parse_header(batch).ok());
+        let found = headers.filter(|header| header.records > 0).filter_map(|header| self.aborted_of(&header));
+        found.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Undoes the batches at or after `end`, the new end of the log.
+    ///
+    /// A commit marker below the settled offset is not undone. Its records stay readable, which is safe because a
+    /// coordinator never takes a decision back.
+    pub fn cut(&mut self, end: Offset) {
+        self.open.retain(|_, begun| begun.first < end);
+        self.firsts.retain(|first| *first < end);
+        let mut undone = self.ended.split_off(self.ended.partition_point(|((_, marker), _)| *marker < end));
+        undone.extend(
+            self.aborted.iter().filter(|((_, marker), _)| *marker >= end).map(|(key, begun)| (*key, *begun)),
+        );
+        self.aborted.retain(|(_, marker), _| *marker < end);
+        for ((id, _), begun) in undone.into_iter().filter(|(_, begun)| begun.first < end) {
+            self.begin(id, begun);
+        }
+        self.forgotten = self.forgotten.min(end);
+    }
+
+    /// Forgets the aborted transactions that ended before `offset`. The log must not hold their records any more.
+    pub fn forget_before(&mut self, offset: Offset) {
+        if offset > self.forgotten {
+            self.forgotten = offset;
+            self.aborted.retain(|(_, marker), _| *marker >= offset);
+        }
+    }
+
+    /// Forgets all transactions of a log that is empty and continues at `start`. A follower that skips deleted records
+    /// never gets the markers among them.
+    pub fn clear(&mut self, start: Offset) {
+        *self = Self { fences: std::mem::take(&mut self.fences), forgotten: start, ..Self::default() };
+    }
+}
+
+/// Picks the batches that a `read_committed` consumer delivers from the result of one read.
+#[derive(Debug)]
+pub struct CommittedFilter<'a> {
+    ahead: &'a [Aborted],
+    aborting: BTreeSet<ProducerId>,
+}
+
+impl<'a> CommittedFilter<'a> {
+    /// Creates a filter from the read's aborted transactions, which are ordered by first offset.
+    pub fn new(aborted: &'a [Aborted]) -> Self {
+        Self { ahead: aborted, aborting: BTreeSet::new() }
+    }
+
+    /// Whether the read's next batch is neither a marker nor aborted. Call it for every batch, in order.
+    pub fn delivers(&mut self, header: &BatchHeader) -> bool {
+        let Some(producer) = header.transactional() else { return !header.attributes.is_control() };
+        let begun = self.ahead.partition_point(|aborted| Some(aborted.first) <= header.base());
+        self.aborting.extend(self.ahead[..begun].iter().map(|aborted| aborted.producer));
+        self.ahead = &self.ahead[begun..];
+        if header.attributes.is_control() {
+            self.aborting.remove(&producer.id);
+            return false;
+        }
+        !self.aborting.contains(&producer.id)
+    }
+}

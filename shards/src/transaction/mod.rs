@@ -1,0 +1,111 @@
+//! Transactions as partitions see them (KIP-98, KIP-890). Pure.
+//!
+//! This file has the messages between a partition and the transaction coordinator. [`marker`] is the control batch that
+//! ends a transaction, and [`ledger`] tracks the open and the aborted transactions of one log.
+
+pub mod ledger;
+pub mod marker;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerEpoch, ProducerId, Sequence};
+
+/// A producer in one of its epochs.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Producer {
+    /// The id that the producer received from InitProducerId.
+    pub id: ProducerId,
+    /// The producer epoch, which fences the older ones.
+    pub epoch: ProducerEpoch,
+}
+
+/// How a transaction ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub enum Outcome {
+    /// `read_committed` consumers skip the records.
+    Abort,
+    /// All consumers get the records.
+    Commit,
+}
+
+/// A logical timestamp that orders the verifications and markers of one producer, across coordinators.
+///
+/// A leader ignores both unless they are newer than the producer's last marker. So a delayed verification cannot reopen
+/// a transaction that has ended, and a delayed marker cannot end the next transaction.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Stamp {
+    /// The leader epoch of the coordinator's partition of `__transaction_state`.
+    pub coordinator_epoch: LeaderEpoch,
+    /// Grows with each stamp of that coordinator, from 1.
+    pub serial: u64,
+}
+
+/// The transaction that a produce request names.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Claim {
+    /// The producer's `transactional.id`.
+    pub id: Arc<str>,
+    /// Whether the request adds its partitions to the transaction (KIP-890). Otherwise the producer has added them.
+    pub adds: bool,
+}
+
+/// A leader's request to the coordinator to confirm that a partition is part of a producer's ongoing transaction.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Verification {
+    /// Identifies the request in its answer.
+    pub number: u64,
+    /// The transaction.
+    pub claim: Claim,
+    /// The producer of the batch that waits.
+    pub producer: Producer,
+    /// The partition that the batch is for.
+    pub partition: PartitionId,
+}
+
+/// A transactional batch that the control core appends.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Write {
+    /// A batch without sequence numbers, with the stamp of its verification.
+    Records(Stamp, Bytes),
+    /// A marker.
+    End(Ending),
+}
+
+/// A request to end a producer's transaction in a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub enum Ending {
+    /// The coordinator's decision. The marker fences the producer's older epochs.
+    Decided(Producer, Outcome, Stamp),
+    /// An operator aborts a transaction that is open in exactly this producer epoch (KIP-664).
+    Forced(Producer),
+}
+
+/// An aborted transaction, as a Fetch response lists it. It lasts until the producer's next marker.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Aborted {
+    /// The offset of the transaction's first record.
+    pub first: Offset,
+    /// The transaction's producer.
+    pub producer: ProducerId,
+}
+
+/// A producer that a partition tracks, as DescribeProducers lists it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ActiveProducer {
+    /// The producer in its newest epoch.
+    pub producer: Producer,
+    /// The sequence number of its last record in that epoch.
+    pub last_sequence: Option<Sequence>,
+    /// When the producer was last active, in ms since the epoch.
+    pub last_ms: i64,
+    /// The coordinator epoch of its last marker.
+    pub coordinator_epoch: Option<LeaderEpoch>,
+    /// The first offset of its open transaction.
+    pub open_since: Option<Offset>,
+}

@@ -1,0 +1,246 @@
+//! Connects the transaction coordinator with clients, shards, the group coordinator and other nodes.
+//!
+//! Control core, pure. A node has two roles. As a coordinator, it takes the steps of producers and sends markers. As a
+//! leader of partitions, it requests verifications and appends markers. A call to itself skips the network.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use highwater_groups::AskId;
+use highwater_groups::transactions::Markers;
+use highwater_metadata::groups::request::{GroupError, GroupReply};
+use highwater_metadata::request::Reply;
+use highwater_metadata::transactions::{TxnError, TxnOffsets, TxnReply, TxnRequest, TxnResult, TxnStep};
+use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, ShardId};
+use highwater_shards::mail::{Answer, FromControl, Op, PartitionError};
+use highwater_shards::transaction::{Claim, Ending, Producer, Verification, Write};
+
+use super::{Asker, Control};
+use crate::io::{Output, TxnCallId};
+
+/// Set in the numbers of the transaction coordinator's shard operations.
+const OF_COORDINATOR: u64 = 1 << 62;
+/// Set in the numbers of shard operations that append markers.
+const OF_MARKER: u64 = 1 << 61;
+/// How long a marker may wait for the other replicas.
+const MARKER_WAIT: Duration = Duration::from_secs(5);
+
+/// The requests about transactions that are in flight.
+#[derive(Debug, Default)]
+pub(super) struct Relay {
+    /// What follows each request to this or another node, by the request's number.
+    then: BTreeMap<u64, Then>,
+    /// The results so far of each request for markers, and the number of missing ones.
+    marked: BTreeMap<u64, (Vec<Result<(), TxnError>>, usize)>,
+    /// For each marker that is being appended, its request and its index there.
+    markers: BTreeMap<u64, (u64, usize)>,
+}
+
+/// What to do with the result of a request.
+#[derive(Debug)]
+pub(super) enum Then {
+    Reply(Asker),
+    /// Answer these verifications of a shard.
+    Verified(ShardId, Vec<u64>),
+    /// Append offsets, if the group's slot is still in this leader epoch.
+    Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
+    Marked(Markers),
+}
+
+impl Control {
+    /// Sends a request to `node`, which may be this node.
+    pub(super) fn call(&mut self, node: NodeId, request: TxnRequest, then: Then) {
+        let ask = self.next_ask();
+        self.relay.then.insert(ask.0, then);
+        if node != self.node() {
+            return self.outputs.push_back(Output::CallTxn { id: TxnCallId(ask.0), node, request });
+        }
+        self.wind();
+        let result = match request {
+            TxnRequest::Step(..) if !self.may_coordinate() => Err(TxnError::NotCoordinator),
+            TxnRequest::Step(id, step) => return self.transactions.handle(ask, id, step),
+            TxnRequest::Mark(_, partitions) if partitions.is_empty() => Ok(TxnReply::Marked(Vec::new())),
+            TxnRequest::Mark(ending, partitions) => return self.append_markers(ask.0, ending, &partitions),
+            TxnRequest::Describe(ids) => {
+                Ok(TxnReply::Described(ids.iter().map(|id| self.transactions.describe(id)).collect()))
+            }
+            TxnRequest::List(filter) => self.transactions.list(&filter),
+        };
+        self.on_txn_result(ask.0, result);
+    }
+
+    pub(super) fn on_txn_result(&mut self, number: u64, result: TxnResult) {
+        if let Some(then) = self.relay.then.remove(&number) {
+            self.wind();
+            self.proceed(then, result);
+        }
+    }
+
+    fn proceed(&mut self, then: Then, result: TxnResult) {
+        match then {
+            Then::Reply(asker) => self.send_reply(asker, Reply::Transaction(result)),
+            Then::Marked(markers) => self.transactions.on_marked(&markers, &result),
+            Then::Verified(shard, numbers) => {
+                let verdict = match result {
+                    Ok(TxnReply::Verified(stamp)) => Ok(stamp),
+                    Err(TxnError::Fenced) => Err(PartitionError::InvalidProducerEpoch),
+                    Err(TxnError::WrongProducerId) => Err(PartitionError::WrongProducerId),
+                    Err(TxnError::InvalidState | TxnError::InvalidRequest) => {
+                        Err(PartitionError::NotInTransaction)
+                    }
+                    // The shard asks again.
+                    _ => return,
+                };
+                self.outputs.push_back(Output::ToShard {
+                    shard,
+                    message: FromControl::Verified { numbers, verdict },
+                });
+            }
+            Then::Commit(asker, offsets, epoch) => {
+                let error = match result {
+                    Ok(TxnReply::Verified(stamp)) => {
+                        let ask = self.next_ask();
+                        self.group_askers.insert(ask, asker);
+                        return self.groups.commit_in_transaction(
+                            ask,
+                            offsets.commit,
+                            offsets.producer,
+                            stamp,
+                            epoch,
+                        );
+                    }
+                    // The client has found the right group coordinator, and only needs to retry.
+                    Ok(_) | Err(TxnError::NotCoordinator | TxnError::NotAvailable | TxnError::Concurrent) => {
+                        TxnError::Loading
+                    }
+                    Err(error) => error,
+                };
+                self.send_reply(asker, Reply::Transaction(Err(error)));
+            }
+        }
+    }
+
+    fn verify(&mut self, claim: Claim, producer: Producer, partitions: Vec<PartitionId>, then: Then) {
+        let Some(node) = self.image.slot_of_transaction(&claim.id).and_then(|slot| slot.coordinator) else {
+            return self.proceed(then, Err(TxnError::NotCoordinator));
+        };
+        let step = if claim.adds {
+            TxnStep::Add(producer, partitions)
+        } else {
+            TxnStep::Verify(producer, partitions)
+        };
+        self.call(node, TxnRequest::Step(claim.id, step), then);
+    }
+
+    /// Passes a shard's verifications to their coordinators, with one request for each transaction.
+    pub(super) fn on_verifications(&mut self, shard: ShardId, verifications: Vec<Verification>) {
+        let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for Verification { number, claim, producer, partition } in verifications {
+            all.entry((claim, producer)).or_default().push((number, partition));
+        }
+        for ((claim, producer), wanted) in all {
+            let (numbers, partitions) = wanted.into_iter().unzip();
+            self.verify(claim, producer, partitions, Then::Verified(shard, numbers));
+        }
+    }
+
+    pub(super) fn on_txn_offsets(&mut self, asker: Asker, offsets: Box<TxnOffsets>) {
+        let slot = self.image.slot_of_group(&offsets.commit.caller.group);
+        let Some(slot) = slot.filter(|slot| slot.coordinator == Some(self.node()) && self.may_coordinate())
+        else {
+            return self
+                .send_reply(asker, Reply::Group(GroupReply::CommitOffsets(Err(GroupError::NotCoordinator))));
+        };
+        let (claim, producer) = (offsets.claim.clone(), offsets.producer);
+        self.verify(claim, producer, vec![slot.partition], Then::Commit(asker, offsets, slot.epoch));
+    }
+
+    fn append_markers(&mut self, request: u64, ending: Ending, partitions: &[(PartitionId, LeaderEpoch)]) {
+        self.relay.marked.insert(request, (vec![Ok(()); partitions.len()], partitions.len()));
+        for (at, &(partition, current_epoch)) in partitions.iter().enumerate() {
+            let ask = self.next_ask();
+            self.relay.markers.insert(ask.0, (request, at));
+            if self.image.offsets_topic().is_some_and(|topic| topic.id == partition.topic) {
+                self.groups.end_transaction(ask, partition.index, current_epoch, ending);
+            } else {
+                let (deadline, writes) = (self.now + MARKER_WAIT, vec![Write::End(ending)]);
+                self.submit(
+                    ask.0 | OF_MARKER,
+                    partition,
+                    Op::WriteTransactional { current_epoch, deadline, writes },
+                );
+            }
+        }
+    }
+
+    /// Handles the group coordinator's reply to a marker.
+    pub(super) fn on_offsets_marked(&mut self, ask: AskId, reply: &GroupReply) {
+        let result = match reply {
+            GroupReply::CommitOffsets(Ok(())) => Ok(()),
+            GroupReply::CommitOffsets(Err(GroupError::NotCoordinator)) => Err(TxnError::NotLeader),
+            _ => Err(TxnError::NotAvailable),
+        };
+        self.on_marker(ask.0, result);
+    }
+
+    fn on_marker(&mut self, number: u64, result: Result<(), TxnError>) {
+        let Some((request, at)) = self.relay.markers.remove(&number) else { return };
+        let (mut results, missing) = self.relay.marked.remove(&request).expect("it waits for this marker");
+        results[at] = result;
+        if missing > 1 {
+            self.relay.marked.insert(request, (results, missing - 1));
+        } else {
+            self.on_txn_result(request, Ok(TxnReply::Marked(results)));
+        }
+    }
+
+    /// Sends an operation to the shard that owns `partition`, or refuses it if there is none yet.
+    pub(super) fn submit(&mut self, number: u64, partition: PartitionId, op: Op) {
+        match self.image.local_shard(partition) {
+            Some(shard) => self
+                .outputs
+                .push_back(Output::ToShard { shard, message: FromControl::Op { number, partition, op } }),
+            None => self.on_shard_answer(number, Answer::refusal(&op, PartitionError::NotOwned)),
+        }
+    }
+
+    pub(super) fn on_shard_answer(&mut self, number: u64, answer: Answer) {
+        self.wind();
+        if number & OF_COORDINATOR != 0 {
+            self.transactions.on_answer(number ^ OF_COORDINATOR, answer);
+        } else if number & OF_MARKER == 0 {
+            self.groups.on_answer(number, answer);
+        } else if let Answer::Appended(result) = answer {
+            let result = result.map(drop).map_err(|error| match error {
+                PartitionError::InvalidProducerEpoch => TxnError::Fenced,
+                PartitionError::NotInTransaction => TxnError::InvalidState,
+                PartitionError::NotOwned | PartitionError::NotLeader | PartitionError::FencedLeaderEpoch => {
+                    TxnError::NotLeader
+                }
+                _ => TxnError::NotAvailable,
+            });
+            self.on_marker(number ^ OF_MARKER, result);
+        }
+    }
+
+    /// Runs the coordinator's expired timers, and forwards its outputs. Returns whether there were any, because they
+    /// may give the group coordinator new work.
+    pub(super) fn work_transactions(&mut self) -> bool {
+        self.transactions.refill_ids(std::iter::from_fn(|| self.ids.take()));
+        self.transactions.on_timeout();
+        let mut has_worked = false;
+        loop {
+            if let Some((ask, result)) = self.transactions.poll_reply() {
+                self.on_txn_result(ask.0, result);
+            } else if let Some(markers) = self.transactions.poll_markers() {
+                let request = TxnRequest::Mark(markers.ending, markers.partitions.clone());
+                self.call(markers.node, request, Then::Marked(markers));
+            } else if let Some((number, partition, op)) = self.transactions.poll_op() {
+                self.submit(number | OF_COORDINATOR, partition, op);
+            } else {
+                return has_worked;
+            }
+            has_worked = true;
+        }
+    }
+}

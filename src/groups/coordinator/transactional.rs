@@ -1,0 +1,103 @@
+//! Offset commits within transactions, the markers that end them, and fetches of stable offsets (KIP-447). Pure.
+
+use std::collections::BTreeSet;
+
+use highwater_metadata::groups::request::{Caller, CommitOffsets, FetchOffsets, GroupError, GroupReply};
+use highwater_metadata::groups::slots::slot_of;
+use highwater_shards::ids::{LeaderEpoch, PartitionIndex};
+use highwater_shards::transaction::{Ending, Producer, Stamp};
+
+use super::{Coordinator, Waiter};
+use crate::AskId;
+use crate::offsets::{Change, Offsets};
+use crate::record::Logged;
+use crate::slot::{Commit, Txn};
+
+impl Coordinator {
+    /// Appends offsets to the transaction of `producer`. Its verification has `stamp`, and was requested while the
+    /// group's slot had the leader epoch `epoch`. The reply is [`GroupReply::CommitOffsets`].
+    pub fn commit_in_transaction(
+        &mut self,
+        ask: AskId,
+        commit: CommitOffsets,
+        producer: Producer,
+        stamp: Stamp,
+        epoch: LeaderEpoch,
+    ) {
+        match self.may_commit_in_transaction(&commit, epoch) {
+            Ok(()) => self.commit_offsets(ask, commit, Some(Txn::Pending(producer, stamp))),
+            Err(error) => self.replies.push((ask, GroupReply::CommitOffsets(Err(error)))),
+        }
+    }
+
+    fn may_commit_in_transaction(
+        &self,
+        commit: &CommitOffsets,
+        epoch: LeaderEpoch,
+    ) -> Result<(), GroupError> {
+        let Caller { group, generation, member, instance } = &commit.caller;
+        self.check(group)?;
+        if !self.has_lease() || self.slots[&slot_of(group, self.slot_count)].epoch != epoch {
+            return Err(GroupError::NotCoordinator);
+        }
+        match self.may_commit(commit) {
+            // Producers from before KIP-447 name no member. Only their epoch fences them.
+            Err(GroupError::UnknownMember) if *generation < 0 && member.is_empty() && instance.is_none() => {
+                Ok(())
+            }
+            // The member is in the current generation, and a new owner waits for the transaction's end.
+            Err(GroupError::Rebalancing) => Ok(()),
+            // Producers know only this error for an outdated member.
+            Err(GroupError::StaleEpoch | GroupError::UnknownGroup) => Err(GroupError::IllegalGeneration),
+            checked => checked,
+        }
+    }
+
+    /// Appends a marker to a slot that this node leads in `epoch`. The reply is [`GroupReply::CommitOffsets`], and is
+    /// given once the transaction's offsets are applied or dropped.
+    pub fn end_transaction(&mut self, ask: AskId, index: PartitionIndex, epoch: LeaderEpoch, ending: Ending) {
+        match self.slots.get_mut(&index).filter(|slot| slot.epoch == epoch && slot.is_ready()) {
+            Some(slot) => {
+                slot.commit(Commit {
+                    changes: Vec::new(),
+                    waiter: Waiter::Marker(ask),
+                    txn: Some(Txn::End(ending)),
+                });
+                self.active.insert(index);
+            }
+            None => self.replies.push((ask, GroupReply::CommitOffsets(Err(GroupError::NotCoordinator)))),
+        }
+    }
+
+    /// Applies the next record or marker of a slot's log.
+    pub(super) fn replay(&mut self, index: PartitionIndex, logged: Logged<Change>) {
+        match logged {
+            Logged::Plain(change) => {
+                self.uncommitted.supersede(&change);
+                self.apply(change);
+            }
+            Logged::Pending(producer, change) => self.uncommitted.put(index, producer, change),
+            Logged::End(producer, outcome) => {
+                self.uncommitted
+                    .end(index, producer, outcome)
+                    .into_iter()
+                    .for_each(|change| self.apply(change));
+            }
+        }
+    }
+
+    /// Returns the reply to an OffsetFetch request.
+    pub(super) fn fetched(&self, fetch: &FetchOffsets, requires_stable: bool) -> GroupReply {
+        let offsets = match self.groups.get(&fetch.group) {
+            Some(known) => known.offsets.fetch(fetch.topics.as_deref()),
+            None => Offsets::default().fetch(fetch.topics.as_deref()),
+        };
+        let unstable: BTreeSet<_> =
+            self.uncommitted.partitions(&fetch.group).take_while(|_| requires_stable).cloned().collect();
+        if unstable.is_empty() {
+            GroupReply::FetchOffsets(Ok(offsets))
+        } else {
+            GroupReply::UnstableOffsets(offsets, unstable)
+        }
+    }
+}

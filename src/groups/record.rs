@@ -1,0 +1,83 @@
+//! The records of the internal topics, and the batches that hold them. Pure.
+
+use bytes::Bytes;
+use highwater_shards::batch::{self, Attributes, BatchProducer, BatchWriter, Records};
+use highwater_shards::ids::ProducerId;
+use highwater_shards::transaction::marker::TxnMarker;
+use highwater_shards::transaction::{Outcome, Producer};
+
+/// Records are batched into one append up to this size in bytes, half of Kafka's default batch limit.
+pub const APPEND_BYTES_MAX: usize = 512 * 1024;
+/// Maximum size of the decompressed records of one batch, in bytes. Only another tool could have written a larger one.
+const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// A record of a compacted internal topic.
+pub trait Record: Sized {
+    /// Returns an upper bound for the size of the record, in bytes.
+    fn bytes_max(&self) -> usize;
+
+    fn key(&self) -> Vec<u8>;
+
+    /// Returns `None` for a tombstone.
+    fn value(&self) -> Option<Vec<u8>>;
+
+    /// Returns `None` for records of other kinds, which other tools may have written.
+    fn decode(key: &[u8], value: Option<&[u8]>) -> Option<Self>;
+}
+
+/// A record or a marker that was read from the log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Logged<R> {
+    Plain(R),
+    /// A record that takes effect if this producer's transaction commits.
+    Pending(ProducerId, R),
+    End(ProducerId, Outcome),
+}
+
+/// Decodes record batches and passes their content to `take`, in order. Returns the log offset after the last batch,
+/// or `None` if the bytes are not valid stored batches.
+pub fn replay<R: Record>(mut batches: &[u8], mut take: impl FnMut(Logged<R>)) -> Option<u64> {
+    let mut next = None;
+    while !batches.is_empty() {
+        let header = batch::parse_header(batches).ok()?;
+        let (bytes, rest) = batches.split_at_checked(header.len as usize)?;
+        next = Some(header.base()?.plus(header.offsets()).0);
+        batches = rest;
+        let producer = header.transactional().map(|producer| producer.id);
+        if let Some(marker) = TxnMarker::parse(&header, bytes) {
+            take(Logged::End(producer?, marker.outcome));
+            continue;
+        }
+        let mut plain = Vec::new();
+        let records = batch::plain_records(&header, bytes, BATCH_BYTES_MAX, &mut plain).ok()?;
+        for record in Records::new(&header, records) {
+            let record = record.ok()?;
+            match (record.key.and_then(|key| R::decode(key, record.value)), producer) {
+                (Some(record), None) => take(Logged::Plain(record)),
+                (Some(record), Some(producer)) => take(Logged::Pending(producer, record)),
+                (None, _) => {}
+            }
+        }
+    }
+    next
+}
+
+/// Encodes records as batches, which are transactional if `producer` is given. Only records above
+/// [`APPEND_BYTES_MAX`] need more than one batch.
+pub fn batches<'a, R: Record + 'a>(
+    wall_ms: i64,
+    producer: Option<Producer>,
+    records: impl Iterator<Item = &'a R>,
+) -> Vec<Bytes> {
+    let attributes = if producer.is_some() { Attributes::OF_TRANSACTION } else { Attributes::default() };
+    let finish = |batch: BatchWriter| batch.finish(attributes, producer.map(BatchProducer::without_sequence));
+    let (mut all, mut batch) = (Vec::new(), BatchWriter::default());
+    for record in records {
+        if batch.bytes() > APPEND_BYTES_MAX {
+            all.push(finish(std::mem::take(&mut batch)));
+        }
+        batch.push(wall_ms, Some(&record.key()), record.value().as_deref(), &[]);
+    }
+    all.push(finish(batch));
+    all
+}

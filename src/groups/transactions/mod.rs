@@ -1,0 +1,310 @@
+//! The transaction coordinator: a two-phase commit over `__transaction_state`, for the slots that this node leads.
+//!
+//! Pure; runs on the control core. `rules.rs` has the transitions of one transactional id, `stored.rs` its record,
+//! `progress.rs` orders steps, writes and markers, and this file loads the slots and connects them with the shards.
+//!
+//! Once a slot is loaded, the state in memory leads and the log follows: a failed write is repeated with the newest
+//! state. No reply and no marker leaves before the state that it rests on is replicated.
+
+mod progress;
+mod rules;
+mod stored;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use highwater_metadata::image::Image;
+use highwater_metadata::transactions::{Transaction, TxnError, TxnFilter, TxnReply, TxnResult, TxnStep};
+use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex, ProducerId};
+use highwater_shards::mail::{Answer, Op};
+use highwater_shards::time::{Instant, TimerTable};
+use highwater_shards::transaction::Ending;
+
+use self::stored::Stored;
+use crate::AskId;
+use crate::consumer::compile;
+use crate::record::Logged;
+use crate::slot::{Commit, Heard, SLOT_NUMBERS, Slot, index_of, led_by};
+
+/// Number of unused producer ids that a coordinator keeps at hand.
+const SPARE_IDS: usize = 8;
+
+/// Identifies a transactional id while it is loaded.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+struct No(u64);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+enum Timer {
+    /// The transaction times out, its markers are sent again, or the idle id expires.
+    State(No),
+    /// Requests have waited too long.
+    Requests(No),
+}
+
+/// A transactional id with its pending work.
+#[derive(Debug, Default)]
+struct Entry {
+    id: Arc<str>,
+    slot: PartitionIndex,
+    txn: Option<Transaction>,
+    /// Counts the changes of `txn`. The log has those up to `stored`. `stored <= version`.
+    version: u64,
+    stored: u64,
+    /// The version in which `txn` entered its current state.
+    entered: u64,
+    /// Replies that wait until their version is stored.
+    held: VecDeque<(u64, AskId, TxnResult)>,
+    /// Steps that wait for the markers. Clients would retry them only after a backoff.
+    blocked: Vec<(AskId, TxnStep)>,
+    marking: Option<Marking>,
+}
+
+/// The second phase of a transaction.
+#[derive(Debug)]
+struct Marking {
+    ending: Ending,
+    /// The partitions that lack the marker, each with the leader epoch of the request in flight.
+    left: BTreeMap<PartitionId, Option<LeaderEpoch>>,
+}
+
+/// Markers to send to one node. Pass the result to [`TxnCoordinator::on_marked`].
+#[derive(Clone, Debug)]
+pub struct Markers {
+    no: No,
+    /// The leader of the partitions, which may be this node.
+    pub node: NodeId,
+    /// The marker.
+    pub ending: Ending,
+    /// The partitions with their leader epochs.
+    pub partitions: Vec<(PartitionId, LeaderEpoch)>,
+}
+
+/// Counts for metrics.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct TxnStats {
+    /// Number of transactional ids that this node coordinates now.
+    pub ids: u64,
+    /// Number of transactions committed since startup.
+    pub committed: u64,
+    /// Number of transactions aborted since startup, including those that timed out.
+    pub aborted: u64,
+    /// Number of transactions that timed out.
+    pub timed_out: u64,
+}
+
+/// The coordinator of the transactional ids whose partitions of `__transaction_state` this node leads.
+#[derive(Debug, Default)]
+pub struct TxnCoordinator {
+    now: Instant,
+    wall_ms: i64,
+    image: Image,
+    /// Each commit names its entry and the version that it stores.
+    slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
+    /// The slots that may have an operation to submit, now or after a backoff.
+    active: BTreeSet<PartitionIndex>,
+    /// The entries that each slot has to store with its next append.
+    dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
+    entries: BTreeMap<No, Entry>,
+    numbers: BTreeMap<Arc<str>, No>,
+    /// The last number of an entry or serial of a stamp.
+    last: u64,
+    last_op: u64,
+    ids: Vec<ProducerId>,
+    timers: TimerTable<Timer>,
+    replies: VecDeque<(AskId, TxnResult)>,
+    markers: VecDeque<Markers>,
+    stats: TxnStats,
+}
+
+impl TxnCoordinator {
+    /// Sets the current time; call this before any other method. `wall_ms` is the wall-clock time.
+    pub fn set_time(&mut self, now: Instant, wall_ms: i64) {
+        (self.now, self.wall_ms) = (now, wall_ms);
+    }
+
+    /// Takes the producer ids that the coordinator needs from `unused`. Call this after every input.
+    pub fn refill_ids(&mut self, unused: impl Iterator<Item = ProducerId>) {
+        if !self.slots.is_empty() {
+            self.ids.extend(unused.take(SPARE_IDS - self.ids.len()));
+        }
+    }
+
+    /// Applies new metadata: loads the slots that `node`, which is this node, now leads, and unloads the others.
+    pub fn on_image(&mut self, node: NodeId, image: &Image) {
+        let (led, before) = (led_by(node, image.transactions_topic()), self.slots.len());
+        self.slots.retain(|index, slot| led.get(index) == Some(&(slot.partition, slot.epoch)));
+        if self.slots.len() < before {
+            self.active.retain(|index| self.slots.contains_key(index));
+            self.dirty.retain(|index, _| self.slots.contains_key(index));
+            for no in self.select(|slot| !self.slots.contains_key(&slot)) {
+                self.refuse_waiting(no, TxnError::NotCoordinator, TxnError::NotCoordinator);
+                self.forget(no);
+            }
+        }
+        for (index, (partition, epoch)) in led {
+            self.slots.entry(index).or_insert_with(|| {
+                self.active.insert(index);
+                Slot::new(partition, epoch)
+            });
+        }
+        self.image = image.clone();
+    }
+
+    fn select(&self, is_wanted: impl Fn(PartitionIndex) -> bool) -> Vec<No> {
+        self.entries.iter().filter(|(_, entry)| is_wanted(entry.slot)).map(|(no, _)| *no).collect()
+    }
+
+    fn entry(&mut self, no: No) -> &mut Entry {
+        self.entries.get_mut(&no).expect("an entry outlives its timers and writes")
+    }
+
+    fn find_or_add(&mut self, slot: PartitionIndex, id: Arc<str>) -> No {
+        *self.numbers.entry(Arc::clone(&id)).or_insert_with(|| {
+            self.last += 1;
+            self.entries.insert(No(self.last), Entry { id, slot, ..Entry::default() });
+            No(self.last)
+        })
+    }
+
+    fn forget(&mut self, no: No) {
+        let entry = self.entries.remove(&no).expect("the caller found it");
+        self.numbers.remove(&entry.id);
+        self.timers.cancel(Timer::State(no));
+        self.timers.cancel(Timer::Requests(no));
+    }
+
+    /// Returns the slot of a transactional id, if this node leads and has loaded it.
+    fn check(&self, id: &str) -> Result<PartitionIndex, TxnError> {
+        if id.is_empty() || i16::try_from(id.len()).is_err() {
+            return Err(TxnError::InvalidRequest);
+        }
+        let index = self.image.slot_of_transaction(id).ok_or(TxnError::NotCoordinator)?.partition.index;
+        let slot = self.slots.get(&index).ok_or(TxnError::NotCoordinator)?;
+        if slot.was_read() { Ok(index) } else { Err(TxnError::Loading) }
+    }
+
+    /// Handles a producer's step. The reply comes from [`Self::poll_reply`].
+    pub fn handle(&mut self, ask: AskId, id: Arc<str>, step: TxnStep) {
+        match self.check(&id) {
+            Ok(slot) => {
+                let no = self.find_or_add(slot, id);
+                self.take_step(no, ask, step);
+            }
+            Err(error) => self.replies.push_back((ask, Err(error))),
+        }
+    }
+
+    /// Returns the state of a transactional id. While it ends, only the partitions that lack a marker are listed.
+    ///
+    /// # Errors
+    /// If this node does not coordinate the id, or does not know it.
+    pub fn describe(&self, id: &str) -> Result<Transaction, TxnError> {
+        self.check(id)?;
+        let entry = &self.entries[self.numbers.get(id).ok_or(TxnError::NotFound)?];
+        let mut txn = entry.txn.clone().ok_or(TxnError::NotFound)?;
+        if let Some(Marking { left, .. }) = &entry.marking {
+            txn.partitions.retain(|name, indexes| {
+                let Some(topic) = self.image.topic(name) else { return false };
+                indexes.retain(|index| left.contains_key(&topic.partition_id(*index)));
+                !indexes.is_empty()
+            });
+        }
+        Ok(txn)
+    }
+
+    /// Lists the transactional ids of this node that match `filter`.
+    ///
+    /// # Errors
+    /// While a slot is being loaded, and for an invalid pattern.
+    pub fn list(&self, filter: &TxnFilter) -> TxnResult {
+        if !self.slots.values().all(Slot::was_read) {
+            return Err(TxnError::Loading);
+        }
+        let pattern =
+            filter.pattern.as_ref().map(|text| compile(text).ok_or(TxnError::InvalidPattern)).transpose()?;
+        let listed = self.numbers.iter().filter_map(|(id, no)| {
+            let txn = self.entries[no].txn.as_ref()?;
+            let matches = (filter.states.is_empty() || filter.states.contains(txn.state.name()))
+                && (filter.producers.is_empty() || filter.producers.contains(&txn.producer.id))
+                && filter.older_than_ms.is_none_or(|ms| self.wall_ms.saturating_sub(txn.started_ms) > ms)
+                && pattern.as_ref().is_none_or(|pattern| pattern.is_match(id.as_bytes()));
+            matches.then(|| (Arc::clone(id), txn.producer.id, txn.state))
+        });
+        Ok(TxnReply::Listed(listed.collect()))
+    }
+
+    /// Returns the next shard operation as `(operation number, partition, operation)`.
+    pub fn poll_op(&mut self) -> Option<(u64, PartitionId, Op)> {
+        let mut found = None;
+        self.active.retain(|index| {
+            if found.is_some() {
+                return true;
+            }
+            let slot = self.slots.get_mut(index).expect("only slots of this node are active");
+            if slot.is_idle() {
+                for no in self.dirty.remove(index).unwrap_or_default() {
+                    let Entry { id, txn, version, .. } = &self.entries[&no];
+                    let changes = vec![Stored(Arc::clone(id), txn.clone())];
+                    slot.commit(Commit { changes, waiter: (no, *version), txn: None });
+                }
+            }
+            let number = (self.last_op + 1) * SLOT_NUMBERS + u64::from(index.0);
+            found = slot.poll_op(self.now, self.wall_ms, number).map(|op| (number, slot.partition, op));
+            slot.due().is_some()
+        });
+        self.last_op += u64::from(found.is_some());
+        found
+    }
+
+    /// Handles a shard's response to operation `number`.
+    pub fn on_answer(&mut self, number: u64, answer: Answer) {
+        let index = index_of(number);
+        let Some(slot) = self.slots.get_mut(&index) else { return };
+        let is_loading = !slot.was_read();
+        self.active.insert(index);
+        match slot.on_answer(self.now, number, answer) {
+            Heard::Read { changes, is_first, .. } if is_loading => {
+                for logged in changes {
+                    if let Logged::Plain(Stored(id, txn)) = logged {
+                        let no = self.find_or_add(index, id);
+                        self.entry(no).txn = txn;
+                    }
+                }
+                if is_first {
+                    self.select(|slot| slot == index).into_iter().for_each(|no| self.take_over(no));
+                }
+            }
+            // Later reads find only this coordinator's own records.
+            Heard::Read { .. } | Heard::Nothing => {}
+            Heard::Appended(commits) => {
+                for Commit { waiter: (no, version), .. } in commits {
+                    self.entry(no).stored = version;
+                    self.advance(no);
+                }
+            }
+            Heard::Failed(commits) => {
+                self.dirty.entry(index).or_default().extend(commits.iter().map(|commit| commit.waiter.0));
+            }
+        }
+    }
+
+    /// Returns the next reply.
+    pub fn poll_reply(&mut self) -> Option<(AskId, TxnResult)> {
+        self.replies.pop_front()
+    }
+
+    /// Returns the next markers to send.
+    pub fn poll_markers(&mut self) -> Option<Markers> {
+        self.markers.pop_front()
+    }
+
+    /// Returns when [`Self::on_timeout`] and [`Self::poll_op`] are next due; `None` if nothing is scheduled.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.active.iter().filter_map(|index| self.slots[index].due()).chain(self.timers.next()).min()
+    }
+
+    /// Returns the current counts, for metrics.
+    pub fn stats(&self) -> TxnStats {
+        TxnStats { ids: self.entries.len() as u64, ..self.stats }
+    }
+}

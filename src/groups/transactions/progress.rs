@@ -1,0 +1,210 @@
+//! Moves a transactional id forward: applies steps, releases replies, sends markers and handles timeouts. Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use highwater_metadata::transactions::{Transaction, TxnError, TxnReply, TxnResult, TxnState, TxnStep};
+use highwater_shards::transaction::{Ending, Outcome, Stamp};
+
+use super::rules::Rules;
+use super::{Markers, Marking, No, Timer, TxnCoordinator};
+use crate::AskId;
+
+/// How long requests wait without progress before they are refused with a retriable error.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Interval at which markers that failed, or whose partition has a new leader, are sent again.
+const RETRY: Duration = Duration::from_millis(50);
+/// How long a transactional id without transactions is kept (Kafka's `transactional.id.expiration.ms`).
+const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Returns how long `txn` may stay in its state, and since when that time counts, in ms since the epoch.
+fn lifetime(txn: &Transaction) -> (Duration, i64) {
+    match txn.state {
+        TxnState::Ongoing => (Duration::from_millis(txn.timeout_ms.into()), txn.started_ms),
+        TxnState::Prepare(_) => (RETRY, txn.updated_ms),
+        TxnState::Empty | TxnState::Complete(_) => (EXPIRY, txn.updated_ms),
+    }
+}
+
+impl TxnCoordinator {
+    /// Continues where the previous coordinator stopped. Only here do timeouts depend on the wall clock.
+    pub(super) fn take_over(&mut self, no: No) {
+        if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(lifetime) {
+            let passed =
+                Duration::from_millis(u64::try_from(self.wall_ms.saturating_sub(since_ms)).unwrap_or(0));
+            self.timers.set(Timer::State(no), self.now + lasts.saturating_sub(passed));
+        }
+        self.advance(no);
+    }
+
+    fn stamp(&mut self, no: No) -> Stamp {
+        self.last += 1;
+        Stamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
+    }
+
+    /// Runs a transition. If the state or the producer changes, it is stored and its timer restarts.
+    fn change<T>(&mut self, no: No, change: impl FnOnce(&mut Rules<'_>, &mut Option<Transaction>) -> T) -> T {
+        let entry = self.entries.get_mut(&no).expect("the caller found it");
+        let phase = |txn: &Transaction| (txn.state, txn.producer);
+        let before = entry.txn.as_ref().map(phase);
+        let result = change(
+            &mut Rules { wall_ms: self.wall_ms, image: &self.image, ids: &mut self.ids },
+            &mut entry.txn,
+        );
+        if entry.txn.as_ref().map(phase) != before {
+            if let Some(txn) = &entry.txn {
+                self.timers.set(Timer::State(no), self.now + lifetime(txn).0);
+            }
+            entry.entered = entry.version + 1;
+            self.store(no);
+        }
+        result
+    }
+
+    fn store(&mut self, no: No) {
+        let entry = self.entry(no);
+        entry.version += 1;
+        let slot = entry.slot;
+        self.dirty.entry(slot).or_default().insert(no);
+        self.active.insert(slot);
+    }
+
+    pub(super) fn take_step(&mut self, no: No, ask: AskId, step: TxnStep) {
+        let stamp = self.stamp(no);
+        let result = self.change(no, |rules, txn| rules.apply(txn, &step, stamp));
+        if result == Err(TxnError::Concurrent) {
+            self.entry(no).blocked.push((ask, step));
+        } else {
+            // A deposed coordinator has stale state but cannot write, so even a retry or a refusal waits for a write.
+            // A verification need not, because the partition compares its stamp.
+            if !matches!((&step, &result), (TxnStep::Verify(..), Ok(_))) {
+                self.store(no);
+            }
+            let entry = self.entry(no);
+            entry.held.push_back((entry.version, ask, result));
+        }
+        self.advance(no);
+    }
+
+    /// Releases the replies and markers that the stored state allows.
+    pub(super) fn advance(&mut self, no: No) {
+        let entry = self.entries.get_mut(&no).expect("the caller found it");
+        let ready = entry.held.partition_point(|(version, ..)| *version <= entry.stored);
+        self.replies.extend(entry.held.drain(..ready).map(|(_, ask, result)| (ask, result)));
+        if ready > 0 && entry.blocked.is_empty() {
+            self.timers.cancel(Timer::Requests(no));
+        }
+        if !(entry.held.is_empty() && entry.blocked.is_empty()) {
+            self.timers.set_at_latest(Timer::Requests(no), self.now + WAIT_MAX);
+        }
+        match entry.txn.as_ref().map(|txn| txn.state) {
+            None if entry.stored == entry.version => self.forget(no),
+            Some(TxnState::Prepare(outcome)) if entry.marking.is_none() && entry.stored >= entry.entered => {
+                self.begin_marking(no, outcome);
+            }
+            _ => {}
+        }
+    }
+
+    fn begin_marking(&mut self, no: No, outcome: Outcome) {
+        let stamp = self.stamp(no);
+        let txn = self.entries[&no].txn.as_ref().expect("its outcome is decided");
+        let topics = txn.partitions.iter().filter_map(|(name, all)| Some((self.image.topic(name)?, all)));
+        let left = topics.flat_map(|(topic, all)| all.iter().map(|index| (topic.partition_id(*index), None)));
+        let marking = Marking { ending: Ending::Decided(txn.producer, outcome, stamp), left: left.collect() };
+        self.entry(no).marking = Some(marking);
+        self.send_markers(no);
+    }
+
+    /// Sends the marker to each partition whose current leader has no request for it. Deleted partitions need none.
+    fn send_markers(&mut self, no: No) {
+        let entry = self.entries.get_mut(&no).expect("the caller found it");
+        let Some(Marking { ending, left }) = &mut entry.marking else { return };
+        let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        left.retain(|&partition, sent| {
+            let Some(state) = self.image.partition(partition) else { return false };
+            if let Some(leader) = state.leader
+                && sent.replace(state.leader_epoch) != Some(state.leader_epoch)
+            {
+                by_node.entry(leader).or_default().push((partition, state.leader_epoch));
+            }
+            true
+        });
+        let ending = *ending;
+        self.markers.extend(by_node.into_iter().map(|(node, partitions)| Markers {
+            no,
+            node,
+            ending,
+            partitions,
+        }));
+        self.timers.set(Timer::State(no), self.now + RETRY);
+        self.complete_if_marked(no);
+    }
+
+    /// Handles the result of sending `markers`.
+    pub fn on_marked(&mut self, markers: &Markers, result: &TxnResult) {
+        let marking = self.entries.get_mut(&markers.no).and_then(|entry| entry.marking.as_mut());
+        let Some(Marking { left, .. }) = marking.filter(|marking| marking.ending == markers.ending) else {
+            return;
+        };
+        for (at, (partition, epoch)) in markers.partitions.iter().enumerate() {
+            // Only the newest leader's answer counts. Otherwise the request to it could end the next transaction.
+            if left.get(partition) != Some(&Some(*epoch)) {
+                continue;
+            }
+            match result {
+                Ok(TxnReply::Marked(all)) if all.get(at) == Some(&Ok(())) => left.remove(partition),
+                _ => left.insert(*partition, None),
+            };
+        }
+        self.complete_if_marked(markers.no);
+    }
+
+    fn complete_if_marked(&mut self, no: No) {
+        let done = self.entry(no).marking.take_if(|marking| marking.left.is_empty());
+        let Some(Marking { ending: Ending::Decided(_, outcome, _), .. }) = done else { return };
+        match outcome {
+            Outcome::Commit => self.stats.committed += 1,
+            Outcome::Abort => self.stats.aborted += 1,
+        }
+        self.change(no, |rules, txn| txn.as_mut().map(|txn| rules.complete(txn, outcome)));
+        // These steps share their write with the completion.
+        for (ask, step) in std::mem::take(&mut self.entry(no).blocked) {
+            self.take_step(no, ask, step);
+        }
+    }
+
+    /// Fails the requests that wait for a write with `unstored`, and those that wait for markers with `blocked`.
+    pub(super) fn refuse_waiting(&mut self, no: No, unstored: TxnError, blocked: TxnError) {
+        let entry = self.entries.get_mut(&no).expect("the caller found it");
+        self.replies.extend(entry.held.drain(..).map(|(_, ask, _)| (ask, Err(unstored))));
+        self.replies.extend(entry.blocked.drain(..).map(|(ask, _)| (ask, Err(blocked))));
+    }
+
+    /// Fires the timers that are due: timeouts of transactions and requests, retries of markers, and expiry of ids.
+    pub fn on_timeout(&mut self) {
+        while let Some(timer) = self.timers.pop_due(self.now) {
+            match timer {
+                Timer::Requests(no) => self.refuse_waiting(no, TxnError::NotAvailable, TxnError::Concurrent),
+                Timer::State(no) => match self.entries[&no].txn.as_ref().map(|txn| txn.state) {
+                    Some(TxnState::Ongoing) => self.time_out(no),
+                    Some(TxnState::Prepare(_)) => self.send_markers(no),
+                    Some(TxnState::Empty | TxnState::Complete(_)) | None => {
+                        self.change(no, |_, txn| *txn = None)
+                    }
+                },
+            }
+        }
+    }
+
+    fn time_out(&mut self, no: No) {
+        if self.change(no, |rules, txn| txn.as_mut().map(|txn| rules.time_out(txn))) != Some(Ok(())) {
+            return self.timers.set(Timer::State(no), self.now + RETRY);
+        }
+        self.stats.timed_out += 1;
+        let id = &self.entries[&no].id;
+        tracing::info!(
+            "transactional id {id:?}: aborting a transaction that exceeded its transaction.timeout.ms"
+        );
+    }
+}

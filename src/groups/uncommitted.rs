@@ -1,0 +1,80 @@
+//! Offsets that open transactions have written (KIP-447). Pure.
+//!
+//! Of two committed offsets for one partition, the later record in the log wins, whichever commits first. Compaction
+//! keeps the same one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use highwater_shards::ids::{PartitionIndex, ProducerId};
+use highwater_shards::transaction::Outcome;
+
+use super::offsets::{Change, Kept};
+
+/// The uncommitted offsets of one group, by topic and partition, in log order.
+type OfGroup = BTreeMap<(String, i32), Vec<(ProducerId, Option<Kept>)>>;
+
+#[derive(Debug, Default)]
+pub struct Uncommitted {
+    by_group: BTreeMap<String, OfGroup>,
+    /// The groups that each producer's open transaction has written to, by slot.
+    groups: BTreeMap<(PartitionIndex, ProducerId), BTreeSet<String>>,
+}
+
+impl Uncommitted {
+    pub fn put(&mut self, slot: PartitionIndex, producer: ProducerId, change: Change) {
+        let Change { group, topic, partition, new } = change;
+        self.groups.entry((slot, producer)).or_default().insert(group.clone());
+        let writers = self.by_group.entry(group).or_default().entry((topic, partition)).or_default();
+        writers.retain(|(writer, _)| *writer != producer);
+        writers.push((producer, new));
+    }
+
+    /// Drops the offsets that a later, non-transactional change replaces.
+    pub fn supersede(&mut self, change: &Change) {
+        if let Some(offsets) = self.by_group.get_mut(&change.group) {
+            offsets.remove(&(change.topic.clone(), change.partition));
+        }
+    }
+
+    /// Ends a transaction, and returns the changes that take effect.
+    pub fn end(&mut self, slot: PartitionIndex, producer: ProducerId, outcome: Outcome) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for group in self.groups.remove(&(slot, producer)).unwrap_or_default() {
+            let Some(offsets) = self.by_group.get_mut(&group) else { continue };
+            offsets.retain(|(topic, partition), writers| {
+                let Some(at) = writers.iter().position(|(writer, _)| *writer == producer) else {
+                    return true;
+                };
+                let (_, new) = writers.remove(at);
+                if outcome == Outcome::Commit {
+                    writers.drain(..at);
+                    changes.push(Change {
+                        group: group.clone(),
+                        topic: topic.clone(),
+                        partition: *partition,
+                        new,
+                    });
+                }
+                !writers.is_empty()
+            });
+            if offsets.is_empty() {
+                self.by_group.remove(&group);
+            }
+        }
+        changes
+    }
+
+    /// Drops everything of a slot that this node no longer leads.
+    pub fn unload(&mut self, slot: PartitionIndex) {
+        let groups = self.groups.iter().filter(|((of, _), _)| *of == slot).flat_map(|(_, groups)| groups);
+        for group in groups {
+            self.by_group.remove(group);
+        }
+        self.groups.retain(|(of, _), _| *of != slot);
+    }
+
+    /// Returns the partitions for which a group has uncommitted offsets.
+    pub fn partitions(&self, group: &str) -> impl Iterator<Item = &(String, i32)> {
+        self.by_group.get(group).into_iter().flat_map(BTreeMap::keys)
+    }
+}

@@ -1,0 +1,330 @@
+//! Producer ids and transactions: translates the requests of producers for the control core, and its replies into
+//! responses. `tools.rs` has the requests of operators.
+//!
+//! Pure. Runs on the shard core that has the client's connection.
+
+mod tools;
+
+use highwater_metadata::groups::request::{Caller, CommitOffsets, Committed, GroupReply};
+use highwater_metadata::groups::slots::{TRANSACTIONS_TOPIC, new_offsets_topic};
+use highwater_metadata::image::Image;
+use highwater_metadata::request::{Refusal, Reply, Request, Why};
+use highwater_metadata::transactions::{TxnOffsets, TxnReply, TxnRequest, TxnStep};
+use highwater_shards::front::Cx;
+use highwater_shards::ids::{PartitionId, PartitionIndex, ProducerEpoch, ProducerId};
+use highwater_shards::transaction::{Claim, Outcome, Producer};
+
+use super::api::ApiKey;
+use super::coordinator::create;
+use super::errors::ErrorCode;
+use super::groups::METADATA_MAX;
+use super::messages::offsets::{InitProducerIdRequest, InitProducerIdResponse};
+use super::messages::transactions::*;
+use super::request::{Header, Kafka, Parts, Step};
+use super::security::{Operation, Resource};
+use super::wire::{DecodeError, Reader};
+
+/// The version of EndTxn and TxnOffsetCommit from which a producer follows the second part of KIP-890.
+const BUMPS_EPOCH_FROM: i16 = 5;
+
+/// A request that waits for the control core.
+#[derive(Debug)]
+pub(super) enum Waiting {
+    Producer(Response),
+    /// An AddOffsetsToTxn request that waits for the creation of the offsets topic.
+    OffsetsTopic(AddOffsetsToTxnRequest),
+    Tool(tools::Waiting),
+}
+
+/// The unfinished response to a producer. Partitions that have no error yet get the result of the request.
+#[derive(Debug)]
+pub(super) enum Response {
+    Init,
+    AddPartitions(AddPartitionsToTxnResponse),
+    AddOffsets,
+    Offsets(TxnOffsetCommitResponse),
+    End,
+}
+
+/// A response with its request for the control core, or with the error that makes one unnecessary.
+type Planned = (Response, Result<Request, ErrorCode>);
+
+/// The client that sent a request, for authorization.
+#[derive(Clone, Copy)]
+struct Sender<'a> {
+    kafka: &'a Kafka,
+    image: &'a Image,
+    header: &'a Header,
+}
+
+impl Sender<'_> {
+    fn may(self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
+        Ok(self.kafka.authorize(self.image, self.header, operation, resource)?)
+    }
+
+    fn may_use(self, id: &str) -> Result<(), ErrorCode> {
+        self.may(Operation::Write, Resource::TransactionalId(id))
+    }
+
+    fn may_commit(self, id: &str, group: &str) -> Result<(), ErrorCode> {
+        self.may_use(id).and_then(|()| self.may(Operation::Read, Resource::Group(group)))
+    }
+}
+
+pub(super) fn start(
+    kafka: &mut Kafka,
+    cx: &mut Cx<'_, Kafka>,
+    header: &Header,
+    r: &mut Reader<'_>,
+) -> Result<Step<Waiting>, DecodeError> {
+    let sender = Sender { kafka, image: cx.view, header };
+    let planned = match header.api {
+        ApiKey::InitProducerId => (Response::Init, init(sender, &header.body(r)?)),
+        ApiKey::AddPartitionsToTxn => add_partitions(sender, header.body(r)?),
+        ApiKey::AddOffsetsToTxn => {
+            let request = header.body(r)?;
+            let asked = add_offsets(sender, &request);
+            if asked == Err(ErrorCode::CoordinatorLoadInProgress) {
+                cx.ask(header.whole(), create(new_offsets_topic(cx.view)));
+                return Ok(Step::Wait(Waiting::OffsetsTopic(request)));
+            }
+            (Response::AddOffsets, asked)
+        }
+        ApiKey::TxnOffsetCommit => commit_offsets(sender, header.body(r)?),
+        ApiKey::EndTxn => (Response::End, end(sender, &header.body(r)?)),
+        _ => return Ok(tools::start(kafka, cx, header, r)?.map(Waiting::Tool)),
+    };
+    Ok(ask(kafka, cx, header, planned))
+}
+
+fn ask(
+    kafka: &mut Kafka,
+    cx: &mut Cx<'_, Kafka>,
+    header: &Header,
+    (response, request): Planned,
+) -> Step<Waiting> {
+    match request {
+        Ok(request) => {
+            cx.ask(header.whole(), request);
+            Step::Wait(Waiting::Producer(response))
+        }
+        Err(code) => Step::Answer(respond(kafka, header, response, Err(code))),
+    }
+}
+
+/// Converts a producer's identity. Negative numbers become ones that no producer has.
+fn producer_of(id: i64, epoch: i16) -> Producer {
+    Producer { id: ProducerId(id.cast_unsigned()), epoch: ProducerEpoch(epoch.cast_unsigned()) }
+}
+
+fn step(id: &str, step: TxnStep) -> Request {
+    Request::Transaction(TxnRequest::Step(id.into(), step))
+}
+
+fn find(image: &Image, topic: &str, index: i32) -> Result<PartitionId, ErrorCode> {
+    let index = PartitionIndex(index.cast_unsigned());
+    let topic = image.topic(topic).filter(|topic| topic.partition(index).is_some());
+    Ok(topic.ok_or(ErrorCode::UnknownTopicOrPartition)?.partition_id(index))
+}
+
+fn init(sender: Sender<'_>, request: &InitProducerIdRequest) -> Result<Request, ErrorCode> {
+    let Sender { kafka, image, header } = sender;
+    match &request.transactional_id {
+        Some(id) => sender.may_use(id)?,
+        None => kafka.authorize_idempotence(image, header)?,
+    }
+    let running = match (request.producer_id, request.producer_epoch) {
+        (-1, -1) => None,
+        (-1, _) | (_, -1) => return Err(ErrorCode::InvalidRequest),
+        (id, epoch) => Some(producer_of(id, epoch)),
+    };
+    match (request.transactional_id.as_deref(), u32::try_from(request.transaction_timeout_ms)) {
+        // An idempotent producer that names its previous id gets a new one, too.
+        (None, _) => Ok(Request::NewProducerId),
+        (Some(""), _) => Err(ErrorCode::InvalidRequest),
+        (Some(id), Ok(timeout_ms @ 1..)) if timeout_ms <= kafka.config.transaction_timeout_ms_max => {
+            Ok(step(id, TxnStep::Init { timeout_ms, running }))
+        }
+        _ => Err(ErrorCode::InvalidTransactionTimeout),
+    }
+}
+
+/// Plans an AddPartitionsToTxn request, which adds all of its partitions or none.
+fn add_partitions(sender: Sender<'_>, request: AddPartitionsToTxnRequest) -> Planned {
+    let (mut response, mut found) = (AddPartitionsToTxnResponse::default(), Vec::new());
+    let allowed = sender.may_use(&request.v3_and_below_transactional_id);
+    for AddPartitionsToTxnTopic { name, partitions } in request.v3_and_below_topics {
+        let allowed = allowed.and_then(|()| sender.may(Operation::Write, Resource::Topic(&name)));
+        let allowed =
+            allowed.and(if name == TRANSACTIONS_TOPIC { Err(ErrorCode::InvalidTopic) } else { Ok(()) });
+        let result = |partition_index| {
+            let id = allowed.and_then(|()| find(sender.image, &name, partition_index));
+            found.push(id.ok());
+            AddPartitionsToTxnPartitionResult {
+                partition_index,
+                partition_error_code: id.err().unwrap_or_default().wire(),
+            }
+        };
+        let results_by_partition = partitions.into_iter().map(result).collect();
+        response
+            .results_by_topic_v3_and_below
+            .push(AddPartitionsToTxnTopicResult { name, results_by_partition });
+    }
+    let producer = producer_of(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
+    let all = found.into_iter().collect::<Option<_>>().ok_or(ErrorCode::OperationNotAttempted);
+    (
+        Response::AddPartitions(response),
+        allowed.and(all).map(|all| step(&request.v3_and_below_transactional_id, TxnStep::Add(producer, all))),
+    )
+}
+
+fn add_offsets(sender: Sender<'_>, request: &AddOffsetsToTxnRequest) -> Result<Request, ErrorCode> {
+    sender.may_commit(&request.transactional_id, &request.group_id)?;
+    let slot = sender.image.slot_of_group(&request.group_id).ok_or(ErrorCode::CoordinatorLoadInProgress)?;
+    let producer = producer_of(request.producer_id, request.producer_epoch);
+    Ok(step(&request.transactional_id, TxnStep::Add(producer, vec![slot.partition])))
+}
+
+fn commit_offsets(sender: Sender<'_>, request: TxnOffsetCommitRequest) -> Planned {
+    let (mut response, mut topics) = (TxnOffsetCommitResponse::default(), Vec::new());
+    let allowed = sender.may_commit(&request.transactional_id, &request.group_id);
+    for TxnOffsetCommitRequestTopic { name, partitions } in request.topics {
+        let allowed = allowed.and_then(|()| sender.may(Operation::Read, Resource::Topic(&name)));
+        let mut offsets = Vec::new();
+        let result = |asked: TxnOffsetCommitRequestPartition| {
+            let (partition_index, metadata) =
+                (asked.partition_index, asked.committed_metadata.unwrap_or_default());
+            let code = match allowed.and_then(|()| find(sender.image, &name, partition_index)) {
+                Err(code) => code,
+                Ok(_) if metadata.chars().count() > METADATA_MAX => ErrorCode::OffsetMetadataTooLarge,
+                Ok(_) => {
+                    let (offset, leader_epoch) = (asked.committed_offset, asked.committed_leader_epoch);
+                    offsets.push((partition_index, Committed { offset, leader_epoch, metadata }));
+                    ErrorCode::None
+                }
+            };
+            TxnOffsetCommitResponsePartition { partition_index, error_code: code.wire() }
+        };
+        let partitions = partitions.into_iter().map(result).collect();
+        topics.extend((!offsets.is_empty()).then(|| (name.clone(), offsets)));
+        response.topics.push(TxnOffsetCommitResponseTopic { name, partitions });
+    }
+    if topics.is_empty() {
+        return (Response::Offsets(response), Err(ErrorCode::OperationNotAttempted));
+    }
+    let caller = Caller {
+        group: request.group_id,
+        generation: request.generation_id,
+        member: request.member_id,
+        instance: request.group_instance_id,
+    };
+    let offsets = TxnOffsets {
+        claim: Claim {
+            id: request.transactional_id.into(),
+            adds: sender.header.v.number >= BUMPS_EPOCH_FROM,
+        },
+        producer: producer_of(request.producer_id, request.producer_epoch),
+        commit: CommitOffsets { caller, topics, knows_missing_groups: true },
+    };
+    (Response::Offsets(response), Ok(Request::TxnOffsets(Box::new(offsets))))
+}
+
+fn end(sender: Sender<'_>, request: &EndTxnRequest) -> Result<Request, ErrorCode> {
+    sender.may_use(&request.transactional_id)?;
+    let end = TxnStep::End {
+        producer: producer_of(request.producer_id, request.producer_epoch),
+        outcome: if request.committed { Outcome::Commit } else { Outcome::Abort },
+        bumps_epoch: sender.header.v.number >= BUMPS_EPOCH_FROM,
+    };
+    Ok(step(&request.transactional_id, end))
+}
+
+/// Handles the control core's reply to a request, or to its part with the index `part`.
+pub(super) fn on_reply(
+    kafka: &mut Kafka,
+    cx: &mut Cx<'_, Kafka>,
+    header: &Header,
+    part: usize,
+    waiting: Waiting,
+    reply: Reply,
+) -> Step<Waiting> {
+    let response = match waiting {
+        Waiting::Producer(response) => response,
+        Waiting::OffsetsTopic(request) => {
+            let asked = add_offsets(Sender { kafka, image: cx.view, header }, &request);
+            return ask(kafka, cx, header, (Response::AddOffsets, asked));
+        }
+        Waiting::Tool(waiting) => {
+            return tools::on_reply(kafka, cx.view, header, part, waiting, reply).map(Waiting::Tool);
+        }
+    };
+    let result = match reply {
+        Reply::NewProducerId(Ok((id, epoch))) => Ok(Some(Producer { id, epoch })),
+        // Kafka's brokers use this code while they wait for new ids, so every client asks again.
+        Reply::NewProducerId(Err(Refusal { why: Why::NoController, .. })) => {
+            Err(ErrorCode::CoordinatorLoadInProgress)
+        }
+        Reply::NewProducerId(Err(refusal)) => Err(refusal.why.into()),
+        Reply::Transaction(Ok(TxnReply::Producer(producer))) => Ok(Some(producer)),
+        Reply::Transaction(result) => result.map(|_| None).map_err(ErrorCode::from),
+        Reply::Group(GroupReply::CommitOffsets(result)) => result.map(|()| None).map_err(ErrorCode::from),
+        other => unreachable!("the reply is that of the request's name, not {other:?}"),
+    };
+    Step::Answer(respond(kafka, header, response, result))
+}
+
+/// Returns the code under which this version of the request knows an error (KIP-588, KIP-890).
+pub(super) fn for_version(header: &Header, code: ErrorCode) -> ErrorCode {
+    match (code, header.api, header.v.number) {
+        (ErrorCode::ProducerFenced, ApiKey::InitProducerId, ..4)
+        | (ErrorCode::ProducerFenced, ApiKey::TxnOffsetCommit, _)
+        | (ErrorCode::ProducerFenced, _, ..2) => ErrorCode::InvalidProducerEpoch,
+        (ErrorCode::InvalidTxnState, ApiKey::Produce, 11..)
+        | (ErrorCode::InvalidTxnState, ApiKey::TxnOffsetCommit, 4..) => ErrorCode::TransactionAbortable,
+        _ => code,
+    }
+}
+
+/// Counts an error, and returns it as the response has it.
+fn wire_code(kafka: &mut Kafka, header: &Header, code: impl Into<ErrorCode>) -> i16 {
+    let code = for_version(header, code.into());
+    kafka.stats.error(header.api, code);
+    code.wire()
+}
+
+fn respond(
+    kafka: &mut Kafka,
+    header: &Header,
+    response: Response,
+    result: Result<Option<Producer>, ErrorCode>,
+) -> Parts {
+    let (throttle_time_ms, error_code) =
+        (0, result.map_or_else(|code| wire_code(kafka, header, code), |_| 0));
+    let (producer_id, producer_epoch) = match result {
+        Ok(Some(Producer { id, epoch })) => (id.0.cast_signed(), epoch.0.cast_signed()),
+        _ => (-1, -1),
+    };
+    match response {
+        Response::Init => header.answer(&InitProducerIdResponse {
+            throttle_time_ms,
+            error_code,
+            producer_id,
+            producer_epoch,
+        }),
+        Response::End => {
+            header.answer(&EndTxnResponse { throttle_time_ms, error_code, producer_id, producer_epoch })
+        }
+        Response::AddOffsets => header.answer(&AddOffsetsToTxnResponse { throttle_time_ms, error_code }),
+        Response::AddPartitions(mut response) => {
+            let all =
+                response.results_by_topic_v3_and_below.iter_mut().flat_map(|t| &mut t.results_by_partition);
+            all.filter(|p| p.partition_error_code == 0).for_each(|p| p.partition_error_code = error_code);
+            header.answer(&response)
+        }
+        Response::Offsets(mut response) => {
+            let all = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+            all.filter(|p| p.error_code == 0).for_each(|p| p.error_code = error_code);
+            header.answer(&response)
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Requests to the transaction coordinator, and its replies.
+//!
+//! Plain types. Nodes send them to each other, so their enums grow only at the end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use highwater_shards::ids::{LeaderEpoch, PartitionId, PartitionIndex, ProducerId};
+use highwater_shards::transaction::{Claim, Ending, Outcome, Producer, Stamp};
+use serde::{Deserialize, Serialize};
+
+use crate::groups::request::CommitOffsets;
+
+/// A request about transactions.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TxnRequest {
+    /// A step of the producer with this `transactional.id`.
+    Step(Arc<str>, TxnStep),
+    /// Appends a marker to partitions that this node leads in the given epochs. Answered by [`TxnReply::Marked`].
+    Mark(Ending, Vec<(PartitionId, LeaderEpoch)>),
+    /// DescribeTransactions. Answered by [`TxnReply::Described`].
+    Describe(Vec<String>),
+    /// ListTransactions. Answered by [`TxnReply::Listed`].
+    List(TxnFilter),
+}
+
+/// What a transactional producer requests from its coordinator.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TxnStep {
+    /// InitProducerId: fences earlier producers and aborts their transaction. Answered by [`TxnReply::Producer`].
+    Init {
+        /// How long each transaction may stay open.
+        timeout_ms: u32,
+        /// The identity of a running producer that wants a new epoch (KIP-360); `None` for a producer that starts.
+        running: Option<Producer>,
+    },
+    /// Adds partitions to the transaction, and begins one if necessary. Answered by [`TxnReply::Verified`].
+    Add(Producer, Vec<PartitionId>),
+    /// Checks that the ongoing transaction has these partitions. Answered by [`TxnReply::Verified`].
+    Verify(Producer, Vec<PartitionId>),
+    /// EndTxn. Answered by [`TxnReply::Producer`] once the outcome is stored; the markers follow.
+    End {
+        /// The producer in the epoch of the transaction.
+        producer: Producer,
+        /// Whether to commit or to abort.
+        outcome: Outcome,
+        /// Whether the producer gets a new epoch for its next transaction (KIP-890).
+        bumps_epoch: bool,
+    },
+}
+
+/// A TxnOffsetCommit request: offsets that take effect if the transaction commits (KIP-447).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TxnOffsets {
+    /// The transaction.
+    pub claim: Claim,
+    /// Its producer.
+    pub producer: Producer,
+    /// The group, the member if the producer names one, and the offsets.
+    pub commit: CommitOffsets,
+}
+
+/// The filters of a ListTransactions request. A transactional id must match all of them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct TxnFilter {
+    /// Names of states; empty means all.
+    pub states: BTreeSet<String>,
+    /// Producer ids; empty means all.
+    pub producers: BTreeSet<ProducerId>,
+    /// The latest transaction must have begun more than this many ms ago.
+    pub older_than_ms: Option<i64>,
+    /// A regular expression for the whole transactional id.
+    pub pattern: Option<String>,
+}
+
+/// The result of a [`TxnRequest`].
+pub type TxnResult = Result<TxnReply, TxnError>;
+
+/// The reply to a [`TxnRequest`] that was not refused as a whole.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TxnReply {
+    /// The identity under which the producer continues.
+    Producer(Producer),
+    /// The partitions were part of the ongoing transaction at this logical time.
+    Verified(Stamp),
+    /// For each partition, whether its marker is replicated.
+    Marked(Vec<Result<(), TxnError>>),
+    /// One result per requested id.
+    Described(Vec<Result<Transaction, TxnError>>),
+    /// The matching transactional ids of this node.
+    Listed(Vec<(Arc<str>, ProducerId, TxnState)>),
+}
+
+/// The stored state of one transactional id.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Transaction {
+    /// The current producer. While a transaction ends, it is the identity in the markers.
+    pub producer: Producer,
+    /// The identity before the last epoch bump, while its holder may still learn the new one by a retry.
+    pub previous: Option<Producer>,
+    /// The producer id that takes over once the markers are written, because the epochs are used up.
+    pub next_id: Option<ProducerId>,
+    /// How long a transaction may stay open.
+    pub timeout_ms: u32,
+    /// The state of the latest transaction.
+    pub state: TxnState,
+    /// The partitions that need a marker, by topic name.
+    pub partitions: BTreeMap<Arc<str>, BTreeSet<PartitionIndex>>,
+    /// When the latest transaction began, in ms since the epoch; -1 if there was none.
+    pub started_ms: i64,
+    /// When the state last changed, in ms since the epoch.
+    pub updated_ms: i64,
+}
+
+/// The state of a transaction in the two-phase commit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TxnState {
+    /// The producer has not begun a transaction yet.
+    Empty,
+    /// The producer writes to the transaction's partitions.
+    Ongoing,
+    /// The outcome is decided, and the markers are being written.
+    Prepare(Outcome),
+    /// All markers are replicated.
+    Complete(Outcome),
+}
+
+impl TxnState {
+    /// All states, indexed by Kafka's numbers for them.
+    pub const ALL: [Self; 6] = [
+        Self::Empty,
+        Self::Ongoing,
+        Self::Prepare(Outcome::Commit),
+        Self::Prepare(Outcome::Abort),
+        Self::Complete(Outcome::Commit),
+        Self::Complete(Outcome::Abort),
+    ];
+
+    /// Returns Kafka's name for the state.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Empty => "Empty",
+            Self::Ongoing => "Ongoing",
+            Self::Prepare(Outcome::Commit) => "PrepareCommit",
+            Self::Prepare(Outcome::Abort) => "PrepareAbort",
+            Self::Complete(Outcome::Commit) => "CompleteCommit",
+            Self::Complete(Outcome::Abort) => "CompleteAbort",
+        }
+    }
+}
+
+/// Why a request about transactions is refused. The client protocol maps each reason to its own code, in one place.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum TxnError {
+    /// The client must look up the coordinator again.
+    #[error("this node does not coordinate the transactional id")]
+    NotCoordinator,
+    /// The coordinator waits for its log, for metadata or for producer ids. The client should retry.
+    #[error("the coordinator is not ready yet")]
+    Loading,
+    /// A write or a call to another node did not complete in time. It may still take effect.
+    #[error("the request did not complete in time")]
+    NotAvailable,
+    /// The markers of the previous transaction are not written yet. The client should retry.
+    #[error("the previous transaction is still ending")]
+    Concurrent,
+    /// The producer's epoch is not the current one.
+    #[error("the producer is fenced by a newer one, or its transaction timed out")]
+    Fenced,
+    /// The transactional id has another producer id, or has expired.
+    #[error("the producer id does not belong to the transactional id")]
+    WrongProducerId,
+    /// The request does not fit the state of the transaction.
+    #[error("the transaction is not in a state that allows the request")]
+    InvalidState,
+    /// The transactional id is empty, or the transaction's state would exceed the size of a record.
+    #[error("the transactional id is empty or too long, or the transaction has too many partitions")]
+    InvalidRequest,
+    /// The transactional id to describe is unknown.
+    #[error("the transactional id does not exist")]
+    NotFound,
+    /// The filter's pattern cannot be compiled.
+    #[error("the pattern is not a valid regular expression")]
+    InvalidPattern,
+    /// A marker was sent to a node that does not lead its partition in that epoch.
+    #[error("this node does not lead the partition")]
+    NotLeader,
+}

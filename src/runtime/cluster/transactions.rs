@@ -1,0 +1,61 @@
+//! Carries verifications and transaction markers between nodes, as authenticated calls of the cluster port.
+//!
+//! This code runs on the control core.
+
+use std::time::Duration;
+
+use highwater_shards::ids::NodeId;
+use tokio::sync::oneshot;
+
+use super::{Cluster, Effect, TaskResult};
+use crate::control::TxnCallId;
+use crate::metadata::request::{Reply, Request};
+use crate::metadata::transactions::{TxnError, TxnRequest};
+use crate::net::body::{Schema, open, seal};
+use crate::net::{Class, Incoming, Network as _};
+
+pub(super) const CALL_TXN: u16 = 0x0350;
+const REQUEST: Schema = Schema { name: "request about a transaction", kind: CALL_TXN, schema: 1 };
+const RESULT: Schema = Schema { name: "answer about a transaction", kind: 0x0351, schema: 1 };
+/// Time limit of a call. The called node gives up a little earlier.
+const CALL_TIME_MAX: Duration = Duration::from_secs(6);
+
+/// Maximum number of calls in flight to one node. Further ones fail and are retried, which leaves room for Raft's calls.
+const CALLS_MAX: usize = 256;
+
+impl Cluster {
+    pub fn call_txn(&mut self, id: TxnCallId, node: NodeId, request: &TxnRequest) {
+        let (peers, tell, body) = (self.peers.clone(), self.tell.clone(), seal(REQUEST, request));
+        let slot = self.txn_calls.entry(node).or_default().take(CALLS_MAX);
+        tokio::task::spawn_local(async move {
+            let call = async {
+                let _slot = slot?;
+                let answer = peers?.call(node, Class::Append, CALL_TXN, body.into(), CALL_TIME_MAX).await;
+                let answer =
+                    answer.inspect_err(|error| tracing::debug!(%node, %error, "a transaction call failed"));
+                open(RESULT, &answer.ok()?).ok()
+            };
+            let result = call.await.unwrap_or(Err(TxnError::NotAvailable));
+            // This fails only when the node ends.
+            let _ = tell.send(TaskResult::TxnCalled { id, result }).await;
+        });
+    }
+}
+
+/// Passes another node's request to the control core, and its reply back.
+pub(super) fn on_txn_call(call: Incoming) -> Option<Effect> {
+    let request = match open(REQUEST, &call.body) {
+        Ok(request) => Request::Transaction(request),
+        Err(error) => {
+            call.refuse(&error.to_string());
+            return None;
+        }
+    };
+    let (reply, replied) = oneshot::channel();
+    tokio::task::spawn_local(async move {
+        if let Ok(Reply::Transaction(result)) = replied.await {
+            call.answer(seal(RESULT, &result).into());
+        }
+    });
+    Some(Effect::Request { request, reply })
+}

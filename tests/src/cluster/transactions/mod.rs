@@ -1,0 +1,327 @@
+//! Transactions in a simulated cluster: producers, a `read_committed` consumer at each replica, and the calls between
+//! control planes. Requests and calls are lost, or arrive long after their sender has given up.
+//!
+//! When the faults are over, each transactional id commits once more. Then every replica is read from its start until
+//! no transaction is open, and [`crate::checkers::transactions`] audits the result.
+
+mod producer;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use highwater::control::{Input, LocalId, TxnCallId};
+use highwater::metadata::image::Image;
+use highwater::metadata::request::{Reply, Request};
+use highwater::metadata::transactions::{TxnError, TxnRequest};
+use highwater_shards::batch::{HEADER_BYTES, Records, parse_header};
+use highwater_shards::ids::{Offset, PartitionId, PartitionIndex, TopicId};
+use highwater_shards::mail::{Answer, Op, ReadOut};
+use highwater_shards::time::Instant;
+use highwater_shards::transaction::ledger::CommittedFilter;
+
+use self::producer::{Producer, Step};
+use super::controls::{Event, ForNode, to_host};
+use super::plane::Cx;
+use super::{index_of, node_id};
+use crate::checkers::transactions::{NAME, Transactions};
+use crate::checkers::{Verdict, Violation, broken};
+use crate::controls::host;
+
+/// Set in the numbers of the clients' shard operations, which no control plane uses.
+pub const OF_CLIENT: u64 = 1 << 63;
+/// How long a client or a node waits for an answer while there are faults.
+const PATIENCE: Duration = Duration::from_millis(400);
+
+#[derive(Debug)]
+enum Message {
+    Control(Request),
+    Shard(PartitionId, Op),
+}
+
+#[derive(Debug)]
+enum Role {
+    Producer(Producer),
+    Consumer { node: usize, partition: PartitionId, next: Offset },
+}
+
+#[derive(Debug)]
+struct Client {
+    role: Role,
+    /// The number of its request in flight, or of its next turn.
+    number: u64,
+    is_waiting: bool,
+    /// Whether it has finished its work for the current stage.
+    is_done: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Stage {
+    Faults,
+    LastCommits,
+    LastOffsets,
+    Audit,
+    #[default]
+    Over,
+}
+
+#[derive(Debug, Default)]
+pub struct Workload {
+    stage: Stage,
+    /// The first `groups` clients are the producers that outlast the faults.
+    clients: Vec<Client>,
+    groups: usize,
+    /// The partitions of the records, each with the end of its last acknowledged batch.
+    acked: BTreeMap<PartitionId, Offset>,
+    /// The calls between nodes, each with the caller, its incarnation and its id for the call.
+    calls: BTreeMap<u64, (usize, u32, TxnCallId)>,
+    last: u64,
+    pub checker: Transactions,
+}
+
+fn input(node: usize, life: u32, input: Input) -> Event {
+    to_host(node, life, host::Event::Input(input))
+}
+
+impl Workload {
+    /// Starts the clients, once the topics exist.
+    pub fn begin(&mut self, cx: &mut Cx<'_>) {
+        let at = cx.config.client_topics();
+        let partition = |index| PartitionId { topic: TopicId(at as u128 + 1), index: PartitionIndex(index) };
+        self.acked =
+            (0..cx.config.topics[at].partitions).map(|index| (partition(index), Offset::ZERO)).collect();
+        (self.stage, self.groups) = (Stage::Faults, 2 + cx.rng.index(2));
+        let producers = 0..self.groups + cx.rng.index(2);
+        let mut roles: Vec<Role> =
+            producers.map(|n| Role::Producer(Producer::new(n % self.groups, cx.rng.flip()))).collect();
+        for &partition in self.acked.keys() {
+            roles.extend((0..cx.config.nodes).map(|node| Role::Consumer {
+                node,
+                partition,
+                next: Offset::ZERO,
+            }));
+        }
+        for role in roles {
+            self.clients.push(Client { role, number: 0, is_waiting: false, is_done: false });
+            self.rest(self.clients.len() - 1, Duration::ZERO, cx);
+        }
+    }
+
+    pub fn heal(&mut self) {
+        if self.stage == Stage::Faults {
+            self.stage = Stage::LastCommits;
+            self.clients[self.groups..].iter_mut().for_each(|client| client.is_done = true);
+        }
+    }
+
+    /// Says which client has not finished.
+    pub fn unrest(&self) -> Option<String> {
+        let client = self.clients.iter().find(|client| !client.is_done)?;
+        Some(format!("transactions are at {:?}, and wait for {:?}", self.stage, client.role))
+    }
+
+    /// Schedules a client's next turn. It ignores earlier turns and answers from now on.
+    fn rest(&mut self, at: usize, time: Duration, cx: &mut Cx<'_>) {
+        self.last += 1;
+        (self.clients[at].number, self.clients[at].is_waiting) = (self.last, false);
+        cx.later.push((cx.now + time, Event::Transaction(self.last)));
+    }
+
+    fn find(&self, number: u64) -> Option<usize> {
+        self.clients.iter().position(|client| client.number == number && !client.is_done)
+    }
+
+    fn patience(&self) -> Duration {
+        if self.stage == Stage::Faults { PATIENCE } else { PATIENCE * 5 }
+    }
+
+    fn arrival(&self, cx: &mut Cx<'_>) -> Instant {
+        let is_late = self.stage == Stage::Faults && cx.rng.chance(20);
+        cx.now
+            + if is_late {
+                cx.rng.between(Duration::ZERO, PATIENCE * 2)
+            } else {
+                cx.rng.tailed(&cx.config.net)
+            }
+    }
+
+    fn send(&self, node: usize, message: Message, cx: &mut Cx<'_>) {
+        let (at, life) = (self.arrival(cx), cx.net.node(node).life);
+        cx.judge
+            .tell(|| format!("request {} reaches node {} at {at:?}: {message:?}", self.last, node_id(node)));
+        let event = match message {
+            Message::Control(request) => input(node, life, Input::Local { id: LocalId(self.last), request }),
+            Message::Shard(partition, op) => {
+                Event::Node(node, life, ForNode::Op(self.last | OF_CLIENT, partition, op))
+            }
+        };
+        cx.later.push((at, event));
+    }
+
+    /// Carries a call from one control plane to another. The caller ignores all results but the first.
+    pub fn call(&mut self, from: usize, id: TxnCallId, to: usize, request: TxnRequest, cx: &mut Cx<'_>) {
+        let life = cx.net.node(from).life;
+        let failed = Input::TxnCalled { id, result: Err(TxnError::NotAvailable) };
+        cx.later.push((cx.now + self.patience() / 2, input(from, life, failed)));
+        if cx.net.is_open(from, to) {
+            self.last += 1;
+            self.calls.insert(self.last, (from, life, id));
+            self.send(to, Message::Control(Request::Transaction(request)), cx);
+        }
+    }
+
+    pub fn turn(&mut self, number: u64, image: &Image, cx: &mut Cx<'_>) -> Verdict {
+        let Some(at) = self.find(number) else { return Ok(()) };
+        let restarts = self.stage == Stage::Faults && cx.rng.chance(10);
+        let client = &mut self.clients[at];
+        let request = match &mut client.role {
+            Role::Producer(producer) => {
+                if restarts {
+                    *producer = Producer::new(producer.group, cx.rng.flip());
+                } else if client.is_waiting {
+                    producer.on_silence(cx.rng);
+                } else if producer.steps.is_empty() {
+                    producer.begin(
+                        &Vec::from_iter(self.acked.keys().copied()),
+                        image,
+                        &mut self.checker,
+                        cx.rng,
+                    );
+                }
+                producer
+                    .request(image, &mut self.checker, cx.rng, |node| cx.net.clock(index_of(node), cx.now))
+            }
+            &mut Role::Consumer { node, partition, next } => {
+                let is_replica =
+                    image.partition(partition).is_some_and(|p| p.replicas.contains(&node_id(node)));
+                if !is_replica && self.stage == Stage::Audit {
+                    return self.finish(at, cx);
+                }
+                let read = Op::Read {
+                    from_follower: true,
+                    nearer: Vec::new(),
+                    current_epoch: None,
+                    offset: next,
+                    bytes_max: *cx.rng.pick(&[1, 500, 100_000]),
+                    first_batch_whole: true,
+                    watch_below_bytes: 0,
+                };
+                Some((node_id(node), Message::Shard(partition, Op::Committed(Box::new(read)))))
+            }
+        };
+        self.rest(at, if request.is_some() { self.patience() } else { PATIENCE / 8 }, cx);
+        if let Some((node, message)) = request {
+            self.clients[at].is_waiting = true;
+            self.send(index_of(node), message, cx);
+        }
+        Ok(())
+    }
+
+    /// Handles the reply of the control plane of `node` to a producer or to another node.
+    pub fn on_reply(&mut self, node: usize, id: LocalId, reply: Reply, cx: &mut Cx<'_>) -> Verdict {
+        cx.judge.tell(|| format!("request {} is answered: {reply:?}", id.0));
+        if let Some((caller, life, id)) = self.calls.remove(&id.0) {
+            if let (Reply::Transaction(result), true) = (reply, cx.net.is_open(node, caller)) {
+                let at = self.arrival(cx);
+                cx.later.push((at, input(caller, life, Input::TxnCalled { id, result })));
+            }
+            return Ok(());
+        }
+        let Some(at) = self.find(id.0) else { return Ok(()) };
+        let Role::Producer(producer) = &mut self.clients[at].role else {
+            unreachable!("consumers ask shards")
+        };
+        let has_committed = producer
+            .on_reply(reply, &mut self.checker)
+            .map_err(|why| broken(NAME, format!("{producer:?}: {why}")))?;
+        match self.stage {
+            Stage::LastCommits if has_committed => self.finish(at, cx),
+            Stage::LastOffsets if producer.steps.is_empty() => self.finish(at, cx),
+            _ => {
+                self.rest(at, self.arrival(cx) - cx.now + Duration::from_millis(2), cx);
+                Ok(())
+            }
+        }
+    }
+
+    /// Handles a shard's answer to a client.
+    pub fn on_answer(&mut self, number: u64, answer: Answer, cx: &mut Cx<'_>) -> Verdict {
+        let Some(at) = self.find(number ^ OF_CLIENT) else { return Ok(()) };
+        let mut rest_max = PATIENCE;
+        match (&mut self.clients[at].role, answer) {
+            (Role::Producer(producer), Answer::Appended(result)) => {
+                let Step::Append(partition, _) = producer.steps[0] else { unreachable!("it has appended") };
+                producer
+                    .on_appended(partition, result.err())
+                    .map_err(|why| broken(NAME, format!("{producer:?}: {why}")))?;
+                if let Ok(appended) = result {
+                    self.acked
+                        .entry(partition)
+                        .and_modify(|end| *end = appended.base_offset.plus(1).max(*end));
+                }
+                rest_max /= 20;
+            }
+            (Role::Consumer { partition, next, .. }, Answer::Read(Ok(read))) => {
+                *next = consume(&mut self.checker, *partition, &read)?.unwrap_or(*next);
+                if self.stage == Stage::Audit && *next >= read.high_watermark.max(self.acked[partition]) {
+                    return self.finish(at, cx);
+                }
+                if !read.records.is_empty() {
+                    rest_max /= 20;
+                }
+            }
+            _ => {}
+        }
+        self.rest(at, cx.rng.between(Duration::ZERO, rest_max), cx);
+        Ok(())
+    }
+
+    /// Ends a client's work in this stage, and begins the next stage after the last client.
+    fn finish(&mut self, at: usize, cx: &mut Cx<'_>) -> Verdict {
+        self.clients[at].is_done = true;
+        if self.clients.iter().any(|client| !client.is_done) {
+            return Ok(());
+        }
+        self.stage = match self.stage {
+            Stage::LastCommits => Stage::LastOffsets,
+            Stage::LastOffsets => Stage::Audit,
+            _ => Stage::Over,
+        };
+        for at in 0..self.clients.len() {
+            match (self.stage, &mut self.clients[at].role) {
+                (Stage::LastOffsets, Role::Producer(producer)) => producer.steps = [Step::Fetch].into(),
+                (Stage::Audit, Role::Consumer { next, .. }) => *next = Offset::ZERO,
+                (Stage::Over, Role::Producer(producer)) => {
+                    self.checker.audit(producer.group, producer.input)?;
+                    continue;
+                }
+                _ => continue,
+            }
+            self.clients[at].is_done = false;
+            self.rest(at, Duration::ZERO, cx);
+        }
+        Ok(())
+    }
+}
+
+/// Shows the batches of a read to the checker. Returns the offset after the last one.
+fn consume(
+    checker: &mut Transactions,
+    partition: PartitionId,
+    read: &ReadOut,
+) -> Result<Option<Offset>, Violation> {
+    let number =
+        |bytes: Option<&[u8]>| usize::from_be_bytes(*bytes.and_then(<[u8]>::first_chunk).expect("a number"));
+    let (mut filter, mut next) = (CommittedFilter::new(&read.aborted), None);
+    for batch in &read.records {
+        let header = parse_header(batch).expect("a stored batch");
+        let (base, delivers) = (header.base().expect("a stored batch"), filter.delivers(&header));
+        for record in Records::new(&header, &batch[HEADER_BYTES..])
+            .flatten()
+            .filter(|_| !header.attributes.is_control())
+        {
+            checker.on_read(partition, base, (number(record.key), number(record.value)), delivers)?;
+        }
+        next = Some(base.plus(header.offsets()));
+    }
+    Ok(next)
+}

@@ -1,0 +1,206 @@
+//! A transactional producer with either protocol. It fetches its group's offset, and then commits batches together with
+//! the next offset. It also aborts, gives up on requests, and restarts.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use highwater::metadata::groups::request::{
+    Caller, CommitOffsets, Committed, FetchOffsets, GroupReply, GroupRequest,
+};
+use highwater::metadata::image::Image;
+use highwater::metadata::request::{Reply, Request};
+use highwater::metadata::transactions::{TxnError, TxnOffsets, TxnReply, TxnRequest, TxnStep};
+use highwater_shards::batch::{Attributes, BatchBuilder, BatchProducer};
+use highwater_shards::ids::{NodeId, PartitionId, Sequence};
+use highwater_shards::mail::{Acks, Op, PartitionError};
+use highwater_shards::time::Instant;
+use highwater_shards::transaction::{self, Claim, Outcome};
+
+use super::Message;
+use crate::checkers::transactions::Transactions;
+use crate::rng::Rng;
+
+/// The topic whose offset the transactions advance.
+const INPUT: &str = "t1";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Step {
+    Init,
+    Fetch,
+    Add(PartitionId),
+    /// Appends the batch with this number in its transaction.
+    Append(PartitionId, usize),
+    Offsets,
+    End(Outcome),
+}
+
+#[derive(Debug, Default)]
+pub struct Producer {
+    /// Names the group and the transactional id. Producers that share it fence each other.
+    pub group: usize,
+    /// Whether the producer follows the second part of KIP-890.
+    pub bumps_epoch: bool,
+    pub steps: VecDeque<Step>,
+    /// The group's offset.
+    pub input: i64,
+    identity: Option<transaction::Producer>,
+    sequences: BTreeMap<PartitionId, u32>,
+    txn: usize,
+}
+
+impl Producer {
+    pub fn new(group: usize, bumps_epoch: bool) -> Self {
+        Self { group, bumps_epoch, steps: [Step::Init, Step::Fetch].into(), ..Self::default() }
+    }
+
+    fn name(&self) -> String {
+        format!("app-{}", self.group)
+    }
+
+    pub fn begin(
+        &mut self,
+        partitions: &[PartitionId],
+        image: &Image,
+        checker: &mut Transactions,
+        rng: &mut Rng,
+    ) {
+        let parts = 1 + rng.index(4);
+        self.txn = checker.begin(self.group, self.input, parts);
+        for part in 0..parts {
+            let partition = *rng.pick(partitions);
+            self.steps.extend([Step::Add(partition), Step::Append(partition, part)]);
+        }
+        let slot = image.slot_of_group(&self.name()).expect("the topics exist");
+        let outcome = if rng.chance(300) { Outcome::Abort } else { Outcome::Commit };
+        self.steps.extend([Step::Add(slot.partition), Step::Offsets, Step::End(outcome)]);
+        self.steps.retain(|step| !(self.bumps_epoch && matches!(step, Step::Add(_))));
+    }
+
+    /// Returns the request for the next step, and the node that should get it. `clock` returns a node's time.
+    pub fn request(
+        &self,
+        image: &Image,
+        checker: &mut Transactions,
+        rng: &mut Rng,
+        clock: impl Fn(NodeId) -> Instant,
+    ) -> Option<(NodeId, Message)> {
+        let (name, bumps_epoch) = (self.name(), self.bumps_epoch);
+        let claim = Claim { id: name.as_str().into(), adds: bumps_epoch };
+        let to_group = |request| Some((image.slot_of_group(&name)?.coordinator?, Message::Control(request)));
+        let step = match *self.steps.front()? {
+            Step::Init => TxnStep::Init { timeout_ms: *rng.pick(&[500, 3000]), running: self.identity },
+            Step::Add(partition) => TxnStep::Add(self.identity?, vec![partition]),
+            Step::End(outcome) => {
+                if outcome == Outcome::Commit {
+                    checker.on_commit_sent(self.txn);
+                }
+                TxnStep::End { producer: self.identity?, outcome, bumps_epoch }
+            }
+            Step::Fetch => {
+                let fetch = FetchOffsets {
+                    group: self.name(),
+                    topics: Some(vec![(INPUT.into(), vec![0])]),
+                    member: None,
+                };
+                return to_group(Request::Group(GroupRequest::FetchStableOffsets(fetch)));
+            }
+            Step::Offsets => {
+                let caller = Caller { group: self.name(), generation: -1, ..Caller::default() };
+                let topics = vec![(
+                    INPUT.into(),
+                    vec![(0, Committed { offset: self.input + 1, ..Committed::default() })],
+                )];
+                let commit = CommitOffsets { caller, topics, knows_missing_groups: true };
+                return to_group(Request::TxnOffsets(Box::new(TxnOffsets {
+                    claim,
+                    producer: self.identity?,
+                    commit,
+                })));
+            }
+            Step::Append(partition, part) => {
+                let transaction::Producer { id, epoch } = self.identity?;
+                let base_sequence = Sequence(self.sequences.get(&partition).copied().unwrap_or(0));
+                let records = BatchBuilder::new()
+                    .attributes(Attributes::OF_TRANSACTION)
+                    .producer(BatchProducer { id, epoch, base_sequence })
+                    .record(-1, Some(&self.txn.to_be_bytes()), Some(&part.to_be_bytes()))
+                    .build();
+                let leader = image.partition(partition)?.leader?;
+                let append =
+                    Op::Append { acks: Acks::All, deadline: clock(leader) + Duration::from_secs(2), records };
+                return Some((leader, Message::Shard(partition, Op::InTransaction(claim, Box::new(append)))));
+            }
+        };
+        let request = Request::Transaction(TxnRequest::Step(claim.id, step));
+        Some((image.slot_of_transaction(&name)?.coordinator?, Message::Control(request)))
+    }
+
+    /// Decides what follows a request that has no answer, but may still arrive.
+    pub fn on_silence(&mut self, rng: &mut Rng) {
+        match self.steps[0] {
+            Step::Append(..) if rng.chance(300) => self.give_up(),
+            // Without a new epoch, the old protocol would count the late request as part of the next transaction.
+            Step::Add(_) | Step::Offsets | Step::End(_) if !self.bumps_epoch => {
+                self.steps = [Step::Init, Step::Fetch].into()
+            }
+            _ => {}
+        }
+    }
+
+    fn give_up(&mut self) {
+        self.steps = [Step::End(Outcome::Abort)].into();
+        self.steps.extend((!self.bumps_epoch).then_some(Step::Init));
+    }
+
+    pub fn on_appended(
+        &mut self,
+        partition: PartitionId,
+        error: Option<PartitionError>,
+    ) -> Result<(), String> {
+        match error {
+            None => {
+                *self.sequences.entry(partition).or_default() += 1;
+                self.steps.pop_front();
+            }
+            Some(PartitionError::InvalidProducerEpoch) => self.give_up(),
+            Some(
+                error @ (PartitionError::NotInTransaction
+                | PartitionError::WrongProducerId
+                | PartitionError::OutOfOrderSequence),
+            ) => return Err(error.to_string()),
+            Some(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns whether a transaction has committed, or an error that a correct producer must never get.
+    pub fn on_reply(&mut self, reply: Reply, checker: &mut Transactions) -> Result<bool, String> {
+        match reply {
+            Reply::Transaction(Ok(TxnReply::Producer(identity))) => {
+                if self.identity.replace(identity) != Some(identity) {
+                    self.sequences.clear();
+                }
+            }
+            Reply::Group(GroupReply::FetchOffsets(Ok(topics))) => {
+                self.input = topics[0].1[0].1.as_ref().map_or(0, |committed| committed.offset);
+            }
+            Reply::Transaction(Ok(_)) | Reply::Group(GroupReply::CommitOffsets(Ok(()))) => {}
+            Reply::Transaction(Err(TxnError::Fenced)) => {
+                // It recovers from a timeout, and restarts if another producer has taken over.
+                self.identity.take_if(|_| self.steps[0] == Step::Init);
+                self.steps = [Step::Init, Step::Fetch].into();
+                return Ok(false);
+            }
+            Reply::Transaction(Err(error @ (TxnError::InvalidState | TxnError::WrongProducerId))) => {
+                return Err(error.to_string());
+            }
+            _ => return Ok(false),
+        }
+        let has_committed = self.steps.pop_front() == Some(Step::End(Outcome::Commit));
+        if has_committed {
+            checker.on_commit_acked(self.txn);
+            self.input += 1;
+        }
+        Ok(has_committed)
+    }
+}
