@@ -40,6 +40,12 @@ pub struct Login {
     pub mechanism: String,
 }
 
+impl Debug for Login {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the login of {}", self.user)
+    }
+}
+
 impl Access {
     /// Connects to `address`, and makes the TLS handshake if there is one. `timeout` limits each step.
     pub fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Transport>, Failure> {

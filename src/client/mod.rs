@@ -3,12 +3,14 @@
 //! Each step has a timeout and each response a size limit. Every failure becomes a message that says what to do.
 
 mod access;
+mod login;
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_shards::time::Instant;
 
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
@@ -28,6 +30,8 @@ pub struct Client<S> {
     address: String,
     versions: Vec<ApiVersion>,
     correlation: i32,
+    /// When to log in again, and as whom.
+    renewal: Option<(Instant, Login)>,
 }
 
 impl Client<TcpStream> {
@@ -51,7 +55,11 @@ impl Client<Box<dyn Transport>> {
 
     /// Connects to one address, with the TLS settings and the login of `access`.
     pub fn connect_one_with(address: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
-        Self::start(access.open(address, timeout)?, address)
+        let mut client = Self::start(access.open(address, timeout)?, address)?;
+        if let Some(login) = &access.login {
+            client.log_in(login)?;
+        }
+        Ok(client)
     }
 }
 
@@ -74,7 +82,8 @@ fn first_of<T>(bootstrap: &str, connect: impl Fn(&str) -> Result<T, Failure>) ->
 impl<S: Read + Write> Client<S> {
     /// Creates a client on an open connection, and requests the node's API versions.
     pub fn start(stream: S, address: &str) -> Result<Self, Failure> {
-        let mut client = Self { stream, address: address.into(), versions: Vec::new(), correlation: 0 };
+        let mut client =
+            Self { stream, address: address.into(), versions: Vec::new(), correlation: 0, renewal: None };
         // Every node supports version 0.
         let answer = client.call_version(0, &ApiVersionsRequest::default())?;
         if answer.error_code != 0 {
@@ -125,6 +134,7 @@ impl<S: Read + Write> Client<S> {
     }
 
     fn call_version<C: Call>(&mut self, version: i16, body: &C) -> Result<C::Response, Failure> {
+        self.renew_login()?;
         self.correlation += 1;
         let request = request_frame(version, self.correlation, CLIENT_ID, body);
         let frame = self.exchange(&request)?;

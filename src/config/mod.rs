@@ -7,6 +7,7 @@
 //!
 //! All of this is pure, apart from the driver `host`, and is used once at start on the main thread.
 
+mod admin;
 mod clients;
 mod cores;
 mod forming;
@@ -35,6 +36,7 @@ pub use highwater_shards::ids::NodeId;
 use highwater_shards::log::journal::OnDamage;
 use highwater_shards::mail::Durability;
 
+pub use admin::AdminAccess;
 pub use clients::{ClientSecurity, OAuth};
 pub use cores::{CoreError, CoreId, CorePlan, Host};
 pub use forming::can_be_told;
@@ -379,6 +381,10 @@ pub enum Routing {
 pub struct Admin {
     /// Address of `/metrics`, `/healthz` and `/readyz` over HTTP. `None` switches them off.
     pub addr: Option<SocketAddr>,
+    /// Who may use the port.
+    pub access: AdminAccess,
+    /// A user who may read `/metrics` without being a superuser.
+    pub metrics_user: Option<String>,
     /// Further host names under which browsers may open the page.
     pub hosts: Vec<String>,
     /// Where the page shows the contents of messages.
@@ -503,7 +509,13 @@ impl Default for Config {
                 connection_idle: Duration::from_secs(600),
                 unsent_bytes_max: 16 << 20,
             },
-            admin: Admin { addr: Some(local(9094)), hosts: Vec::new(), messages: AdminMessages::Loopback },
+            admin: Admin {
+                addr: Some(local(9094)),
+                access: AdminAccess::Auto,
+                metrics_user: None,
+                hosts: Vec::new(),
+                messages: AdminMessages::Loopback,
+            },
             log: Log { format: LogFormat::Human, level: "info".into() },
         }
     }
@@ -676,6 +688,7 @@ impl Config {
         self.cluster_contradictions(&mut out);
         self.peer_contradictions(&mut out);
         self.listener_contradictions(&mut out);
+        self.admin_contradictions(&mut out);
         self.security.clients.contradictions(&mut out);
         out
     }

@@ -123,6 +123,7 @@ fn a_file_reads_into_the_type_that_programs_fill_in() {
 fn every_key_sets_its_own_field_and_no_other() {
     const SAMPLES: &[&str] = &[
         "required",
+        "login",
         "{SSL: {addr: ':1'}}",
         "false",
         "7",

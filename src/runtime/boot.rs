@@ -213,6 +213,8 @@ pub fn boot_with(
     };
     #[cfg(feature = "metrics")]
     let page = Page::new(config, Local::new(config, &plan.shards, &gates, &commands, images.clone()));
+    #[cfg(feature = "metrics")]
+    let guard = super::http::guard::Guard::new(config, images.clone(), core.certificates.of_admin());
     let core_id = plan.control.map(|core| usize::from(core.0));
     let admin = admin.map(|listener| (listener, commands.clone()));
     let control = std::thread::Builder::new()
@@ -226,6 +228,8 @@ pub fn boot_with(
                 admin,
                 #[cfg(feature = "metrics")]
                 page,
+                #[cfg(feature = "metrics")]
+                guard,
             );
             if let Err(NodeError::Raft(error @ RaftError::OlderCopy { .. })) = &ended {
                 DataDir::refuse(&path, &error.to_string());

@@ -80,6 +80,7 @@ pub(super) fn run(
     pin_to: Option<usize>,
     admin: Option<(std::net::TcpListener, mpsc::Sender<Command>)>,
     #[cfg(feature = "metrics")] (page, relay): (Arc<super::page::Page>, super::page::Relay),
+    #[cfg(feature = "metrics")] guard: super::http::guard::Guard,
 ) -> Result<(), NodeError> {
     let failed = |error: &dyn std::fmt::Display| NodeError::Resources(error.to_string());
     let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -104,7 +105,7 @@ pub(super) fn run(
         #[cfg(feature = "metrics")]
         if let Some((listener, commands)) = admin {
             let listener = tokio::net::TcpListener::from_std(listener).map_err(|error| failed(&error))?;
-            tokio::spawn(super::http::serve(listener, commands, page));
+            tokio::spawn(super::http::serve(listener, commands, page, guard));
         }
         #[cfg(not(feature = "metrics"))]
         assert!(admin.is_none(), "`boot` refuses an address that nobody would serve");

@@ -204,6 +204,21 @@ pub(super) const KEYS: &[Key] = &[
         ["IP address and port of /metrics, /healthz and /readyz. `none` switches them off.",]
     ),
     key!(
+        "admin.access",
+        words::<crate::config::AdminAccess>(),
+        |c| c.admin.access,
+        [
+            "`login`: TLS (security.tls) and the password of a superuser. `open`: everybody may read. `auto`: open on loopback;",
+            "elsewhere login if clients have TLS, SASL or ACLs, and otherwise only /metrics, /cluster and /members.",
+        ]
+    ),
+    key!(
+        "admin.metrics_user",
+        Or("none", Text { what: "a user's name", len_max: 255 }),
+        |c| c.admin.metrics_user,
+        ["With a login: a user who may read /metrics without being a superuser."]
+    ),
+    key!(
         "admin.hosts",
         HostNames,
         |c| c.admin.hosts,

@@ -19,9 +19,11 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use super::listeners;
-use crate::config::{ClientAuth, Config, Tls, TlsFiles};
+use crate::config::{AdminAccess, ClientAuth, Config, Tls, TlsFiles};
 use crate::pem::Pem;
 
+/// The name of the admin port. The names of Kafka listeners are in capitals.
+const ADMIN: &str = "admin";
 /// The warning about a certificate's expiry is repeated at this interval, in seconds.
 const WARN_EVERY_S: i64 = 3600;
 
@@ -205,8 +207,23 @@ impl Certificates {
                 settings,
             )?);
         }
+        if config.admin_access() == AdminAccess::Login {
+            sites.push(Site::load(
+                ADMIN,
+                None,
+                Vec::new(),
+                Tls { client_auth: ClientAuth::None, ..shared.clone() },
+            )?);
+        }
         let (sender, sites) = watch::channel(sites);
         Ok(Self { sender, sites, interval: shared.reload_interval, handed_out: BTreeMap::new() })
+    }
+
+    /// Returns a function that gives the admin port's current certificate, if it has one.
+    #[cfg(feature = "metrics")]
+    pub fn of_admin(&self) -> impl Fn() -> Option<Arc<ListenerTls>> + use<> {
+        let sites = self.sites.clone();
+        move || sites.borrow().iter().find(|site| site.name == ADMIN).map(|site| Arc::clone(&site.loaded.tls))
     }
 
     /// Starts the task that reloads the files. It ends with the runtime.

@@ -115,7 +115,7 @@ where
     B: Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    if !is_local(client.ip()) {
+    if !is_local(client.ip()) && request.extensions().get::<super::guard::Superuser>().is_none() {
         return Err(refused(StatusCode::FORBIDDEN, "changes are accepted only from the node's own host"));
     }
     let json =

@@ -5,6 +5,7 @@
 //! Connections, headers and times are bounded. Only those routes read the bodies of requests.
 
 mod cluster;
+pub(super) mod guard;
 pub(super) mod members;
 mod operations;
 mod page;
@@ -31,6 +32,7 @@ use super::metrics;
 use super::page::Page;
 use super::{Command, Snapshot, ask};
 use crate::raft::Status;
+use guard::Guard;
 
 /// Maximum number of open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 32;
@@ -39,6 +41,8 @@ const HEADER_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 64;
 /// Time limit for the headers of a request, and for the next request on a connection that is kept open.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for a connection's first byte and its TLS handshake.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum lifetime of a connection. It also ends connections whose clients read slowly or not at all.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(300);
 /// Delay after a failed accept, which mostly means that no file descriptors are left.
@@ -55,7 +59,13 @@ const INDEX: &str = "Highwater\n\n\
 type Answer = Response<Full<Bytes>>;
 
 /// Serves admin requests until the runtime ends.
-pub(super) async fn serve(listener: TcpListener, commands: mpsc::Sender<Command>, page: Arc<Page>) {
+pub(super) async fn serve(
+    listener: TcpListener,
+    commands: mpsc::Sender<Command>,
+    page: Arc<Page>,
+    guard: Guard,
+) {
+    let guard = Arc::new(guard);
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut failure = LogLimit::default();
     loop {
@@ -70,11 +80,18 @@ pub(super) async fn serve(listener: TcpListener, commands: mpsc::Sender<Command>
                 continue;
             }
         };
-        let (commands, page) = (commands.clone(), Arc::clone(&page));
+        let (commands, page, guard) = (commands.clone(), Arc::clone(&page), Arc::clone(&guard));
         tokio::spawn(async move {
-            let service = service_fn(|request| {
-                let (commands, page) = (commands.clone(), Arc::clone(&page));
-                async move { Ok::<_, Infallible>(answer(request, client, &commands, &page).await) }
+            let Ok(Ok((socket, has_tls))) = tokio::time::timeout(OPENING_TIMEOUT, guard.accept(socket)).await
+            else {
+                return;
+            };
+            let (commands, page, guard) = (&commands, &page, &guard);
+            let service = service_fn(move |mut request| async move {
+                Ok::<_, Infallible>(match guard.refuse(&mut request, client, has_tls).await {
+                    Some(refusal) => refusal,
+                    None => answer(request, client, commands, page).await,
+                })
             });
             let connection = hyper::server::conn::http1::Builder::new()
                 .timer(TokioTimer::new())

@@ -1,6 +1,7 @@
 //! TLS listeners and the life of their certificates. A test that repeats what users of other brokers reported names
 //! the report.
 
+mod admin;
 mod keys;
 pub mod pki;
 

@@ -586,10 +586,13 @@ impl Reader {
         if let Some(bad) = bad {
             self.known.stats.index_rebuilds += 1;
             let entries = index.entries().len();
-            tracing::warn!(
-                partition = %name.partition, index = %name, entries, bad,
-                "the index is missing or damaged; rebuilding all but its valid entries"
-            );
+            // A young segment has no index file yet.
+            if !matches!(result, Err(DiskError::Missing)) {
+                tracing::warn!(
+                    partition = %name.partition, index = %name, entries, bad,
+                    "the index is damaged; rebuilding all but its valid entries"
+                );
+            }
         }
         for id in self.known.indexes.insert(name, index) {
             if self.jobs.contains_key(&id) {

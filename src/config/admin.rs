@@ -1,0 +1,74 @@
+//! `admin.access`: who may use the admin port. Pure.
+
+use super::Config;
+use super::forming::Contradictions;
+use super::shape::Words;
+use crate::kafka::SecurityProtocol;
+
+/// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AdminAccess {
+    /// `Open` on loopback. Elsewhere `Login` if the node has TLS, SASL or ACLs for clients. Otherwise other hosts may
+    /// read `/metrics`, `/cluster` and `/members`.
+    Auto,
+    /// Clients need TLS and the password of a superuser.
+    Login,
+    /// Everybody may read, and programs on the node's own host may make changes.
+    Open,
+}
+
+impl Words for AdminAccess {
+    const ALL: &'static [(&'static str, Self)] =
+        &[("auto", Self::Auto), ("login", Self::Login), ("open", Self::Open)];
+}
+
+impl Config {
+    /// Returns the access that applies. It is `Auto` only off loopback, on a node that does not protect its clients.
+    pub fn admin_access(&self) -> AdminAccess {
+        let protects_clients = self.security.clients.acls
+            || self.security.tls.files.cert_file.is_some()
+            || self.kafka.listeners.iter().any(|listener| listener.protocol != SecurityProtocol::Plaintext);
+        match (self.admin.addr, self.admin.access) {
+            (None, _) => AdminAccess::Open,
+            (Some(addr), AdminAccess::Auto) if addr.ip().to_canonical().is_loopback() => AdminAccess::Open,
+            (_, AdminAccess::Auto) if protects_clients => AdminAccess::Login,
+            (_, access) => access,
+        }
+    }
+
+    pub(super) fn admin_contradictions(&self, out: &mut Contradictions) {
+        let files = &self.security.tls.files;
+        let missing = match files.cert_file.as_ref().and(files.key_file.as_ref()) {
+            _ if self.admin_access() != AdminAccess::Login => return,
+            None => "`security.tls.cert_file` and `security.tls.key_file`",
+            Some(_) if self.security.clients.superusers.is_empty() => "`security.superusers`",
+            Some(_) => return,
+        };
+        let why = format!(
+            "the admin port shows topics, groups and nodes, so it needs TLS and a superuser: set {missing}; or keep \
+             `admin.addr` on loopback; or let everybody read it with `admin.access: open`"
+        );
+        out.push((&["admin.addr", "admin.access"], why));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn off_loopback_the_admin_port_of_a_protected_node_needs_tls_and_a_superuser() {
+        let access = |admin: &str, security: &str| {
+            let listeners = "kafka: {listeners: {SASL_PLAINTEXT: {addr: 'localhost:1'}}}";
+            let config =
+                Config::from_yaml(&format!("{listeners}\nadmin: {{{admin}}}\nsecurity: {{{security}}}"));
+            config.map(|config| config.admin_access()).map_err(|problems| problems.to_string())
+        };
+        let (everywhere, tls) = ("addr: ':9094'", "tls: {cert_file: c, key_file: k}");
+        assert_eq!(access("", ""), Ok(AdminAccess::Open));
+        assert_eq!(access("addr: ':9094', access: open", ""), Ok(AdminAccess::Open));
+        assert!(access(everywhere, "").unwrap_err().contains("set `security.tls.cert_file`"));
+        assert!(access(everywhere, tls).unwrap_err().contains("set `security.superusers`"));
+        assert_eq!(access(everywhere, &format!("{tls}, superusers: ['User:root']")), Ok(AdminAccess::Login));
+    }
+}

@@ -1,0 +1,160 @@
+//! Decides who may use the admin port: TLS, and the login of a superuser by HTTP Basic.
+//!
+//! Runs on the control core. Passwords are hashed on helper threads.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use highwater_shards::reactor::tls::{ListenerTls, Tls};
+use hyper::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
+use hyper::{Request, StatusCode};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use zeroize::Zeroizing;
+
+use super::{Answer, text};
+use crate::config::{AdminAccess, ClientSecurity, Config};
+use crate::kafka::security::scram::verify_password;
+use crate::metadata::image::Image;
+
+/// The first byte of a TLS handshake.
+const HANDSHAKE_RECORD: u8 = 22;
+/// A wrong password is refused after this delay, which slows guessing down.
+const REFUSAL_DELAY: Duration = Duration::from_millis(250);
+/// What other hosts may read from an unprotected port, unless `admin.access` is `open`.
+const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];
+
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// Marks a request of a superuser, who may make changes from any host.
+#[derive(Clone, Copy)]
+pub(super) struct Superuser;
+
+pub(in crate::runtime) struct Guard {
+    access: AdminAccess,
+    clients: ClientSecurity,
+    metrics_user: Option<String>,
+    images: watch::Receiver<Arc<Image>>,
+    certificate: Box<dyn Fn() -> Option<Arc<ListenerTls>> + Send + Sync>,
+}
+
+impl Guard {
+    /// Creates the guard. `certificate` returns the port's current certificate.
+    pub fn new(
+        config: &Config,
+        images: watch::Receiver<Arc<Image>>,
+        certificate: impl Fn() -> Option<Arc<ListenerTls>> + Send + Sync + 'static,
+    ) -> Self {
+        let access = config.admin_access();
+        if access == AdminAccess::Auto {
+            tracing::warn!(
+                "the admin port has no TLS and no login, so other hosts get only health, {}; set `admin.access` to \
+                 `login` or `open`",
+                PUBLIC.join(", ")
+            );
+        }
+        let (clients, metrics_user) = (config.security.clients.clone(), config.admin.metrics_user.clone());
+        Self { access, clients, metrics_user, images, certificate: Box::new(certificate) }
+    }
+
+    /// Makes the TLS handshake if the port has a certificate and the client begins one. Returns whether it did.
+    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<(Box<dyn Stream>, bool)> {
+        let mut first = [0];
+        socket.peek(&mut first).await?;
+        let certificate = (self.certificate)().filter(|_| first == [HANDSHAKE_RECORD]);
+        let tls: Option<&Tls> = certificate.as_ref().map(|listener| &listener.tls);
+        match tls {
+            #[cfg(feature = "tls")]
+            Some(Tls::Server(config)) => {
+                let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(config));
+                Ok((Box::new(acceptor.accept(socket).await?), true))
+            }
+            _ => Ok((Box::new(socket), false)),
+        }
+    }
+
+    /// Returns the refusal of a request, or `None` if the request may go on.
+    pub(super) async fn refuse<B>(
+        &self,
+        request: &mut Request<B>,
+        client: SocketAddr,
+        has_tls: bool,
+    ) -> Option<Answer> {
+        let path = request.uri().path();
+        let is_local = client.ip().to_canonical().is_loopback();
+        let why = match self.access {
+            // Probes of orchestrators cannot log in.
+            _ if matches!(path, "/healthz" | "/readyz") => return None,
+            AdminAccess::Open => return None,
+            AdminAccess::Auto if is_local || PUBLIC.contains(&path) => return None,
+            AdminAccess::Auto => {
+                let words = "other hosts get /healthz, /readyz, /metrics, /cluster and /members; for more, set \
+                             `admin.access` to `login` or `open`\n";
+                return Some(text(if path == "/" { StatusCode::OK } else { StatusCode::FORBIDDEN }, words));
+            }
+            AdminAccess::Login if !has_tls => "this port needs TLS: begin its address with https://\n",
+            AdminAccess::Login => match self.user(request.headers().get(AUTHORIZATION)).await {
+                Some(user) if self.clients.is_superuser(&user) => {
+                    request.extensions_mut().insert(Superuser);
+                    return None;
+                }
+                Some(user) if path == "/metrics" && self.metrics_user.as_ref() == Some(&user) => return None,
+                Some(_) => "this user is not among `security.superusers`\n",
+                None => {
+                    let mut refusal =
+                        text(StatusCode::UNAUTHORIZED, "log in with the name and password of a superuser\n");
+                    let challenge = HeaderValue::from_static("Basic realm=\"Highwater\", charset=\"UTF-8\"");
+                    refusal.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+                    return Some(refusal);
+                }
+            },
+        };
+        Some(text(StatusCode::FORBIDDEN, why))
+    }
+
+    /// Returns the user that an `Authorization` header names, if the password is right.
+    async fn user(&self, header: Option<&HeaderValue>) -> Option<String> {
+        let (_, encoded) = header?
+            .to_str()
+            .ok()?
+            .split_once(' ')
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+        let login = Zeroizing::new(BASE64_STANDARD.decode(encoded.trim()).ok()?);
+        let image = Arc::clone(&self.images.borrow());
+        let verify = move || {
+            let (user, password) = str::from_utf8(&login).ok()?.split_once(':')?;
+            verify_password(&image, user, password.as_bytes()).then(|| user.to_owned())
+        };
+        let user = tokio::task::spawn_blocking(verify).await.ok().flatten();
+        if user.is_none() {
+            tokio::time::sleep(REFUSAL_DELAY).await;
+        }
+        user
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn other_hosts_get_only_the_released_routes_from_an_unprotected_port() {
+        let config = Config::from_yaml("admin: {addr: ':9094'}").unwrap();
+        let guard = Guard::new(&config, watch::channel(Arc::default()).1, || None);
+        for (path, ip, passes) in [
+            ("/metrics", [192, 0, 2, 1], true),
+            ("/readyz", [192, 0, 2, 1], true),
+            ("/api/overview", [192, 0, 2, 1], false),
+            ("/api/overview", [127, 0, 0, 1], true),
+        ] {
+            let mut request = Request::get(path).body(()).unwrap();
+            assert_eq!(guard.refuse(&mut request, (ip, 1).into(), false).await.is_none(), passes, "{path}");
+        }
+    }
+}
