@@ -11,8 +11,7 @@ use std::sync::Arc;
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::tls::provider;
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
-use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{kx_group, sign};
+use rustls::crypto::ring::sign;
 use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
 use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -30,11 +29,6 @@ pub(crate) const SERVER_NAME: &str = "highwater";
 
 pub(crate) fn server_name() -> ServerName<'static> {
     SERVER_NAME.try_into().expect("it is a valid name")
-}
-
-/// Among several groups, a rustls server would choose P-384 and spend a round trip on asking for its key share.
-fn x25519_only() -> Arc<CryptoProvider> {
-    Arc::new(CryptoProvider { kx_groups: vec![kx_group::X25519], ..Arc::unwrap_or_clone(provider()) })
 }
 
 /// Derives the key that all nodes with this secret show.
@@ -57,7 +51,7 @@ pub(crate) enum Trust {
 impl Trust {
     /// Returns the dialer's settings, without session resumption.
     pub fn client(self, alpn: &[u8]) -> ClientConfig {
-        let builder = ClientConfig::builder_with_provider(x25519_only())
+        let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .expect("the provider has TLS 1.3")
             .dangerous()
@@ -74,7 +68,7 @@ impl Trust {
 
     /// Returns the acceptor's settings, without session resumption.
     pub fn server(self, alpn: &[u8]) -> ServerConfig {
-        let builder = ServerConfig::builder_with_provider(x25519_only())
+        let builder = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
             .expect("the provider has TLS 1.3")
             .with_client_cert_verifier(Arc::new(self.clone()));

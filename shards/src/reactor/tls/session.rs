@@ -17,8 +17,8 @@ use x509_cert::der::Decode as _;
 use super::{ListenerTls, Session};
 use crate::front::ClientCertificate;
 
-/// Returns the cryptography of all TLS in a node: ring, with the fastest ciphers and groups first. A key exchange on
-/// P-384 takes six times as long as one on X25519.
+/// Returns the cryptography of all TLS in a node: ring, with the fastest ciphers first. The key exchange on P-384 is left
+/// out: rustls would prefer it, and it takes six times as long as X25519.
 pub fn provider() -> Arc<CryptoProvider> {
     let fastest = [
         cipher_suite::TLS13_AES_128_GCM_SHA256,
@@ -31,7 +31,7 @@ pub fn provider() -> Arc<CryptoProvider> {
     )]
     let mut provider = ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| !fastest.contains(suite));
-    provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
     Arc::new(provider)
 }
 
@@ -133,7 +133,7 @@ fn explain(error: Error) -> String {
             "it refuses this node's certificate: it must trust the CA, and connect by a name that the certificate has"
         }
         Error::PeerIncompatible(_) => {
-            "it offers no acceptable version or cipher: it needs TLS 1.2 or 1.3 with ECDHE, and AES-GCM or ChaCha20"
+            "it offers no acceptable version or cipher: it needs TLS 1.2 or 1.3 with X25519 or P-256, and AES-GCM or ChaCha20"
         }
         _ => return error.to_string(),
     };
