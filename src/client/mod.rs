@@ -57,6 +57,12 @@ impl Client<Box<dyn Transport>> {
     pub fn connect_one_with(address: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
         let mut client = Self::start(access.open(address, timeout)?, address)?;
         if let Some(login) = &access.login {
+            if login.mechanism == "PLAIN" && !access.tls {
+                return Err(Failure::new(
+                    ExitStatus::Usage,
+                    "PLAIN would send the password unencrypted: add --tls",
+                ));
+            }
             client.log_in(login)?;
         }
         Ok(client)

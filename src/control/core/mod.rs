@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use highwater_shards::ids::{ConnId, NodeId, PartitionId, ProducerEpoch, Revision, ShardId};
 use highwater_shards::mail::{FromControl, ToControl, Token};
-use highwater_shards::time::{Instant, TimerTable};
+use highwater_shards::time::{Instant, LogLimit, TimerTable};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 
@@ -107,6 +107,7 @@ pub struct Control {
     config: ControlConfig,
     /// The named listeners that this node advertises.
     listeners: Vec<Advertised>,
+    listeners_logged: LogLimit,
     phase: Phase,
     /// All committed metadata, and the placement of this node's
     /// partitions on its shards. The placement may not be durable yet.
@@ -244,6 +245,7 @@ impl Control {
         assert!(config.shards > 0, "a node has at least one shard");
         Self {
             listeners: Vec::new(),
+            listeners_logged: LogLimit::default(),
             phase: Phase::Starting,
             is_registered: false,
             leader: None,

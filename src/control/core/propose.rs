@@ -183,6 +183,26 @@ impl Control {
         self.proposal = Some(proposed);
     }
 
+    /// Returns the command that stores this node's listeners, if the metadata has others and all nodes can read it.
+    fn advertise_listeners(&mut self) -> Option<Command> {
+        let epoch = self.this().filter(|this| this.listeners != self.listeners)?.epoch;
+        let Some(old) = self.image.nodes.values().find(|node| node.feature_level < FeatureLevel::LISTENERS)
+        else {
+            return Some(Command::SetListeners {
+                node: self.node(),
+                epoch,
+                listeners: self.listeners.clone(),
+            });
+        };
+        if self.listeners_logged.is_due(self.now) {
+            tracing::warn!(
+                "clients can use only the listener PLAINTEXT until node {} is upgraded or removed",
+                old.id
+            );
+        }
+        None
+    }
+
     /// Returns the commands that this node proposes on its own behalf.
     fn wanted(&mut self) -> Vec<(Own, Command)> {
         let mut all = Vec::new();
@@ -206,12 +226,8 @@ impl Control {
                 all.push((Own::Register, Command::RegisterNode(self.config.register.clone())));
             }
             let has_applied = matches!(self.phase, Phase::Joining { .. } | Phase::Serving);
-            if has_applied
-                && let Some(this) = self.this().filter(|this| this.listeners != self.listeners)
-                && self.image.nodes.values().all(|node| node.feature_level >= FeatureLevel::LISTENERS)
-            {
-                let listeners = self.listeners.clone();
-                all.push((Own::Listeners, Command::SetListeners { node, epoch: this.epoch, listeners }));
+            if has_applied {
+                all.extend(self.advertise_listeners().map(|command| (Own::Listeners, command)));
             }
             if has_applied && let Some(this) = self.this().filter(|this| this.fenced) {
                 all.push((Own::Unfence, Command::UnfenceNode { node, epoch: this.epoch }));

@@ -8,12 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use highwater_shards::reactor::clock;
 use highwater_shards::reactor::tls::{ListenerTls, Tls};
+use highwater_shards::time::LogLimit;
 use hyper::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Request, StatusCode};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, Semaphore, watch};
 use zeroize::Zeroizing;
 
 use super::{Answer, text};
@@ -40,6 +42,9 @@ pub(in crate::runtime) struct Guard {
     access: AdminAccess,
     clients: ClientSecurity,
     metrics_user: Option<String>,
+    /// One password is hashed at a time.
+    hashing: Arc<Semaphore>,
+    failures: Mutex<LogLimit>,
     images: watch::Receiver<Arc<Image>>,
     certificate: Box<dyn Fn() -> Option<Arc<ListenerTls>> + Send + Sync>,
 }
@@ -60,7 +65,15 @@ impl Guard {
             );
         }
         let (clients, metrics_user) = (config.security.clients.clone(), config.admin.metrics_user.clone());
-        Self { access, clients, metrics_user, images, certificate: Box::new(certificate) }
+        Self {
+            access,
+            clients,
+            metrics_user,
+            hashing: Arc::new(Semaphore::new(1)),
+            failures: Mutex::default(),
+            images,
+            certificate: Box::new(certificate),
+        }
     }
 
     /// Makes the TLS handshake if the port has a certificate and the client begins one. Returns whether it did.
@@ -73,7 +86,10 @@ impl Guard {
             #[cfg(feature = "tls")]
             Some(Tls::Server(config)) => {
                 let acceptor = tokio_rustls::TlsAcceptor::from(Arc::clone(config));
-                Ok((Box::new(acceptor.accept(socket).await?), true))
+                let client = socket.peer_addr()?;
+                let stream =
+                    acceptor.accept(socket).await.inspect_err(|e| self.log(client, format!("TLS: {e}")))?;
+                Ok((Box::new(stream), true))
             }
             _ => Ok((Box::new(socket), false)),
         }
@@ -98,8 +114,16 @@ impl Guard {
                              `admin.access` to `login` or `open`\n";
                 return Some(text(if path == "/" { StatusCode::OK } else { StatusCode::FORBIDDEN }, words));
             }
+            // A node that is in no cluster yet knows no users.
+            AdminAccess::Login
+                if is_local
+                    && matches!(path, "/cluster" | "/cluster/join")
+                    && self.images.borrow().nodes.is_empty() =>
+            {
+                return None;
+            }
             AdminAccess::Login if !has_tls => "this port needs TLS: begin its address with https://\n",
-            AdminAccess::Login => match self.user(request.headers().get(AUTHORIZATION)).await {
+            AdminAccess::Login => match self.user(request.headers().get(AUTHORIZATION), client).await {
                 Some(user) if self.clients.is_superuser(&user) => {
                     request.extensions_mut().insert(Superuser);
                     return None;
@@ -118,8 +142,14 @@ impl Guard {
         Some(text(StatusCode::FORBIDDEN, why))
     }
 
+    fn log(&self, client: SocketAddr, why: String) {
+        if self.failures.try_lock().is_ok_and(|mut limit| limit.is_due(clock::now())) {
+            tracing::warn!("admin HTTP: refusing a client at {client}: {why}");
+        }
+    }
+
     /// Returns the user that an `Authorization` header names, if the password is right.
-    async fn user(&self, header: Option<&HeaderValue>) -> Option<String> {
+    async fn user(&self, header: Option<&HeaderValue>, client: SocketAddr) -> Option<String> {
         let (_, encoded) = header?
             .to_str()
             .ok()?
@@ -127,12 +157,15 @@ impl Guard {
             .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
         let login = Zeroizing::new(BASE64_STANDARD.decode(encoded.trim()).ok()?);
         let image = Arc::clone(&self.images.borrow());
+        let turn = Arc::clone(&self.hashing).acquire_owned().await.ok()?;
         let verify = move || {
+            let _turn = turn;
             let (user, password) = str::from_utf8(&login).ok()?.split_once(':')?;
             verify_password(&image, user, password.as_bytes()).then(|| user.to_owned())
         };
         let user = tokio::task::spawn_blocking(verify).await.ok().flatten();
         if user.is_none() {
+            self.log(client, "wrong user or password".into());
             tokio::time::sleep(REFUSAL_DELAY).await;
         }
         user

@@ -65,7 +65,8 @@ pub(super) trait Session {
     fn decrypt(&mut self, records: &[u8], each: &mut dyn FnMut(&[u8])) -> Result<bool, String>;
 
     /// Appends pending protocol messages and the records of `plain` to `records`. `is_last` adds `close_notify`.
-    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>);
+    /// Returns `false` if the keys are used up, which happens with TLS 1.2 after 2^24 records.
+    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> bool;
 
     /// Returns the client's certificate and its expiry in ms since 1970, if the client has shown one.
     fn certificate(&self) -> Result<Option<(ClientCertificate, i64)>, String>;

@@ -72,17 +72,16 @@ impl Session for Connection {
         Ok(false)
     }
 
-    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) {
-        if !plain.is_empty() {
-            let taken = self.writer().write_vectored(plain).ok();
-            assert_eq!(taken, Some(plain.iter().map(|part| part.len()).sum()), "the buffer has no limit");
-        }
+    fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> bool {
+        let len = plain.iter().map(|part| part.len()).sum();
+        let is_taken = len == 0 || self.writer().write_vectored(plain).ok() == Some(len);
         if is_last {
             self.send_close_notify();
         }
         while self.wants_write() {
             self.write_tls(records).expect("a vector takes all bytes");
         }
+        is_taken
     }
 
     fn certificate(&self) -> Result<Option<(ClientCertificate, i64)>, String> {

@@ -311,6 +311,10 @@ impl Conn {
             self.send.push([records]);
             self.send.start(ring, socket, tag, may_at_once);
         }
+        if tls.is_spent {
+            // The next receive finds the end of the stream and closes the connection.
+            let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
+        }
         plain
     }
 

@@ -32,12 +32,23 @@ pub(super) struct Layer {
     pub plain: VecDeque<Bytes>,
     /// The plaintext size of the records in the connection's send queue.
     pub sending: usize,
+    /// Whether the keys are used up, so that the client has to connect again.
+    pub is_spent: bool,
 }
 
 impl Layer {
     pub fn new(session: Box<dyn Session>, listener: Option<Arc<ListenerTls>>) -> Box<Self> {
         let (held, plain) = Default::default();
-        Box::new(Self { session, held, has_begun: false, listener, expiry_ms: None, plain, sending: 0 })
+        Box::new(Self {
+            session,
+            held,
+            has_begun: false,
+            listener,
+            expiry_ms: None,
+            plain,
+            sending: 0,
+            is_spent: false,
+        })
     }
 
     /// Returns the next records to send. With `is_closing`, `close_notify` follows the last plaintext.
@@ -53,7 +64,7 @@ impl Layer {
             }
         }
         let mut records = Vec::with_capacity(len + len.div_ceil(RECORD_BYTES) * RECORD_OVERHEAD);
-        self.session.encrypt(&parts, is_closing && len < SEND_BYTES_MAX, &mut records);
+        self.is_spent |= !self.session.encrypt(&parts, is_closing && len < SEND_BYTES_MAX, &mut records);
         self.sending = len;
         while let Some(part) = self.plain.front_mut() {
             if part.len() > len {

@@ -459,6 +459,10 @@ impl Links {
         }
         match fed {
             Err(broken) => self.on_broken(ring, now, slot, broken),
+            // Replication does not wait behind a crowd of reconnecting clients.
+            Ok(()) if conn.waits_for_handshake() && conn.whose == Whose::Peer => {
+                self.handshakes.queue.push_front(conn.id)
+            }
             Ok(()) if conn.waits_for_handshake() => self.handshakes.queue.push_back(conn.id),
             Ok(()) => conn.make_way_for_bulk(ring),
         }
