@@ -25,6 +25,7 @@ mod members;
 mod memory;
 mod network;
 mod node;
+mod operator;
 mod partitions;
 mod peers;
 mod process;

@@ -14,6 +14,8 @@ use crate::cli::values::{host_port, key_and_value};
 pub enum ClusterCommand {
     /// Show the nodes, which of them vote and which one leads
     Status(AdminArgs),
+    /// Wait until all nodes are up and all replicas are in sync
+    Wait(AdminArgs),
     /// Let a node without a cluster join the cluster of another node
     Join(JoinArgs),
     /// Remove a node from the cluster, and wait until it is removed
@@ -41,7 +43,7 @@ impl ClusterCommand {
     /// Returns the options that all `cluster` subcommands share: admin address, output format and timeout.
     pub fn admin(&self) -> &AdminArgs {
         match self {
-            Self::Status(admin) | Self::Lag(admin) | Self::Disk(admin) => admin,
+            Self::Status(admin) | Self::Wait(admin) | Self::Lag(admin) | Self::Disk(admin) => admin,
             Self::Drain(args) => &args.admin,
             Self::Undrain(args) => &args.admin,
             Self::Rebalance(args) => &args.admin,

@@ -12,6 +12,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod upgrade;
+mod wait;
 
 use std::io::Write;
 
@@ -38,6 +39,7 @@ impl ClusterCommand {
             Self::Undrain(args) => args.run(out),
             Self::Rebalance(args) => args.run(out),
             Self::Upgrade(args) => args.run(out),
+            Self::Wait(admin) => wait::run(admin, out),
             Self::Lag(admin) => lag::run(admin, out),
             Self::Disk(admin) => crate::cli::top::disk(admin, out),
             Self::Join(args) => {

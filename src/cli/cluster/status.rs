@@ -22,7 +22,7 @@ pub(super) struct Status {
     partitions: u64,
     pub ready: bool,
     /// The reason why the node has not formed or joined a cluster yet.
-    forming: Option<String>,
+    pub forming: Option<String>,
     pub nodes: Vec<Node>,
     members: Vec<Member>,
 }
@@ -35,7 +35,7 @@ pub(super) struct Node {
     pub host: String,
     pub port: u16,
     rack: Option<String>,
-    pub fenced: bool,
+    fenced: bool,
     drained: bool,
     pub incarnation: u64,
     pub feature_level: u16,
@@ -56,6 +56,13 @@ struct Member {
 impl Status {
     pub(super) fn is_member(&self, id: u32) -> bool {
         self.members.iter().any(|member| member.id == id) || self.nodes.iter().any(|node| node.id == id)
+    }
+
+    /// Returns a node that is fenced, or a member that has not registered yet.
+    pub(super) fn first_down(&self) -> Option<u32> {
+        let mut ids =
+            self.nodes.iter().map(|node| node.id).chain(self.members.iter().map(|member| member.id));
+        ids.find(|id| !self.nodes.iter().any(|node| node.id == *id && !node.fenced))
     }
 
     pub(super) fn render(&self) -> String {

@@ -7,17 +7,13 @@ use clap::Args;
 use highwater_shards::ids::NodeId;
 use serde_json::json;
 
-use super::status::{Node, Status};
+use super::status::Status;
+use super::wait::{ORDERS_LEVEL, wait_until_whole};
 use crate::cli::orders::Order;
 use crate::cli::output::{count, refused, show};
-use crate::cli::progress::{Progress, step};
-use crate::cli::{AdminArgs, moves, topic};
-use crate::client::Client;
-use crate::config::HostPort;
+use crate::cli::progress::step;
+use crate::cli::{AdminArgs, moves};
 use crate::error::{ExitStatus, Failure};
-
-/// Releases that support this feature level take orders, and serve `/cluster/moving`.
-const SELF_RESTART_LEVEL: u16 = 5;
 
 /// The arguments of `highwater cluster upgrade`.
 #[derive(Debug, Args)]
@@ -65,9 +61,9 @@ impl UpgradeArgs {
         }
         ids.retain(|id| self.node.is_empty() || self.node.contains(id));
         ids.sort_by_key(|id| status.leader == Some(*id));
-        self.wait_until_whole(None, self.admin.timeout_s.into())?;
+        wait_until_whole(&self.admin, None, self.admin.timeout_s.into())?;
         for node in status.nodes.iter().filter(|node| self.with.is_none() && ids.contains(&node.id)) {
-            if node.feature_level < SELF_RESTART_LEVEL {
+            if node.feature_level < ORDERS_LEVEL {
                 let why =
                     format!("the release of node {} cannot restart itself: use `--with COMMAND`", node.id);
                 return Err(refused(why));
@@ -79,7 +75,7 @@ impl UpgradeArgs {
     }
 
     fn restart(&self, id: u32) -> Result<(), Failure> {
-        let status = self.wait_until_whole(None, self.wait)?;
+        let status = wait_until_whole(&self.admin, None, self.wait)?;
         let Some(node) = status.nodes.iter().find(|node| node.id == id) else { return Ok(()) };
         if let Some(line) = &self.with {
             let mut shell = Command::new("sh");
@@ -98,53 +94,6 @@ impl UpgradeArgs {
         {
             return Err(failure);
         }
-        self.wait_until_whole(Some(node), self.wait).map(drop)
-    }
-
-    fn wait_until_whole(&self, restarted: Option<&Node>, seconds: u64) -> Result<Status, Failure> {
-        let mut progress = Progress::new();
-        loop {
-            match self.check_whole(restarted) {
-                Err(why) if progress.elapsed().as_secs() < seconds => {
-                    progress.wait(&format!("waiting: {why}"))
-                }
-                ended => return ended,
-            }
-        }
-    }
-
-    /// Fails unless all nodes are up, all replicas are in sync, and `restarted` has a new incarnation.
-    fn check_whole(&self, restarted: Option<&Node>) -> Result<Status, Failure> {
-        let status: Status = self.admin.get("/cluster")?;
-        if !status.ready || status.leader.is_none() {
-            return Err(refused("the node that was asked is not ready, or knows no metadata leader"));
-        }
-        for node in &status.nodes {
-            if node.fenced {
-                return Err(refused(format!("node {} is down", node.id)));
-            }
-            if restarted.is_some_and(|old| old.id == node.id && old.incarnation >= node.incarnation) {
-                return Err(refused(format!("node {} has not restarted yet", node.id)));
-            }
-        }
-        match self.under_replicated(&status)? {
-            0 => Ok(status),
-            behind => Err(refused(format!("a replica is out of sync in {}", count(behind, "partition")))),
-        }
-    }
-
-    fn under_replicated(&self, status: &Status) -> Result<usize, Failure> {
-        let Some(old) = status.nodes.iter().find(|node| node.feature_level < SELF_RESTART_LEVEL) else {
-            return Ok(moves::summary(&self.admin)?.under_replicated);
-        };
-        // Such a release reports ISRs only on its Kafka port, which has neither TLS nor logins.
-        let address = HostPort { host: old.host.clone(), port: old.port }.to_string();
-        let mut client = Client::connect_one_with(&address, self.admin.timeout(), &Default::default())?;
-        let topics = topic::metadata(&mut client, None)?.topics;
-        Ok(topics
-            .iter()
-            .flat_map(|topic| &topic.partitions)
-            .filter(|p| p.isr_nodes.len() < p.replica_nodes.len())
-            .count())
+        wait_until_whole(&self.admin, Some(node), self.wait).map(drop)
     }
 }

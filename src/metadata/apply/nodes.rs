@@ -215,7 +215,7 @@ impl Image {
         if alone > 0 && returns {
             let words = format!(
                 "only node {node} has all records of {alone} partitions: elect other replicas, which loses the records \
-                 that they lack (`kafka-leader-election.sh --election-type unclean`), or delete their topics; then try \
+                 that they lack (`highwater partition elect TOPIC --unclean`), or delete their topics; then try \
                  again"
             );
             return Err(Refusal::new(Why::NodeInUse, words));
@@ -239,8 +239,8 @@ impl Image {
         let replicas = self.loads().find(|(holder, _)| *holder == node).map_or(0, |(_, load)| load.replicas);
         if replicas > 0 && !force {
             let words = format!(
-                "node {node} holds {replicas} replicas: reassign them to other nodes first, or force the removal, \
-                 which drops them where the partition has other replicas"
+                "node {node} holds {replicas} replicas: reassign them first (`highwater cluster drain {node} --replicas`), \
+                 or force the removal, which drops them where the partition has other replicas"
             );
             return Err(Refusal::new(Why::NodeInUse, words));
         }

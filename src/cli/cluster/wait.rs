@@ -1,0 +1,74 @@
+//! `highwater cluster wait`: waits until all nodes are up and all replicas are in sync.
+
+use std::io::Write;
+
+use super::status::{Node, Status};
+use crate::cli::admin::report;
+use crate::cli::output::{count, printable, refused};
+use crate::cli::progress::Progress;
+use crate::cli::{AdminArgs, moves, topic};
+use crate::client::Client;
+use crate::config::HostPort;
+use crate::error::{ExitStatus, Failure};
+
+/// Releases that support this feature level take orders, and serve `/cluster/moving`.
+pub(super) const ORDERS_LEVEL: u16 = 5;
+
+pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    let status = wait_until_whole(admin, None, admin.timeout_s.into())?;
+    report(out, admin, &format!("{} up, and all replicas in sync", count(status.nodes.len(), "node")))
+}
+
+pub(super) fn wait_until_whole(
+    admin: &AdminArgs,
+    restarted: Option<&Node>,
+    seconds: u64,
+) -> Result<Status, Failure> {
+    let mut progress = Progress::new();
+    loop {
+        match check_whole(admin, restarted) {
+            Err(why) if why.status != ExitStatus::Usage && progress.elapsed().as_secs() < seconds => {
+                progress.wait(&format!("waiting: {why}"))
+            }
+            ended => return ended,
+        }
+    }
+}
+
+/// Fails unless all nodes are up, all replicas are in sync, and `restarted` has a new incarnation.
+fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Failure> {
+    let status: Status = admin.get("/cluster")?;
+    if let Some(why) = &status.forming {
+        return Err(refused(format!("in no cluster yet: {}", printable(why))));
+    }
+    if !status.ready || status.leader.is_none() {
+        return Err(refused("the node that was asked is not ready, or knows no metadata leader"));
+    }
+    if let Some(id) = status.first_down() {
+        return Err(refused(format!("node {id} is down")));
+    }
+    for node in &status.nodes {
+        if restarted.is_some_and(|old| old.id == node.id && old.incarnation >= node.incarnation) {
+            return Err(refused(format!("node {} has not restarted yet", node.id)));
+        }
+    }
+    match under_replicated(admin, &status)? {
+        0 => Ok(status),
+        behind => Err(refused(format!("a replica is out of sync in {}", count(behind, "partition")))),
+    }
+}
+
+fn under_replicated(admin: &AdminArgs, status: &Status) -> Result<usize, Failure> {
+    let Some(old) = status.nodes.iter().find(|node| node.feature_level < ORDERS_LEVEL) else {
+        return Ok(moves::summary(admin)?.under_replicated);
+    };
+    // Such a release reports ISRs only on its Kafka port, which has neither TLS nor logins.
+    let address = HostPort { host: old.host.clone(), port: old.port }.to_string();
+    let mut client = Client::connect_one_with(&address, admin.timeout(), &Default::default())?;
+    let topics = topic::metadata(&mut client, None)?.topics;
+    Ok(topics
+        .iter()
+        .flat_map(|topic| &topic.partitions)
+        .filter(|p| p.isr_nodes.len() < p.replica_nodes.len())
+        .count())
+}

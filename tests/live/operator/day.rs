@@ -1,0 +1,106 @@
+//! An operator's day on three nodes. A producer writes throughout, and each of its records must be there once at the end.
+
+use std::io::Write as _;
+use std::process::Stdio;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::Site;
+use crate::node::{Node, wait_for};
+
+const LIMIT: &str = "hw config set cluster.replication.catch_up_bytes_per_second";
+
+#[test]
+fn each_task_of_the_day_is_one_command_and_no_record_is_lost() {
+    let site = &Site::new("day", 3);
+    let [first, second, third] = [1, 2, 3].map(|id| site.start(id));
+    site.says("hw cluster wait", "3 nodes up");
+    site.run("hw topic create orders -p 6 -r 3 --config min.insync.replicas=2");
+    let mut producer = site.shell("hw topic produce orders").stdin(Stdio::piped()).spawn().unwrap();
+    let (mut input, (working, evening)) = (producer.stdin.take().unwrap(), channel::<()>());
+    let writer = std::thread::spawn(move || {
+        let goes_on =
+            |_: &u32| evening.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout);
+        (1..).take_while(goes_on).inspect(|number| writeln!(input, "{number}").unwrap()).count()
+    });
+
+    drain(site);
+    move_and_find_the_slow_follower(site);
+    let third = replace(site, third);
+    upgrade(site);
+
+    drop(working);
+    let written = writer.join().unwrap();
+    assert!(producer.wait().unwrap().success());
+    let _nodes = restore(site, [first, second, third]);
+    site.run(&format!("seq {written} > expected; hw topic consume orders | sort -n | cmp - expected"));
+}
+
+fn drain(site: &Site) {
+    site.refuses("hw cluster drain 9", "not in the cluster");
+    site.refuses("hw cluster drain 3 --replicas", "add a node first");
+    site.says("hw cluster drain 3", "it leads 0 partitions and holds 6 replicas");
+    site.says("hw cluster restart --node 3; hw cluster status", "drained");
+    site.run("hw topic create pairs -p 6 -r 2");
+    assert_eq!(site.json("hw partition list pairs --node 3"), json!([]));
+    site.refuses("hw partition move pairs:0 --to 3,1", "is drained");
+    site.says("hw cluster undrain 3", "it leads 2 partitions");
+    site.says("hw cluster rebalance", "copies 4 replicas");
+    site.says("hw cluster rebalance --execute --parallel 3", "copied 4 replicas");
+    site.says("hw cluster rebalance", "nothing has to move");
+}
+
+fn move_and_find_the_slow_follower(site: &Site) {
+    site.run("hw topic create bulk -p 1 -r 1; hw partition move bulk --to 1");
+    site.says("seq -f %010000g 4000 | hw topic produce bulk", "wrote 4000 records");
+    // At this rate the move takes 40 s.
+    site.run(&format!("{LIMIT}=1MiB; hw partition move bulk --to 2 --no-wait"));
+    wait_for("the slow follower", || {
+        site.run("hw cluster lag").contains("node 2 is the slowest follower: it is out of sync").then_some(())
+    });
+    assert_eq!(site.json("hw partition cancel bulk")[0]["replicas"], json!([1]));
+    site.says("hw config reload", "1MiB -> none (applied)");
+    assert_eq!(site.json("hw partition move bulk:0 --to 2,1")[0]["leader"], 2);
+    site.says("hw topic consume bulk | wc -l; hw topic delete bulk", "4000");
+}
+
+fn replace(site: &Site, third: Node) -> Node {
+    third.kill();
+    site.says("rm -r data3; hw cluster replace 3", "may come back");
+    site.refuses("./highwater cluster upgrade --timeout 1", "No node was restarted");
+    let third = site.start(3);
+    site.says("hw cluster wait", "3 nodes up");
+    third
+}
+
+fn upgrade(site: &Site) {
+    let install = |script: &str| {
+        std::fs::write(site.path("script"), format!("#!/bin/sh\n{script}\n")).unwrap();
+        site.run("install script new; mv new highwater");
+    };
+    install(r#"echo '{"version": "0.0.1", "feature_level": 4}'"#);
+    site.refuses("hw cluster upgrade", "too old for this cluster");
+    install("echo unknown key >&2; exit 1");
+    site.refuses("hw cluster upgrade", "refuses the configuration");
+    site.refuses("hw cluster upgrade --with false", "The upgrade stopped at node");
+    install(r#"echo "$1" >> runs; exec "$PROGRAM" "$@""#);
+    site.says("hw cluster upgrade", "restarted 3 nodes");
+    assert_eq!(site.run("grep -c serve runs"), "3\n");
+}
+
+fn restore(site: &Site, nodes: [Node; 3]) -> [Node; 3] {
+    let while_stopped = |nodes: [Node; 3], line: &str| {
+        nodes.iter().for_each(Node::terminate);
+        nodes.into_iter().for_each(|mut node| assert!(node.wait_exit().success()));
+        site.run(&format!("for n in 1 2 3; do {line} node backup$n --config node$n.yaml; done"));
+        let nodes = [1, 2, 3].map(|id| site.start(id));
+        site.run("hw cluster wait");
+        nodes
+    };
+    let nodes = while_stopped(nodes, "./highwater backup");
+    site.run("hw topic delete orders");
+    site.says("hw cluster drain 1 --replicas", "holds 0 replicas");
+    while_stopped(nodes, "rm -r data$n; ./highwater restore")
+}

@@ -1,0 +1,92 @@
+//! Tests the commands of src/cli/README.md as an operator types them, against nodes with configuration files.
+
+mod day;
+mod one_node;
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use crate::node::{Home, Node, free_port, without_own_settings};
+
+/// A folder with the program, and for each node N the files `nodeN.yaml` and `secretN`, and the directory `dataN`.
+struct Site {
+    homes: Vec<Home>,
+}
+
+impl Site {
+    fn new(name: &str, nodes: usize) -> Self {
+        let site = Self { homes: (0..nodes).map(|_| Home::new(name)).collect() };
+        let peers: Vec<_> = (0..nodes).map(|_| format!("127.0.0.1:{}", free_port())).collect();
+        let (mode, seeds) = if nodes > 1 { ("cluster", &peers[..]) } else { ("standalone", &[][..]) };
+        for ((id, Home { client, admin, .. }), peer) in (1..).zip(&site.homes).zip(&peers) {
+            // The long election timeout keeps a slow machine from fencing nodes that are alive.
+            let config = format!(
+                "profile: dev\n\
+                 cluster: {{mode: {mode}, node_id: {id}, client_addr: '{client}', cluster_addr: '{peer}', \
+                 seeds: {seeds:?}, raft: {{election_timeout_ms: 1500}}}}\n\
+                 security: {{cluster_secret_file: secret{id}}}\n\
+                 storage: {{data_dir: data{id}, journal_file_bytes: 8MiB}}\n\
+                 admin: {{addr: '{admin}'}}\n"
+            );
+            fs::write(site.path(&format!("node{id}.yaml")), config).unwrap();
+            fs::write(site.path(&format!("secret{id}")), "the first secret of the day").unwrap();
+        }
+        symlink(env!("CARGO_BIN_EXE_highwater"), site.path("highwater")).unwrap();
+        site
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.homes[0].root.join(name)
+    }
+
+    /// Returns a shell in the folder. In it, `hw` is the program, with a timeout for slow machines.
+    fn shell(&self, line: &str) -> Command {
+        let mut shell = Command::new("sh");
+        without_own_settings(&mut shell);
+        let all = |of: fn(&Home) -> String| self.homes.iter().map(of).collect::<Vec<_>>().join(",");
+        shell.env("HIGHWATER_BOOTSTRAP", all(|home| home.client.to_string()));
+        shell.env("HIGHWATER_ADMIN", all(|home| home.admin.to_string()));
+        shell.env("XDG_CONFIG_HOME", self.path("")).env("PROGRAM", env!("CARGO_BIN_EXE_highwater"));
+        shell.args(["-ec", &format!("hw() {{ \"$PROGRAM\" \"$@\" --timeout 120; }}; {line}")]);
+        shell.current_dir(self.path("")).stdin(Stdio::null());
+        shell
+    }
+
+    fn start(&self, id: usize) -> Node {
+        self.homes[id - 1].spawn_as(self.shell(&format!("exec ./highwater serve --config node{id}.yaml")))
+    }
+
+    /// Runs a line, and checks its exit status. Returns its standard output, or after a failure its standard error.
+    #[track_caller]
+    fn ends(&self, line: &str, status: i32) -> String {
+        let output = self.shell(line).output().unwrap();
+        let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        print!("$ {line}\n{err}{out}");
+        assert_eq!(output.status.code(), Some(status), "{line}");
+        if status == 0 { out } else { err }
+    }
+
+    #[track_caller]
+    fn run(&self, line: &str) -> String {
+        self.ends(line, 0)
+    }
+
+    #[track_caller]
+    fn says(&self, line: &str, expected: &str) {
+        assert!(self.run(line).contains(expected), "{line}: expected `{expected}`");
+    }
+
+    #[track_caller]
+    fn refuses(&self, line: &str, expected: &str) {
+        assert!(self.ends(line, 1).contains(expected), "{line}: expected `{expected}`");
+    }
+
+    #[track_caller]
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("{line} --json"))).unwrap()
+    }
+}

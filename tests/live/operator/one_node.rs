@@ -1,0 +1,78 @@
+//! The commands that need no cluster: records, reloading, and backups of the metadata.
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::Site;
+use crate::node::wait_for;
+
+#[test]
+fn records_keep_their_keys_headers_times_and_bytes() {
+    let site = Site::new("records", 1);
+    let _node = site.start(1);
+    site.run("hw cluster wait; hw topic create a b -p 1");
+    site.run(
+        r#"echo '{"key": {"base64": "/wA="}, "timestamp_ms": 1000}' | hw topic produce a --format json"#,
+    );
+    site.says(r"printf 'k:v:w\nl:' | hw topic produce a -K : -H h=1", "wrote 2 records");
+    assert_eq!(site.run("hw topic consume a --from 1h --format '%o %k %v %h;'"), "1 k v:w h=1;2 l  h=1;");
+    assert_eq!(site.run("hw topic consume a:0 --last 2 -n 1"), "v:w\n");
+    site.run("hw topic consume a --json | tee all | hw topic produce b --format json");
+    site.says("hw topic consume b --json | cmp - all; cat all", r#""key":{"base64":"/wA="},"value":null"#);
+    // The last record is produced only after the consumer has printed the old end.
+    let follow =
+        "hw topic consume a --from 2 --follow -n 2 | { read x; echo late | hw topic produce a; cat; }";
+    site.says(follow, "late");
+    site.refuses(r"printf 'k:v\nplain\n' | hw topic produce a -K :", "stopped at line 2");
+    site.refuses("hw topic consume a:7", "counted from 0");
+    site.refuses("hw topic produce none", "no such topic");
+    site.refuses("hw cluster drain 1", "has no other replica");
+}
+
+#[test]
+fn a_reload_applies_what_it_can_and_names_the_rest() {
+    let site = Site::new("reload", 1);
+    let node = site.start(1);
+    site.says("hw cluster wait; hw config diff", "no changes");
+    site.run(r"printf 'log: {level: warn}\nkafka: {connections_max: 77}\n' >> node1.yaml");
+    site.says("hw config diff", "log.level: info -> warn (a reload applies it)");
+    node.signal(Signal::HUP);
+    wait_for("the reload", || node.log_text().contains("the change to 77 needs a restart").then_some(()));
+    assert_eq!(
+        site.run("hw config reload"),
+        "node 1: kafka.connections_max: 10000 -> 77 (needs a restart)\n"
+    );
+    site.run("hw config set log.level=info");
+    wait_for("the new level", || node.log_text().contains("changed from warn to info").then_some(()));
+    assert!(!node.log_text().contains("reloaded the configuration"), "the level was `warn` then");
+    site.refuses("hw config set kafka.connections_max=5", "cannot be set");
+    site.says("hw cluster restart; hw config diff", "no changes");
+    site.refuses("echo 'lgo: 1' >> node1.yaml; hw config reload", "node1.yaml, line 8");
+    site.refuses("hw cluster restart", "No node was restarted");
+}
+
+#[test]
+fn the_metadata_is_restored_into_a_new_cluster() {
+    let site = Site::new("metadata", 1);
+    let node = site.start(1);
+    site.run("hw cluster wait; hw topic create a -p 1 --config segment.ms=100000; hw topic add-partitions a --total 3");
+    site.run("hw topic alter a --set retention.ms=5000 --unset segment.ms; hw backup metadata saved");
+    node.kill();
+    site.run("rm -r data1");
+    let _node = site.start(1);
+    site.ends("hw cluster wait; head -c -1 saved > cut; hw restore metadata cut", 6);
+    site.says("hw restore metadata saved", "1 topic");
+    let topic = &site.json("hw topic describe a")[0];
+    assert_eq!(
+        (&topic["config"], &topic["partitions"][2]["leader"]),
+        (&json!({"retention.ms": "5000"}), &json!(1))
+    );
+    site.says("hw restore metadata saved", "lacks nothing");
+}
+
+#[test]
+fn completion_and_man_pages_know_the_commands() {
+    let site = Site::new("docs", 1);
+    site.run("./highwater completion bash > script; bash -n script; grep -q add-partitions script");
+    site.run("./highwater man pages; grep -q replicas pages/highwater-cluster-drain.1");
+}
