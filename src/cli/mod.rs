@@ -19,6 +19,7 @@ mod orders;
 mod output;
 mod partition;
 mod progress;
+mod rotation;
 mod serve;
 mod supervisor;
 #[cfg(test)]

@@ -12,9 +12,10 @@ use serde_json::json;
 use super::AdminArgs;
 use super::moves::summary;
 use super::output::{printable, refused};
+use super::rotation::Step;
 use crate::error::Failure;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Order {
     /// Answers with the differences between the running configuration and its sources.
@@ -29,6 +30,8 @@ pub(super) enum Order {
     Restart,
     /// Answers with a [`Follower`] for each node that follows this one.
     Followers,
+    /// Takes one step of a rotation, and answers with the fingerprint of the secret in use.
+    Rotate(Step),
 }
 
 /// How one node keeps up with the partitions that another one leads.

@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::ServeArgs;
 use super::docs::Release;
 use super::orders::{Follower, Order};
+use super::rotation::{Fingerprint, Step};
 use crate::api::Client;
 use crate::config::Config;
 use crate::config::reload::{self, Difference};
@@ -103,6 +104,7 @@ impl Supervisor<'_> {
                 json!(self.apply(&new).await?)
             }
             Order::CheckProgram | Order::Restart => json!(self.check_program().await?),
+            Order::Rotate(step) => json!(self.rotate(step).await?),
             Order::Followers => json!(self.followers().await?),
         })
     }
@@ -117,9 +119,33 @@ impl Supervisor<'_> {
 
     async fn reload(&mut self) -> Result<Vec<Difference>, String> {
         let new = self.load()?;
-        let differences = self.apply(&new).await?;
+        let has_new_secrets = self.reload_secrets(&reload::adopt(&self.running, &new)).await?;
+        let mut differences = self.apply(&new).await?;
+        if has_new_secrets {
+            let [key, old, new] = ["the cluster's secrets", "old", "new"].map(String::from);
+            differences.push(Difference { key, old, new, needs_restart: false });
+        }
         tracing::info!(changes = differences.len(), "reloaded the configuration");
         Ok(differences)
+    }
+
+    async fn reload_secrets(&self, config: &Config) -> Result<bool, String> {
+        let security = Box::new(config.security.clone());
+        let has_changed = self.ask(|reply| Command::ReloadSecrets { security, reply }).await??;
+        if has_changed {
+            tracing::info!("the cluster's secrets changed");
+        }
+        Ok(has_changed)
+    }
+
+    async fn rotate(&self, step: &Step) -> Result<Fingerprint, String> {
+        let in_use = step.take(&self.running.security)?;
+        let reloaded = self.reload_secrets(&self.running).await;
+        if reloaded.is_err() && matches!(step, Step::Accept(_)) {
+            // The refused secret would keep the node from starting.
+            Step::Retire.take(&self.running.security)?;
+        }
+        reloaded.map(|_| in_use)
     }
 
     async fn apply(&mut self, new: &Config) -> Result<Vec<Difference>, String> {
@@ -144,7 +170,11 @@ impl Supervisor<'_> {
         let checked = run_program(self.args.check_line()).await?;
         if !checked.status.success() {
             let why = String::from_utf8_lossy(&checked.stderr);
-            return Err(format!("{name} refuses the configuration ({}): {}", checked.status, why.trim()));
+            return Err(format!(
+                "{name} refuses the configuration ({}): {}",
+                checked.status,
+                why.trim().trim_start_matches("highwater: ")
+            ));
         }
         let version = run_program(vec!["version".into(), "--json".into()]).await?;
         match serde_json::from_slice::<Release>(&version.stdout) {

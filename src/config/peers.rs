@@ -98,13 +98,25 @@ impl Words for Encryption {
 }
 
 impl Security {
+    /// Returns `cluster_secret_next_file`, or by default `cluster_secret_file` with `.next` appended.
+    pub fn next_secret_file(&self) -> Option<PathBuf> {
+        self.cluster_secret_next_file.clone().or_else(|| {
+            let mut path = self.cluster_secret_file.clone()?;
+            path.as_mut_os_string().push(".next");
+            Some(path)
+        })
+    }
+
     /// Reads the secret that is accepted beside the cluster's secret. Returns `None` if its file does not exist.
     ///
     /// # Errors
     /// When the file cannot be read or does not contain a valid secret.
     pub fn next_secret(&self) -> Result<Option<Secret>, String> {
-        let path = self.cluster_secret_next_file.as_deref().filter(|path| path.try_exists().unwrap_or(true));
-        path.map(Secret::read).transpose().map_err(|why| format!("security.cluster_secret_next_file: {why}"))
+        let path = self.next_secret_file().filter(|path| path.try_exists().unwrap_or(true));
+        path.as_deref()
+            .map(Secret::read)
+            .transpose()
+            .map_err(|why| format!("security.cluster_secret_next_file: {why}"))
     }
 }
 

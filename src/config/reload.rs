@@ -11,6 +11,15 @@ type Adopt = fn(&mut Config, &Config);
 
 /// The keys that a running node can change.
 const LIVE: &[(&str, Adopt)] = &[
+    ("security.cluster_secret", |to, new| {
+        to.security.cluster_secret.clone_from(&new.security.cluster_secret)
+    }),
+    ("security.cluster_secret_file", |to, new| {
+        to.security.cluster_secret_file.clone_from(&new.security.cluster_secret_file)
+    }),
+    ("security.cluster_secret_next_file", |to, new| {
+        to.security.cluster_secret_next_file.clone_from(&new.security.cluster_secret_next_file)
+    }),
     ("log.level", |to, new| to.log.level.clone_from(&new.log.level)),
     ("cluster.replication.catch_up_bytes_per_second", |to, new| {
         to.cluster.replication.catch_up_bytes_per_second = new.cluster.replication.catch_up_bytes_per_second;

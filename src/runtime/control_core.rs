@@ -563,6 +563,10 @@ impl Loop {
                 let _ = reply.send(());
                 Ok(())
             }
+            Command::ReloadSecrets { security, reply } => {
+                let _ = reply.send(self.cluster.reload_secrets(&security));
+                Ok(())
+            }
             Command::Order { node, order } => {
                 self.cluster.order(node, order);
                 Ok(())

@@ -10,7 +10,7 @@ use highwater_shards::shard::FatalReason;
 use highwater_shards::stats::ShardStats;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::config::Config;
+use crate::config::{Config, Security};
 use crate::control::membership::change::{Change, Changed};
 use crate::control::{ControlFatal, ControlStats};
 use crate::error::{ExitStatus, Failure};
@@ -77,6 +77,13 @@ pub enum Command {
         config: Box<Config>,
         /// Is answered once the limit is on its way to the shards.
         reply: oneshot::Sender<()>,
+    },
+    /// Reads the cluster's secrets again, and uses them from now on.
+    ReloadSecrets {
+        /// Where the secrets are.
+        security: Box<Security>,
+        /// Receives whether they have changed, or the reason why the old ones stay in use.
+        reply: oneshot::Sender<Result<bool, String>>,
     },
     /// Passes an operator's order to the program that runs a node.
     Order {

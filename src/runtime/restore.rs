@@ -3,7 +3,7 @@
 //! This code runs on the control core. It makes ordinary requests, so the cluster may have other nodes than the backup,
 //! and every check applies. It deletes nothing, and a restore that was interrupted can be repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,9 +15,12 @@ use crate::control::PARTITIONS_PER_REQUEST_MAX;
 use crate::metadata::groups::slots::is_internal;
 use crate::metadata::image::{Image, Topic};
 use crate::metadata::key_values::StoreOp;
+use crate::metadata::quotas::QuotaChange;
 use crate::metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, MorePartitions, NewTopic, Refusal, Reply, Request,
 };
+use crate::metadata::security::SecurityChange;
+use crate::metadata::security::acl::{AclFilter, Permission};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of requests in flight. They share entries of the metadata log.
@@ -60,7 +63,10 @@ async fn create(item: &Item, commands: &mpsc::Sender<Command>) -> Option<Result<
     for request in item.requests.clone() {
         let result = match ask(commands, |reply| Command::Request { request, reply }).await? {
             Reply::CreateTopics(mut results) => results.pop()?.map(drop),
-            Reply::CreatePartitions(mut results) | Reply::AlterConfigs(mut results) => results.pop()?,
+            Reply::CreatePartitions(mut results)
+            | Reply::AlterConfigs(mut results)
+            | Reply::AlterQuotas(mut results) => results.pop()?,
+            Reply::Security(mut results) => results.pop()?.map(drop),
             Reply::Store(result) => result,
             other => unreachable!("a restore makes no request with the reply {other:?}"),
         };
@@ -80,6 +86,29 @@ fn missing(backup: &Image, now: &Image) -> Vec<Item> {
         let changes = vec![ConfigChange { key: key.clone(), op: ConfigOp::Set(value.clone()) }];
         let resources = vec![AlterConfig { resource: ConfigResource::Cluster, changes }];
         add("cluster setting", key, vec![Request::AlterConfigs { resources, validate_only: false }]);
+    }
+    let all = AclFilter::default();
+    let present: BTreeSet<_> = now.security.acls.matching(&all).collect();
+    let mut acls: Vec<_> = backup.security.acls.matching(&all).filter(|acl| !present.contains(acl)).collect();
+    // Denials come first, and all ACLs before users and topics, so that nobody has too many rights in between.
+    acls.sort_by_key(|acl| acl.permission != Permission::Deny);
+    for acl in acls {
+        add("ACL", &acl.principal, vec![Request::Security(vec![SecurityChange::CreateAcl(acl.clone())])]);
+    }
+    for (name, user) in
+        backup.security.users.iter().filter(|(name, _)| !now.security.users.contains_key(*name))
+    {
+        let credentials = user.iter().map(|(scram, credential)| (*scram, Some(credential.clone()))).collect();
+        add(
+            "user",
+            name,
+            vec![Request::Security(vec![SecurityChange::AlterUser { name: name.clone(), credentials }])],
+        );
+    }
+    for (entity, rates) in backup.quotas.iter().filter(|(entity, _)| !now.quotas.contains_key(*entity)) {
+        let rates = rates.iter().map(|(quota, rate)| (*quota, Some(*rate))).collect();
+        let changes = vec![QuotaChange { entity: entity.clone(), rates }];
+        add("quota", &format!("{entity:?}"), vec![Request::AlterQuotas { changes, validate_only: false }]);
     }
     for topic in backup.topics().filter(|topic| !is_internal(&topic.name)) {
         let has = now.topic(&topic.name).map_or(0, |topic| topic.partitions.len());

@@ -371,13 +371,6 @@ fn a_node_that_lost_its_disk_comes_back_under_its_id_and_counts_again() {
     wait_for("the new disk to vote and to hold all replicas", || {
         (voters(rest[0]) == BTreeSet::from([1, 2, 3]) && under_replicated(&homes) == 0).then_some(())
     });
-    // A new voter is listed during joint consensus, which still needs both old voters. Later commits follow its end.
-    for name in ["first", "second", "third"] {
-        wait_for("a change after that of the voters", || {
-            let (ok, said) = create_topic(rest[0], name);
-            (ok || said.contains("exists")).then_some(())
-        });
-    }
     // With one more node killed, every change needs the vote of the replaced node.
     let other = (lost + 1) % 3;
     nodes[other].take().unwrap().kill();

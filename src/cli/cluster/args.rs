@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 
 pub use super::balance::{DrainArgs, RebalanceArgs, UndrainArgs};
+pub use super::rotate::RotateArgs;
 pub use super::upgrade::UpgradeArgs;
 use crate::cli::AdminArgs;
 use crate::cli::values::{host_port, key_and_value};
@@ -34,6 +35,8 @@ pub enum ClusterCommand {
     Lag(AdminArgs),
     /// Show the disk use of each node and each topic
     Disk(AdminArgs),
+    /// Replace the secret that the nodes share, without a restart
+    RotateSecret(RotateArgs),
     /// Restart one node after the other with the program that is installed on its host; also for downgrades
     #[command(visible_alias = "restart")]
     Upgrade(UpgradeArgs),
@@ -48,6 +51,7 @@ impl ClusterCommand {
             Self::Undrain(args) => &args.admin,
             Self::Rebalance(args) => &args.admin,
             Self::Upgrade(args) => &args.admin,
+            Self::RotateSecret(args) => &args.admin,
             Self::Join(args) => &args.admin,
             Self::Remove(args) => &args.admin,
             Self::Replace(args) => &args.admin,

@@ -58,14 +58,17 @@ impl MembersArgs {
 }
 
 fn install(node: &mut dyn Admin, file: &Path) -> Result<String, Failure> {
+    change(node, "/members/keys/install", &json!({ "secret": *secret_text(file)? }))
+}
+
+pub(super) fn secret_text(file: &Path) -> Result<Zeroizing<String>, Failure> {
     let usage = |why: String| Failure::new(ExitStatus::Usage, why);
     let secret = Secret::read(file).map_err(usage)?;
     let text = std::str::from_utf8(secret.bytes());
     let text =
         text.map_err(|_| usage(format!("the secret in {} must be text, such as base64", file.display())))?;
     // Only this copy of the secret is wiped. The request's JSON and the buffers of the transport keep their copies.
-    let text = Zeroizing::new(text.to_owned());
-    change(node, "/members/keys/install", &json!({ "secret": *text }))
+    Ok(Zeroizing::new(text.to_owned()))
 }
 
 fn look(node: &mut dyn Admin) -> Result<(serde_json::Value, Members), Failure> {

@@ -8,6 +8,7 @@ mod balance;
 mod dev;
 mod lag;
 mod members;
+mod rotate;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,7 @@ impl ClusterCommand {
             Self::Rebalance(args) => args.run(out),
             Self::Upgrade(args) => args.run(out),
             Self::Wait(admin) => wait::run(admin, out),
+            Self::RotateSecret(args) => args.run(out),
             Self::Lag(admin) => lag::run(admin, out),
             Self::Disk(admin) => crate::cli::top::disk(admin, out),
             Self::Join(args) => {

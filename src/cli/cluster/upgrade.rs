@@ -36,11 +36,11 @@ impl UpgradeArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = &self.admin;
         let ids =
-            self.prepare().map_err(|f| Failure::new(f.status, format!("{f}. No node was restarted")))?;
+            self.prepare().map_err(|f| Failure::new(f.status, format!("{f}\nNo node was restarted")))?;
         for (number, id) in (1..).zip(&ids) {
             step(&format!("restarting node {id} ({number} of {})", ids.len()));
             self.restart(*id).map_err(|f| {
-                Failure::new(f.status, format!("{f}. The upgrade stopped at node {id}: look at its log"))
+                Failure::new(f.status, format!("{f}\nThe upgrade stopped at node {id}: look at its log"))
             })?;
             step(&format!("node {id} is back, and all replicas are in sync"));
         }

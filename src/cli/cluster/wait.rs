@@ -60,7 +60,12 @@ fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Fa
 
 fn under_replicated(admin: &AdminArgs, status: &Status) -> Result<usize, Failure> {
     let Some(old) = status.nodes.iter().find(|node| node.feature_level < ORDERS_LEVEL) else {
-        return Ok(moves::summary(admin)?.under_replicated);
+        let layout = moves::summary(admin)?;
+        // This also finds nodes that are stopping, and replaced nodes that have not returned.
+        return match layout.nodes.iter().find(|(_, node)| !node.is_up) {
+            Some((id, _)) => Err(refused(format!("node {id} is down"))),
+            None => Ok(layout.under_replicated),
+        };
     };
     // Such a release reports ISRs only on its Kafka port, which has neither TLS nor logins.
     let address = HostPort { host: old.host.clone(), port: old.port }.to_string();

@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use super::{Leader, leaders, metadata};
 use crate::cli::connect::Connection;
-use crate::cli::output::{refused, words_of};
+use crate::cli::output::{count, printable, refused, words_of};
 use crate::cli::progress::Progress;
 use crate::cli::{NodeArgs, Target};
 use crate::error::{ExitStatus, Failure};
@@ -46,8 +46,8 @@ impl<'a> Router<'a> {
         let partitions: BTreeMap<_, _> = chosen.map(|p| (p.partition_index, p.leader_id)).collect();
         if partitions.is_empty() {
             return Err(refused(format!(
-                "{target}: the topic has {} partitions, counted from 0",
-                all.count()
+                "{target}: the topic has {}, counted from 0",
+                count(all.count(), "partition")
             )));
         }
         Ok(Self {
@@ -86,9 +86,7 @@ impl<'a> Router<'a> {
             _ if RETRIABLE.iter().any(|error| error.wire() == code) => ExitStatus::Unreachable,
             _ => ExitStatus::Refused,
         };
-        let why = message
-            .filter(|why| !why.is_empty())
-            .map_or_else(|| words_of(code), crate::cli::output::printable);
+        let why = message.filter(|why| !why.is_empty()).map_or_else(|| words_of(code), printable);
         Err(Failure::new(status, format!("{}:{partition}: {why}", self.target.topic)))
     }
 

@@ -21,11 +21,11 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "security.cluster_secret_next_file",
-        Or("none", FilePath),
+        Or("auto", FilePath),
         |c| c.security.cluster_secret_next_file,
         [
             "A secret that is accepted as well, if this file exists. To replace the secret, finish each step on all nodes:",
-            "put the new secret here, swap the two files, remove this file.",
+            "put the new secret here, swap the two files, remove this file. `auto`: cluster_secret_file with `.next` appended.",
         ]
     ),
     key!(

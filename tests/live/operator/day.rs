@@ -29,6 +29,7 @@ fn each_task_of_the_day_is_one_command_and_no_record_is_lost() {
     drain(site);
     move_and_find_the_slow_follower(site);
     let third = replace(site, third);
+    rotate(site);
     upgrade(site);
 
     drop(working);
@@ -55,6 +56,9 @@ fn drain(site: &Site) {
 fn move_and_find_the_slow_follower(site: &Site) {
     site.run("hw topic create bulk -p 1 -r 1; hw partition move bulk --to 1");
     site.says("seq -f %010000g 4000 | hw topic produce bulk", "wrote 4000 records");
+    let largest = || site.json("hw cluster disk")["topics"][0]["disk_bytes"].as_u64();
+    wait_for("the size of the topic", || largest().filter(|bytes| *bytes > 40_000_000));
+    site.says("hw top", "bulk");
     // At this rate the move takes 40 s.
     site.run(&format!("{LIMIT}=1MiB; hw partition move bulk --to 2 --no-wait"));
     wait_for("the slow follower", || {
@@ -73,6 +77,18 @@ fn replace(site: &Site, third: Node) -> Node {
     let third = site.start(3);
     site.says("hw cluster wait", "3 nodes up");
     third
+}
+
+fn rotate(site: &Site) {
+    // An earlier rotation was interrupted when only node 2 used the new secret.
+    site.says(
+        "echo a secret in between | tee secret1.next secret2.next > secret3.next; hw config reload",
+        "secrets",
+    );
+    site.run("cp secret1 old; mv secret2.next secret2; cp old secret2.next; hw config reload");
+    site.says("hw cluster rotate-secret", "rotated the secret of 3 nodes");
+    site.run("cmp secret1 secret2; cmp secret1 secret3; test ! -e secret2.next; ! cmp -s secret1 old");
+    // In the upgrade that follows, a node that starts from its file has to be accepted by those that reloaded.
 }
 
 fn upgrade(site: &Site) {
@@ -95,7 +111,8 @@ fn restore(site: &Site, nodes: [Node; 3]) -> [Node; 3] {
         nodes.iter().for_each(Node::terminate);
         nodes.into_iter().for_each(|mut node| assert!(node.wait_exit().success()));
         site.run(&format!("for n in 1 2 3; do {line} node backup$n --config node$n.yaml; done"));
-        let nodes = [1, 2, 3].map(|id| site.start(id));
+        let mut nodes = [1, 2, 3].map(|id| site.start(id));
+        nodes.iter_mut().for_each(Node::wait_ready);
         site.run("hw cluster wait");
         nodes
     };

@@ -54,14 +54,18 @@ fn a_reload_applies_what_it_can_and_names_the_rest() {
 #[test]
 fn the_metadata_is_restored_into_a_new_cluster() {
     let site = Site::new("metadata", 1);
+    site.run("sed -i 's/secret1/secret1, superusers: [User:ANONYMOUS], acl: {enabled: true}/' node1.yaml");
     let node = site.start(1);
     site.run("hw cluster wait; hw topic create a -p 1 --config segment.ms=100000; hw topic add-partitions a --total 3");
+    site.run("hw user create shop; hw acl create --principal shop --operation write --topic a");
+    let access = site.run("hw user list; hw acl list");
     site.run("hw topic alter a --set retention.ms=5000 --unset segment.ms; hw backup metadata saved");
     node.kill();
     site.run("rm -r data1");
     let _node = site.start(1);
     site.ends("hw cluster wait; head -c -1 saved > cut; hw restore metadata cut", 6);
     site.says("hw restore metadata saved", "1 topic");
+    assert_eq!(site.run("hw user list; hw acl list"), access);
     let topic = &site.json("hw topic describe a")[0];
     assert_eq!(
         (&topic["config"], &topic["partitions"][2]["leader"]),

@@ -1,0 +1,79 @@
+//! `highwater cluster rotate-secret`: leads all nodes through the steps of `rotation`.
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use clap::Args;
+
+use super::members::secret_text;
+use crate::cli::AdminArgs;
+use crate::cli::admin::report;
+use crate::cli::orders::Order;
+use crate::cli::output::{count, refused};
+use crate::cli::progress::step;
+use crate::cli::rotation::{Fingerprint, Step, fingerprint};
+use crate::entropy::entropy;
+use crate::error::Failure;
+
+/// Nodes refuse one in 256 secrets, whose gossip key has the same number as the old one.
+const DRAWS_MAX: usize = 4;
+
+/// The arguments of `highwater cluster rotate-secret`.
+#[derive(Debug, Args)]
+pub struct RotateArgs {
+    /// A file with the new secret [default: a random secret]
+    #[arg(long)]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+impl RotateArgs {
+    pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        let nodes = self.rotate().map_err(|failure| {
+            Failure::new(
+                failure.status,
+                format!("{failure}\nThe cluster goes on working; mend that and run this again"),
+            )
+        })?;
+        let done = format!(
+            "rotated the secret of {}; it is in their `security.cluster_secret_file`",
+            count(nodes, "node")
+        );
+        report(out, &self.admin, &done)
+    }
+
+    fn rotate(&self) -> Result<usize, Failure> {
+        let given = self.file.as_deref().map(secret_text).transpose()?;
+        // After an interrupted rotation both secrets are in use. One of them has to be free before it is replaced.
+        let old = self.everywhere(Step::Check)?[0];
+        self.everywhere(Step::Use(old))?;
+        let new = match given {
+            Some(secret) if fingerprint(secret.as_bytes()) == old => old,
+            Some(secret) => self.offer(&secret)?,
+            None => (1..DRAWS_MAX)
+                .fold(self.offer_random(), |offered, _| offered.or_else(|_| self.offer_random()))?,
+        };
+        step("1 of 3: all nodes accept the new secret");
+        self.everywhere(Step::Use(new))?;
+        step("2 of 3: all nodes use the new secret");
+        let nodes = self.everywhere(Step::Retire)?.len();
+        step("3 of 3: all nodes refuse the old secret");
+        Ok(nodes)
+    }
+
+    fn offer_random(&self) -> Result<Fingerprint, Failure> {
+        self.offer(&BASE64_STANDARD.encode(entropy::<32>().map_err(|error| refused(error.to_string()))?))
+    }
+
+    fn offer(&self, secret: &str) -> Result<Fingerprint, Failure> {
+        self.everywhere(Step::Accept(secret.into())).map(|_| fingerprint(secret.as_bytes()))
+    }
+
+    /// Returns the secret that each node uses after the step. There is at least one node.
+    fn everywhere(&self, step: Step) -> Result<Vec<Fingerprint>, Failure> {
+        Order::Rotate(step).give_all(&self.admin)?.into_values().collect()
+    }
+}

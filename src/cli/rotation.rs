@@ -1,0 +1,80 @@
+//! A node's part in `highwater cluster rotate-secret`: the changes to its two secret files.
+//!
+//! Each step is atomic and durable, and can be repeated. So a node may restart at any point, and nodes may share the files.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::config::{Encryption, Secret, Security};
+
+/// Tells secrets apart.
+pub(super) type Fingerprint = [u8; 8];
+
+/// All nodes take a step before any takes the next, so every node accepts the secret that any other one uses.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Step {
+    /// Changes no file.
+    Check,
+    /// Accepts this secret as well.
+    Accept(String),
+    /// Uses this one of the two secrets, and goes on accepting the other.
+    Use(Fingerprint),
+    /// Stops accepting the secret that is not in use.
+    Retire,
+}
+
+pub(super) fn fingerprint(secret: &[u8]) -> Fingerprint {
+    let hash = Sha256::new_with_prefix("highwater secret fingerprint").chain_update(secret).finalize();
+    std::array::from_fn(|at| hash[at])
+}
+
+impl Step {
+    /// Changes the files, and returns the fingerprint of the secret to use.
+    pub fn take(&self, security: &Security) -> Result<Fingerprint, String> {
+        let (Some(current), Some(next)) = (&security.cluster_secret_file, &security.next_secret_file())
+        else {
+            return Err("its secret is not in a file: set `security.cluster_secret_file`".into());
+        };
+        if security.peer.encryption == Encryption::Off || cfg!(not(feature = "tls")) {
+            return Err("a new secret would reach it unencrypted: set `security.peer_encryption: on`".into());
+        }
+        let of = |path| Secret::read(path).map(|secret| fingerprint(secret.bytes()));
+        let changed = match self {
+            Self::Accept(secret) => write(next, secret),
+            Self::Use(wanted) if of(current)? != *wanted => match of(next)? == *wanted {
+                true => {
+                    renameat_with(CWD, current, CWD, next, RenameFlags::EXCHANGE).map_err(io::Error::from)
+                }
+                false => return Err(format!("{} does not hold the new secret", next.display())),
+            },
+            Self::Retire if next.exists() => fs::remove_file(next),
+            Self::Check | Self::Use(_) | Self::Retire => return of(current),
+        };
+        let sync = |path: &Path| File::open(path.with_file_name("."))?.sync_all();
+        changed.and_then(|()| sync(current)).and_then(|()| sync(next)).map_err(|error| {
+            format!(
+                "cannot change {}: {error}; the node has to be able to write to that folder",
+                next.display()
+            )
+        })?;
+        of(current)
+    }
+}
+
+fn write(path: &Path, secret: &str) -> io::Result<()> {
+    let mut draft = path.as_os_str().to_owned();
+    draft.push(".draft");
+    // An interrupted write may have left the file.
+    let _ = fs::remove_file(&draft);
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
+    writeln!(file, "{secret}")?;
+    file.sync_all()?;
+    fs::rename(draft, path)
+}
