@@ -21,6 +21,7 @@ mod failover;
 mod groups;
 mod idle;
 mod kill;
+mod logins;
 mod members;
 mod memory;
 mod network;

@@ -205,7 +205,12 @@ impl Acls {
     pub fn remove(&mut self, acl: &Acl) {
         if self.all.remove(acl).is_some() {
             let key = key_of(&acl.principal);
-            self.update(acl, |rules| rules.retain(|rule| rule.key != key || *rule.acl != *acl));
+            self.update(acl, |rules| {
+                let first = rules.partition_point(|rule| rule.key < key);
+                let at =
+                    rules[first..].iter().position(|rule| *rule.acl == *acl).expect("every ACL has a rule");
+                rules.remove(first + at);
+            });
         }
     }
 

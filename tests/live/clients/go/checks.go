@@ -61,6 +61,10 @@ func main() {
 		runMortalMember(os.Args[2], os.Args[3], os.Args[4], os.Args[5])
 		return
 	}
+	if len(os.Args) == 2 && os.Args[1] == "security" {
+		runSecurityCases()
+		return
+	}
 	if len(os.Args) != 2 {
 		fmt.Fprintln(os.Stderr, "usage: live-clients HOST:PORT")
 		os.Exit(2)

@@ -29,12 +29,12 @@ import org.apache.kafka.tools.consumer.group.ConsumerGroupCommand;
  * They run one after the other in this process, which saves the start of a virtual machine for each.
  */
 final class CommandLine {
-    private interface Program {
+    interface Program {
         void main(String[] arguments) throws Exception;
     }
 
     /** What a program printed, and its exit status. */
-    private record Output(int status, String text) {
+    record Output(int status, String text) {
         /** Whether a line has these words, one after the other. */
         boolean has(Object... words) {
             var line = Arrays.stream(words).map(each -> Pattern.quote(each.toString())).reduce((a, b) -> a + "\\s+" + b);
@@ -82,7 +82,11 @@ final class CommandLine {
     }
 
     private Output run(Program program, String... arguments) throws Exception {
-        var all = new ArrayList<>(List.of("--bootstrap-server", cluster.bootstrap));
+        return runAt(cluster.bootstrap, program, arguments);
+    }
+
+    static Output runAt(String bootstrap, Program program, String... arguments) throws Exception {
+        var all = new ArrayList<>(List.of("--bootstrap-server", bootstrap));
         all.addAll(List.of(arguments));
         var status = new ArrayList<Integer>();
         Exit.setExitProcedure((code, message) -> {
