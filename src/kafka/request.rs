@@ -11,6 +11,7 @@ use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
 use super::errors::refused;
+use super::fetch::Sessions;
 use super::heartbeats::Heartbeats;
 use super::listed::Listed;
 use super::listener::{self, Listener};
@@ -92,6 +93,7 @@ pub struct Kafka {
     /// first `UNSERVED_MAX`, share the entry `None`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: Listed,
+    pub(super) fetch_sessions: Sessions,
     pub(super) heartbeats: Heartbeats,
 }
 
@@ -111,6 +113,7 @@ impl Kafka {
             clients: Clients::default(),
             unserved: BTreeMap::new(),
             listed: Listed::default(),
+            fetch_sessions: Sessions::default(),
             heartbeats: Heartbeats::default(),
         }
     }

@@ -11,7 +11,7 @@ use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
 
 /// A topic as the request names it, by name or by id. The response has to name it in the same way.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum TopicKey {
     Name(Arc<str>),
     Id(TopicId),
@@ -25,9 +25,9 @@ pub fn read_topic<'i>(
     image: &'i Image,
 ) -> Result<(TopicKey, Result<&'i Topic, ErrorCode>), DecodeError> {
     if by_id {
-        let id = TopicId::decode(r, v)?;
-        let topic = image.topic_by_id(id).map(Arc::as_ref).ok_or(ErrorCode::UnknownTopicId);
-        return Ok((TopicKey::Id(id), topic));
+        let key = TopicKey::Id(TopicId::decode(r, v)?);
+        let topic = key.find(image);
+        return Ok((key, topic));
     }
     let name = r.required_str(v)?;
     Ok(match image.topic(name) {
@@ -43,6 +43,14 @@ pub fn topic_size_min(v: Version, by_id: bool) -> usize {
 }
 
 impl TopicKey {
+    pub fn find<'i>(&self, image: &'i Image) -> Result<&'i Topic, ErrorCode> {
+        match self {
+            Self::Name(name) => image.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition),
+            Self::Id(id) => image.topic_by_id(*id).ok_or(ErrorCode::UnknownTopicId),
+        }
+        .map(Arc::as_ref)
+    }
+
     pub fn encode(&self, w: &mut Writer, v: Version) {
         match self {
             Self::Name(name) => w.str(Some(name), v),

@@ -209,6 +209,11 @@ impl Front for Kafka {
         }
         if let Some(produce) = session.produce(number) {
             produce.on_answer(part, answer);
+        } else if matches!(answer, Answer::Readable) && self.fetch_sessions.wake(cx.conn, token) {
+            if let Some((header, Other::Fetch(fetch))) = &mut session.other {
+                let answer = fetch.proceed(self, cx, header);
+                self.answer_other(cx, session, answer);
+            }
         } else if let Some((header, other)) = session.other_numbered(number) {
             let header = *header;
             let answer = match other {
@@ -306,6 +311,7 @@ impl Front for Kafka {
             Some((header, Other::Group(waiting))) if waiting.is_held() => cx.cancel_timer(header.whole()),
             _ => {}
         }
+        self.fetch_sessions.close(cx);
         session.login.on_closed(self, cx);
         session.produces.clear();
         session.changes = Changes::default();

@@ -4,6 +4,7 @@
 mod changes;
 mod deletions;
 mod fetch;
+mod fetch_sessions;
 mod frames;
 mod groups;
 mod hostile;

@@ -6,13 +6,15 @@
 //! client, up to the follower's high watermark. If a follower rejects the fetch, the client falls back to the leader. A
 //! client without a rack reads from leaders only.
 //!
-//! Pure. Runs on the shard core that has the client's connection. There are no fetch sessions (KIP-227): every request
-//! names all of its partitions, and every response has the session id 0.
+//! Pure. Runs on the shard core that has the client's connection. With [`sessions`], a request reads only the partitions
+//! that may have changed.
 //!
 //! The client's limit for the whole response is a byte budget, spent on the partitions in request order. Each read
 //! reserves from the remaining budget and releases the bytes that it did not use. Once the budget is spent, partitions
 //! are still read with a limit of zero bytes, to get their offsets and errors. A batch that is larger than the limits
 //! is returned whole if the response would have no records otherwise, so that a consumer always makes progress.
+
+mod sessions;
 
 use std::time::Duration;
 
@@ -23,6 +25,8 @@ use highwater_shards::mail::{Answer, Op, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::Aborted;
 
+pub(super) use self::sessions::Sessions;
+use self::sessions::Terms;
 use super::api::{ApiKey, begin_response};
 use super::errors::ErrorCode;
 use super::messages::fetch::ForgottenTopic;
@@ -30,7 +34,7 @@ use super::request::{Header, Kafka, Step};
 use super::route::{Brokers, TopicKey, check_epoch, followers_in, read_topic, route_read, topic_size_min};
 use super::security::Operation;
 use super::wire::{DecodeError, Reader, Version, Wire, Writer};
-use highwater_metadata::image::Image;
+use highwater_metadata::image::{Image, Topic};
 
 /// One Fetch request from its arrival to its response.
 #[derive(Debug)]
@@ -38,6 +42,8 @@ pub(super) struct Fetch {
     /// The topics in the order of the request, each with its number of partitions. `partitions` has the same order.
     topics: Vec<(TopicKey, usize)>,
     partitions: Vec<Partition>,
+    /// The id of the request's session; 0 if it has none.
+    session: i32,
     read_committed: bool,
     bytes_min: usize,
     /// The response deadline. `None` means that the response is sent as soon as all reads are done.
@@ -74,6 +80,8 @@ struct Partition {
     /// this node is the leader.
     nearer: Vec<NodeId>,
     state: State,
+    /// Whether the client's session knows everything that the response would say about the partition.
+    is_known: bool,
     error: ErrorCode,
     /// The follower that the client should read from instead.
     preferred: Option<NodeId>,
@@ -101,13 +109,13 @@ impl Fetch {
         r: &mut Reader<'_>,
         quota_bytes_max: usize,
     ) -> Result<Step<Self>, DecodeError> {
-        let read = Self::read(kafka, cx, header, r).map_err(|e| e.within("FetchRequest"))?;
-        let Some(mut fetch) = read else {
-            kafka.stats.error(ApiKey::Fetch, ErrorCode::FetchSessionIdNotFound);
-            return Ok(Step::Answer(vec![without_partitions(header, ErrorCode::FetchSessionIdNotFound)]));
-        };
+        let (mut fetch, terms) = Self::read(kafka, cx, header, r).map_err(|e| e.within("FetchRequest"))?;
+        if let Err(code) = kafka.fetch_sessions.enter(cx, header, terms, &mut fetch) {
+            kafka.stats.error(ApiKey::Fetch, code);
+            return Ok(Step::Answer(vec![without_partitions(header, code, 0)]));
+        }
         if header.throttle_ms > 0 {
-            return Ok(Step::Answer(vec![without_partitions(header, ErrorCode::None)]));
+            return Ok(Step::Answer(vec![without_partitions(header, ErrorCode::None, fetch.session)]));
         }
         fetch.budget = fetch.budget.min(quota_bytes_max);
         Ok(match fetch.proceed(kafka, cx, header) {
@@ -116,13 +124,12 @@ impl Fetch {
         })
     }
 
-    /// Decodes the request. Returns `None` if it belongs to a fetch session, because those are not supported.
-    fn read(
+    fn read<'a>(
         kafka: &Kafka,
         cx: &Cx<'_, Kafka>,
         header: &Header,
-        r: &mut Reader<'_>,
-    ) -> Result<Option<Self>, DecodeError> {
+        r: &mut Reader<'a>,
+    ) -> Result<(Self, Terms<'a>), DecodeError> {
         let v = header.v;
         let by_id = v.number >= 13;
         if v.number <= 14 {
@@ -132,17 +139,12 @@ impl Fetch {
         let bytes_min = non_negative(r.i32()?);
         let bytes_max = non_negative(r.i32()?);
         let read_committed = r.i8()? == 1;
-        let mut in_session = false;
-        if v.number >= 7 {
-            let _session_id = r.i32()?;
-            // Epochs 0 and -1 begin and end a session. Such a request names
-            // all of its partitions, so it can be answered without one.
-            in_session = r.i32()? > 0;
-        }
+        let (id, epoch) = if v.number >= 7 { (r.i32()?, r.i32()?) } else { (0, -1) };
         let topic_count = r.array_len(v, topic_size_min(v, by_id))?;
         let mut fetch = Self {
             topics: Vec::with_capacity(topic_count),
             partitions: Vec::new(),
+            session: 0,
             read_committed,
             bytes_min,
             deadline: (!wait.is_zero() && bytes_min > 0).then(|| header.arrived + wait),
@@ -160,39 +162,46 @@ impl Fetch {
             let count = r.array_len(v, partition_size_min(v))?;
             fetch.partitions.reserve(count);
             for _ in 0..count {
-                let mut partition = Partition::read(r, v)?;
-                let target =
-                    topic.and_then(|topic| route_read(cx.view, kafka.config.node, topic, partition.index));
-                match target {
-                    Ok(_) if partition.offset < 0 => {
-                        let fenced = topic
-                            .and_then(|topic| check_epoch(topic, partition.index, partition.current_epoch));
-                        partition.error = fenced.err().unwrap_or(ErrorCode::OffsetOutOfRange);
-                    }
-                    Ok((target, leads)) => (partition.target, partition.follows) = (Some(target), !leads),
-                    Err(code) => partition.error = code,
-                }
-                fetch.complete |= partition.error != ErrorCode::None;
-                fetch.partitions.push(partition);
+                fetch.route(kafka.config.node, cx.view, topic, Partition::read(r, v)?);
             }
             r.skip_tags(v)?;
             if count > 0 {
                 fetch.topics.push((key, count));
             }
         }
-        if v.number >= 7 {
-            Vec::<ForgottenTopic>::decode(r, v)?;
-        }
+        let forgotten = if v.number >= 7 { Vec::<ForgottenTopic>::decode(r, v)? } else { Vec::new() };
         let rack = if v.number >= 11 { r.required_str(v)? } else { "" };
         r.skip_tags(v)?;
-        fetch.choose_replicas(kafka.config.node, cx.view, rack);
-        Ok((!in_session).then_some(fetch))
+        fetch.choose_replicas(0, kafka.config.node, cx.view, rack);
+        Ok((fetch, Terms { id, epoch, forgotten, rack }))
     }
 
-    /// Decides which partitions can be read from followers, which depends on the client's
+    /// Adds a partition with the shard that serves it, or with its error.
+    fn route(
+        &mut self,
+        this: NodeId,
+        image: &Image,
+        topic: Result<&Topic, ErrorCode>,
+        mut partition: Partition,
+    ) {
+        let target = topic.and_then(|topic| route_read(image, this, topic, partition.index));
+        match target {
+            Ok(_) if partition.offset < 0 => {
+                let fenced =
+                    topic.and_then(|topic| check_epoch(topic, partition.index, partition.current_epoch));
+                partition.error = fenced.err().unwrap_or(ErrorCode::OffsetOutOfRange);
+            }
+            Ok((target, leads)) => (partition.target, partition.follows) = (Some(target), !leads),
+            Err(code) => partition.error = code,
+        }
+        self.complete |= partition.error != ErrorCode::None;
+        self.partitions.push(partition);
+    }
+
+    /// Decides which partitions from `first` on can be read from followers, which depends on the client's
     /// rack. This is a separate step because the rack comes after the partitions in a request.
-    fn choose_replicas(&mut self, this: NodeId, image: &Image, rack: &str) {
-        for partition in &mut self.partitions {
+    fn choose_replicas(&mut self, first: usize, this: NodeId, image: &Image, rack: &str) {
+        for partition in &mut self.partitions[first..] {
             let Some((_, id)) = partition.target else { continue };
             if rack.is_empty() && partition.follows {
                 partition.target = None;
@@ -278,7 +287,13 @@ impl Fetch {
     }
 
     /// Submits reads while the response's byte budget lasts. Returns the response once it is ready to send.
-    fn proceed(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, header: &Header) -> Option<Vec<Bytes>> {
+    pub fn proceed(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+    ) -> Option<Vec<Bytes>> {
+        let has_parked = self.session != 0 && self.take_due(kafka, cx, header);
         while self.next < self.partitions.len() {
             if self.partitions[self.next].target.is_none() {
                 self.next += 1;
@@ -301,7 +316,7 @@ impl Fetch {
                 return None;
             }
         }
-        let wait = self.deadline.filter(|&at| cx.now < at && self.watching > 0);
+        let wait = self.deadline.filter(|&at| cx.now < at && (self.watching > 0 || has_parked));
         if let Some(at) = wait.filter(|_| !self.complete && self.held < self.bytes_min) {
             if !self.timer_set {
                 self.timer_set = true;
@@ -309,7 +324,13 @@ impl Fetch {
             }
             return None;
         }
-        self.end(cx, header);
+        if self.session == 0 {
+            self.end(cx, header);
+        } else {
+            self.park(kafka, header);
+            self.end(cx, header);
+            self.drop_known();
+        }
         for partition in &self.partitions {
             kafka.stats.error(ApiKey::Fetch, partition.error);
         }
@@ -383,7 +404,7 @@ impl Fetch {
         answer.w.i32(0);
         if v.number >= 7 {
             answer.w.i16(ErrorCode::None.wire());
-            answer.w.i32(0);
+            answer.w.i32(self.session);
         }
         let mut partitions = self.partitions.iter_mut();
         answer.w.long_len(Some(self.topics.len()), v);
@@ -433,7 +454,11 @@ impl Partition {
         }
         let bytes_max = non_negative(r.i32()?);
         r.skip_tags(v)?;
-        Ok(Self {
+        Ok(Self::new(index, offset, current_epoch, bytes_max))
+    }
+
+    fn new(index: i32, offset: i64, current_epoch: Option<LeaderEpoch>, bytes_max: usize) -> Self {
+        Self {
             index,
             offset,
             current_epoch,
@@ -444,6 +469,7 @@ impl Partition {
             follows: false,
             nearer: Vec::new(),
             state: State::Idle,
+            is_known: false,
             error: ErrorCode::None,
             preferred: None,
             high_watermark: -1,
@@ -452,7 +478,7 @@ impl Partition {
             log_start: -1,
             records: Vec::new(),
             held: 0,
-        })
+        }
     }
 
     fn last_stable(&self) -> i64 {
@@ -480,12 +506,12 @@ fn non_negative(wire: i32) -> usize {
 }
 
 /// Encodes a response without partitions, for a request that failed as a whole or is throttled.
-fn without_partitions(header: &Header, code: ErrorCode) -> Bytes {
+fn without_partitions(header: &Header, code: ErrorCode, session: i32) -> Bytes {
     let mut w = begin_response(ApiKey::Fetch, header.v, header.correlation, 32);
     w.i32(header.throttle_ms);
     if header.v.number >= 7 {
         w.i16(code.wire());
-        w.i32(0);
+        w.i32(session);
     }
     w.long_len(Some(0), header.v);
     w.no_tags(header.v);

@@ -1,0 +1,260 @@
+//! Fetch sessions (KIP-227): requests and responses name only the partitions that have changed.
+//!
+//! A partition without new records is *parked*: its watch outlives the request, and it is not read again until the
+//! watch fires, the client changes it, or the metadata changes. So a request costs nothing for idle partitions.
+//!
+//! Pure. A session belongs to one connection. A client that reconnects is told that its session is gone, and opens another.
+
+use std::collections::BTreeMap;
+
+use highwater_metadata::topic_name::NAME_LEN_MAX;
+use highwater_shards::front::Cx;
+use highwater_shards::ids::{ConnId, LeaderEpoch, PartitionId, Revision, ShardId, TopicId};
+use highwater_shards::mail::{Op, Token};
+
+use super::{Fetch, Partition, State};
+use crate::errors::ErrorCode;
+use crate::messages::fetch::ForgottenTopic;
+use crate::request::{Header, Kafka};
+use crate::route::TopicKey;
+use crate::security::Operation;
+
+/// A request with fewer partitions gets no session, because there is little to save.
+const PARTITIONS_MIN: usize = 16;
+/// Maximum number of partitions in all sessions of a shard. Clients beyond it fetch without sessions.
+const PARTITIONS_MAX: usize = 1 << 16;
+
+type Key = (TopicKey, i32);
+
+/// The fields of a request that concern its session.
+pub(super) struct Terms<'a> {
+    pub id: i32,
+    /// -1 for no session, 0 to open one, and then counted up.
+    pub epoch: i32,
+    pub forgotten: Vec<ForgottenTopic>,
+    pub rack: &'a str,
+}
+
+/// The fetch sessions of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    by_conn: BTreeMap<ConnId, Session>,
+    partitions: usize,
+    last_id: i32,
+}
+
+/// Between requests, each entry is either in `due` or in `parked`.
+#[derive(Debug, Default)]
+struct Session {
+    id: i32,
+    next_epoch: i32,
+    version: i16,
+    read_committed: bool,
+    rack: String,
+    /// The metadata with which the parked partitions were routed and authorized.
+    revision: Revision,
+    entries: BTreeMap<Key, Entry>,
+    /// The partitions to read next, in order.
+    due: Vec<Key>,
+    parked: BTreeMap<Token, (Key, (ShardId, PartitionId))>,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    offset: i64,
+    current_epoch: Option<LeaderEpoch>,
+    bytes_max: usize,
+    /// The high watermark, last stable offset and log start that the client knows.
+    told: Option<[i64; 3]>,
+    /// The token of the latest watch, which may have ended.
+    watch: Option<Token>,
+}
+
+fn following(number: i32) -> i32 {
+    number.checked_add(1).unwrap_or(1)
+}
+
+impl Sessions {
+    /// Opens, continues or closes the connection's session. In a session, the partitions of `fetch` move into it.
+    pub(super) fn enter(
+        &mut self,
+        cx: &mut Cx<'_, Kafka>,
+        header: &Header,
+        terms: Terms<'_>,
+        fetch: &mut Fetch,
+    ) -> Result<(), ErrorCode> {
+        let has_long_name = |fetch: &Fetch| {
+            fetch
+                .topics
+                .iter()
+                .any(|(key, _)| matches!(key, TopicKey::Name(name) if name.len() > NAME_LEN_MAX))
+        };
+        let mut id = terms.id;
+        if terms.epoch <= 0 {
+            if terms.epoch == 0 || id != 0 {
+                self.close(cx);
+            }
+            let fits = (PARTITIONS_MIN..=PARTITIONS_MAX - self.partitions).contains(&fetch.partitions.len());
+            if terms.epoch < 0 || !fits || header.throttle_ms > 0 || has_long_name(fetch) {
+                return Ok(());
+            }
+            id = following(self.last_id);
+            self.last_id = id;
+            self.by_conn.insert(cx.conn, Session { id, version: header.v.number, ..Session::default() });
+        }
+        let session = self
+            .by_conn
+            .get_mut(&cx.conn)
+            .filter(|session| (session.id, session.version) == (id, header.v.number));
+        let session = session.ok_or(ErrorCode::FetchSessionIdNotFound)?;
+        if session.next_epoch != terms.epoch {
+            return Err(ErrorCode::InvalidFetchSessionEpoch);
+        }
+        let is_unfit = has_long_name(fetch);
+        self.partitions -= session.entries.len();
+        session.update(cx, terms, fetch);
+        self.partitions += session.entries.len();
+        if is_unfit || self.partitions > PARTITIONS_MAX {
+            self.close(cx);
+            return Err(ErrorCode::FetchSessionIdNotFound);
+        }
+        Ok(())
+    }
+
+    /// Ends the connection's session, if it has one.
+    pub fn close(&mut self, cx: &mut Cx<'_, Kafka>) {
+        if let Some(mut session) = self.by_conn.remove(&cx.conn) {
+            self.partitions -= session.entries.len();
+            session.unpark_all(cx);
+        }
+    }
+
+    /// Handles a watch that has fired. Returns whether it was that of a parked partition, which is due now.
+    pub fn wake(&mut self, conn: ConnId, token: Token) -> bool {
+        let Some(session) = self.by_conn.get_mut(&conn) else { return false };
+        let Some((key, _)) = session.parked.remove(&token) else { return false };
+        session.due.push(key);
+        true
+    }
+
+    fn of(&mut self, header: &Header) -> &mut Session {
+        self.by_conn.get_mut(&header.conn).expect("a session outlives its requests")
+    }
+}
+
+impl Session {
+    fn update(&mut self, cx: &mut Cx<'_, Kafka>, terms: Terms<'_>, fetch: &mut Fetch) {
+        self.next_epoch = following(terms.epoch);
+        // A request that does not wait must see all records, also those whose watches are just firing.
+        if fetch.deadline.is_none()
+            || (self.revision, self.read_committed, &*self.rack)
+                != (cx.view.revision, fetch.read_committed, terms.rack)
+        {
+            (self.revision, self.read_committed, self.rack) =
+                (cx.view.revision, fetch.read_committed, terms.rack.to_owned());
+            self.unpark_all(cx);
+        }
+        (fetch.session, fetch.complete) = (self.id, false);
+        for (key, Partition { offset, current_epoch, bytes_max, .. }) in fetch.take_partitions() {
+            let entry = self.entries.entry(key).or_insert_with_key(|key| {
+                self.due.push(key.clone());
+                Entry::default()
+            });
+            let watch = entry.watch;
+            *entry = Entry { offset, current_epoch, bytes_max, told: entry.told, watch: None };
+            self.unpark(cx, watch);
+        }
+        if terms.epoch == 0 || terms.forgotten.is_empty() {
+            return;
+        }
+        for ForgottenTopic { topic, topic_id, partitions } in terms.forgotten {
+            let topic =
+                if topic_id == TopicId::default() { TopicKey::Name(topic) } else { TopicKey::Id(topic_id) };
+            for index in partitions {
+                let watch = self.entries.remove(&(topic.clone(), index)).and_then(|entry| entry.watch);
+                self.unpark(cx, watch);
+            }
+        }
+        self.due.retain(|key| self.entries.contains_key(key));
+    }
+
+    fn unpark(&mut self, cx: &mut Cx<'_, Kafka>, watch: Option<Token>) {
+        if let Some((token, (key, (shard, id)))) = watch.and_then(|token| self.parked.remove_entry(&token)) {
+            cx.submit(shard, id, token, Op::Unwatch);
+            self.due.push(key);
+        }
+    }
+
+    fn unpark_all(&mut self, cx: &mut Cx<'_, Kafka>) {
+        while let Some((&token, _)) = self.parked.first_key_value() {
+            self.unpark(cx, Some(token));
+        }
+    }
+}
+
+impl Fetch {
+    /// Adds the session's due partitions to this request. Returns whether others are parked.
+    pub(super) fn take_due(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, header: &Header) -> bool {
+        let due = std::mem::take(&mut kafka.fetch_sessions.of(header).due);
+        let session = &kafka.fetch_sessions.by_conn[&header.conn];
+        let first = self.partitions.len();
+        for keys in due.chunk_by(|a, b| a.0 == b.0) {
+            let name = &keys[0].0;
+            let topic = kafka.authorize_found(cx.view, header, Operation::Read, name, name.find(cx.view));
+            for key in keys {
+                let Entry { offset, current_epoch, bytes_max, .. } = session.entries[key];
+                let partition = Partition::new(key.1, offset, current_epoch, bytes_max);
+                self.route(kafka.config.node, cx.view, topic, partition);
+            }
+            self.topics.push((name.clone(), keys.len()));
+        }
+        self.choose_replicas(first, kafka.config.node, cx.view, &session.rack);
+        !session.parked.is_empty()
+    }
+
+    /// Parks the idle partitions and makes the others due. Call this before the request's watches are ended.
+    pub(super) fn park(&mut self, kafka: &mut Kafka, header: &Header) {
+        let session = kafka.fetch_sessions.of(header);
+        let mut served = Vec::new();
+        let topics = self.topics.iter().flat_map(|(topic, count)| std::iter::repeat_n(topic, *count));
+        for (part, (topic, partition)) in topics.zip(&mut self.partitions).enumerate() {
+            let key = (topic.clone(), partition.index);
+            let entry = session.entries.get_mut(&key).expect("only requests change the entries");
+            let ends = (partition.error == ErrorCode::None && partition.preferred.is_none())
+                .then(|| [partition.high_watermark, partition.last_stable(), partition.log_start]);
+            partition.is_known = partition.held == 0 && ends.is_some() && entry.told == ends;
+            entry.told = ends;
+            match (partition.held, partition.state, partition.target) {
+                (0, State::Watching, Some(target)) => {
+                    partition.state = State::Idle;
+                    entry.watch = Some(header.token(part));
+                    session.parked.insert(header.token(part), (key, target));
+                }
+                (0, ..) => session.due.push(key),
+                // These go last, so that they cannot use up every response.
+                _ => served.push(key),
+            }
+        }
+        session.due.append(&mut served);
+    }
+
+    /// Leaves out the partitions about which the response has nothing new to say.
+    pub(super) fn drop_known(&mut self) {
+        for ((topic, _), partition) in self.take_partitions().filter(|(_, partition)| !partition.is_known) {
+            match self.topics.last_mut() {
+                Some((last, count)) if *last == topic => *count += 1,
+                _ => self.topics.push((topic, 1)),
+            }
+            self.partitions.push(partition);
+        }
+    }
+
+    fn take_partitions(&mut self) -> impl Iterator<Item = (Key, Partition)> + use<> {
+        let topics = std::mem::take(&mut self.topics)
+            .into_iter()
+            .flat_map(|(topic, count)| std::iter::repeat_n(topic, count));
+        topics
+            .zip(std::mem::take(&mut self.partitions))
+            .map(|(topic, partition)| ((topic, partition.index), partition))
+    }
+}
