@@ -232,20 +232,3 @@ pub fn decode_response<C: Call>(version: i16, frame: &Bytes) -> Result<(i32, C::
     }
     Ok((correlation, C::Response::decode(&mut r, v)?))
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_manual_lists_every_api_with_its_versions() {
-        let table = include_str!("README.md").lines().skip_while(|line| !line.starts_with("| API"));
-        let listed = table.skip(2).take_while(|line| line.starts_with("| "));
-        let rows = ApiKey::ALL.iter().map(|api| {
-            let (min, max) = (api.version_min(), api.version_max());
-            let versions = if min == max { min.to_string() } else { format!("{min} to {max}") };
-            format!("| {} | {} | {versions} |", api.name(), api.wire())
-        });
-        assert_eq!(listed.collect::<Vec<_>>(), rows.collect::<Vec<_>>());
-    }
-}

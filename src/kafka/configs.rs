@@ -182,6 +182,7 @@ fn entries(
                 }));
             }
             if name.is_empty() {
+                entries.iter_mut().for_each(|entry| entry.synonyms.truncate(1));
                 return Ok(entries);
             }
             let this = kafka.config.node;
@@ -378,6 +379,12 @@ fn altered(responses: Vec<AlterConfigsResourceResponse>) -> IncrementalAlterConf
 
 fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Result<AlterConfig, Refusal> {
     let resource = match (asked.resource_type, asked.resource_name.as_str()) {
+        (RESOURCE_TOPIC, "") => {
+            return Err(Refusal::new(
+                Why::InvalidRequest,
+                "the defaults of topics are settings of the broker with the empty name",
+            ));
+        }
         (RESOURCE_TOPIC, name) => ConfigResource::Topic(name.to_owned()),
         (RESOURCE_BROKER, "") => ConfigResource::Cluster,
         (RESOURCE_BROKER, broker) => ConfigResource::Node(node(kafka, image, broker)?),
@@ -411,6 +418,9 @@ fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Res
         counted(changes.iter().map(|change| &change.key)).into_iter().find(|&(_, count)| count > 1)
     {
         return Err(topic_config::InvalidSetting::Twice { name: name.clone() }.into());
+    }
+    if let ConfigResource::Topic(name) = &resource {
+        topic_name::check(name)?;
     }
     Ok(AlterConfig { resource, changes })
 }

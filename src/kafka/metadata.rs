@@ -168,10 +168,10 @@ fn answer(
                         error_code: code.wire(),
                         name: if header.v.number >= 12 { name } else { Some(name.unwrap_or_default()) },
                         topic_id: asked.topic_id,
-                        topic_authorized_operations: operations(
-                            kafka,
-                            asked.name.as_deref().unwrap_or_default(),
-                        ),
+                        topic_authorized_operations: asked
+                            .name
+                            .as_deref()
+                            .map_or(i32::MIN, |name| operations(kafka, name)),
                         ..MetadataResponseTopic::default()
                     }
                 }

@@ -141,7 +141,9 @@ impl Produce {
                 request.partitions.push(Partition { index, outcome });
             }
             r.skip_tags(v)?;
-            request.topics.push((key, partition_count));
+            if partition_count > 0 {
+                request.topics.push((key, partition_count));
+            }
         }
         r.skip_tags(v)?;
         Ok(request)

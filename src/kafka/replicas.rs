@@ -125,6 +125,8 @@ fn reassignment(
     let replicas = asked.replicas.as_ref().map(|ids| replicas(brokers, ids));
     let state = brokers.image.topic(topic).and_then(|topic| topic.partition(partition.index));
     if let (Some(state), Some(replicas), false) = (state, &replicas, allow_replication_factor_change)
+        && !replicas.is_empty()
+        && replicas.iter().all(|node| brokers.image.nodes.contains_key(node))
         && replicas.len() != state.replicas.len() - state.adding.len()
     {
         let words = "the replication factor would change, which the request does not allow";

@@ -20,6 +20,8 @@ mod embedded;
 mod failover;
 mod groups;
 mod idle;
+mod kafka_admin;
+mod kafka_manual;
 mod kill;
 mod logins;
 mod members;

@@ -525,3 +525,10 @@ fn little_is_unpacked_of_a_batch_that_is_far_larger_than_it_looks() {
     assert!(batch.len() * 1000 < bomb.len());
     assert_eq!(max_timestamp_ms(&parse_header(&batch).unwrap(), &batch), 40);
 }
+
+#[test]
+fn records_without_timestamps_are_not_dated_1970() {
+    let batch = BatchBuilder::new().record(-1, None, None).build();
+    let as_librdkafka_writes_it = BatchHeader { max_timestamp_ms: 0, ..parse_header(&batch).unwrap() };
+    assert_eq!(max_timestamp_ms(&as_librdkafka_writes_it, &batch), -1);
+}

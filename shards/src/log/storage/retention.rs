@@ -81,8 +81,7 @@ fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
 impl Storage {
     /// Returns the size of each log, in bytes: its segments, and the records that are only in the journal.
     pub fn log_bytes(&self) -> Vec<(PartitionId, u64)> {
-        let logs = self.slots().filter_map(|slot| self.live(slot));
-        logs.map(|log| (log.partition, log.segment_bytes + log.unmoved_bytes)).collect()
+        self.slots().filter_map(|slot| Some((self.live(slot)?.partition, self.size_bytes(slot)))).collect()
     }
 
     /// Schedules a retention check for when the log's first segment expires, or its first batch if it has no segment.

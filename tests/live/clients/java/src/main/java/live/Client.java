@@ -13,6 +13,7 @@ final class Client {
             new GroupChecks(cluster, protocol).addTo(checks);
         }
         new AdminChecks(cluster).addTo(checks);
+        new SettingChecks(cluster).addTo(checks);
         new RecordChecks(cluster).addTo(checks);
         // Most of them wait most of the time.
         checks.run(12);

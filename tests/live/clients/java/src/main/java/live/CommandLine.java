@@ -73,6 +73,7 @@ final class CommandLine {
         checks.add("kafka-configs: alter and describe", this::configs);
         checks.add("kafka-console-producer, kafka-console-consumer, kafka-get-offsets, kafka-delete-records", this::records);
         checks.add("kafka-transactions: list, describe, describe-producers, find-hanging, abort", this::transactions);
+        new OperatorTools(this, cluster).addTo(checks);
         for (var protocol : GroupChecks.PROTOCOLS) {
             var suffix = " (group.protocol=" + protocol + ")";
             checks.add("kafka-consumer-groups: a group with a member" + suffix, () -> activeGroup(protocol));
@@ -81,7 +82,7 @@ final class CommandLine {
         }
     }
 
-    private Output run(Program program, String... arguments) throws Exception {
+    Output run(Program program, String... arguments) throws Exception {
         return runAt(cluster.bootstrap, program, arguments);
     }
 
@@ -110,7 +111,7 @@ final class CommandLine {
         return new Output(status.isEmpty() ? 0 : status.get(0), printed.toString(StandardCharsets.UTF_8));
     }
 
-    private Output succeed(Program program, String... arguments) throws Exception {
+    Output succeed(Program program, String... arguments) throws Exception {
         var output = run(program, arguments);
         same(output.status, 0, "exit status with the output " + output.text);
         return output;

@@ -1,0 +1,103 @@
+//! Kafka's admin APIs on a cluster whose nodes route by core: a throttled reassignment, the quorum, and a node's removal.
+
+use std::time::Duration;
+
+use highwater::kafka::api::{Call, decode_response, request_frame};
+use highwater::kafka::messages::configs::{AlterConfigsRequest, AlterConfigsResource, AlterableConfig};
+use highwater::kafka::messages::controller::{
+    DescribeQuorumRequest, ReplicaState, RequestedPartitionData, RequestedTopicData, UnregisterBrokerRequest,
+};
+use highwater::kafka::messages::log_dirs::DescribeLogDirsRequest;
+use highwater::kafka::messages::replicas::{
+    AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
+};
+use highwater::kafka::messages::topic_partitions::DescribeTopicPartitionsRequest;
+
+use crate::cluster::{Fleet, wait_for_leader};
+use crate::node::{Home, free_ports, wait_for};
+use crate::records::{Producer, batch};
+use crate::wire::Conn;
+
+fn call<C: Call>(home: &Home, request: &C) -> C::Response {
+    let (mut conn, version) = (Conn::open(home.client).unwrap(), C::API.version_max());
+    conn.send_raw(&request_frame(version, 0, "test", request)).unwrap();
+    decode_response::<C>(version, &conn.read_frame().unwrap()).unwrap().1
+}
+
+fn members(home: &Home) -> Vec<ReplicaState> {
+    let topic = RequestedTopicData {
+        topic_name: "__cluster_metadata".into(),
+        partitions: vec![RequestedPartitionData::default()],
+    };
+    let log =
+        call(home, &DescribeQuorumRequest { topics: vec![topic] }).topics.remove(0).partitions.remove(0);
+    [log.current_voters, log.observers].concat()
+}
+
+fn size(home: &Home) -> Option<i64> {
+    Some(
+        call(home, &DescribeLogDirsRequest::default()).results.first()?.topics.first()?.partitions[0]
+            .partition_size,
+    )
+}
+
+#[test]
+fn a_partition_moves_at_its_throttle_and_a_node_is_unregistered() {
+    let mut fleet = Fleet::new("kafka-admin", 3);
+    let by_core = |home: Home| {
+        home.two_shards()
+            .set("kafka.routing", "core")
+            .set("kafka.core_port_first", &free_ports(2).to_string())
+    };
+    fleet.homes = fleet.homes.drain(..).map(by_core).collect();
+    let _nodes = fleet.start();
+    wait_for_leader(&fleet.homes.iter().collect::<Vec<_>>());
+    for home in &fleet.homes {
+        wait_for("the progress of all members", || {
+            (members(home).iter().filter(|member| member.log_end_offset > 0).count() == 3).then_some(())
+        });
+    }
+    let (first, second) = (&fleet.homes[0], &fleet.homes[1]);
+    let mut conn = Conn::open(first.client).unwrap();
+    conn.create_on("moved", &[[1024]], &[("follower.replication.throttled.replicas", "0:2048")]);
+    let records = batch(-1, Producer::NOBODY, &[(None, Some(&[7; 10_000]))]);
+    for _ in 0..10 {
+        wait_for("an append", || (conn.produce("moved", 0, &records).unwrap().0 == 0).then_some(()));
+    }
+    let configure = |configs| {
+        let resources =
+            vec![AlterConfigsResource { resource_type: 4, resource_name: "2048".into(), configs }];
+        let request = AlterConfigsRequest { resources, validate_only: false };
+        wait_for("the setting", || (call(first, &request).responses[0].error_code == 0).then_some(()));
+    };
+    configure(vec![AlterableConfig {
+        name: "follower.replication.throttled.rate".into(),
+        value: Some("1".into()),
+    }]);
+    let partitions = vec![ReassignablePartition { partition_index: 0, replicas: Some(vec![2048]) }];
+    let request = AlterPartitionReassignmentsRequest {
+        topics: vec![ReassignableTopic { name: "moved".into(), partitions }],
+        ..Default::default()
+    };
+    wait_for("the reassignment", || {
+        (call(first, &request).responses[0].partitions[0].error_code == 0).then_some(())
+    });
+    wait_for("the first batch", || size(second).filter(|&bytes| bytes > 0));
+    std::thread::sleep(Duration::from_secs(1));
+    assert!(size(second) < Some(100_000), "at one byte per second, the other batches take hours");
+    configure(Vec::new());
+    for home in &fleet.homes {
+        wait_for("the planned replicas", || {
+            (call(home, &DescribeTopicPartitionsRequest::default()).topics.first()?.partitions[0]
+                .replica_nodes
+                == [2048])
+            .then_some(())
+        });
+    }
+    wait_for("all batches", || size(second).filter(|&bytes| bytes > 100_000));
+
+    wait_for("the removal", || {
+        matches!(call(first, &UnregisterBrokerRequest { broker_id: 3072 }).error_code, 0 | 102).then_some(())
+    });
+    wait_for("two members", || (members(first).len() == 2).then_some(()));
+}
