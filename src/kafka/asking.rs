@@ -3,6 +3,7 @@
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
+use super::errors::ErrorCode;
 use super::messages::admin::{CreatableTopicResult, CreatePartitionsTopicResult, DeletableTopicResult};
 use super::messages::cluster::AlterConfigsResourceResponse;
 use super::messages::quotas::AlteredEntryData;
@@ -62,6 +63,10 @@ impl<E: Element> Asking<E> {
         questions: &mut Vec<Q>,
     ) {
         match question {
+            Ok(_) if header.is_over_quota => {
+                kafka.stats.error(header.api, ErrorCode::ThrottlingQuotaExceeded);
+                *element.error().0 = ErrorCode::ThrottlingQuotaExceeded.wire();
+            }
             Ok(question) => {
                 questions.push(question);
                 self.asked.push(self.elements.len());

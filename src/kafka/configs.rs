@@ -171,7 +171,8 @@ fn entries(
         RESOURCE_BROKER => {
             let mut entries = Vec::new();
             for entry in topic_config::describe_cluster(image, defaults) {
-                let is_named = resource.configuration_keys.iter().flatten().any(|key| key == entry.name);
+                let is_named = broker_name(entry.name) != Some(entry.name)
+                    && resource.configuration_keys.iter().flatten().any(|key| key == entry.name);
                 // As in Kafka, the cluster lists only the defaults that were set for it.
                 let is_listed = !name.is_empty() || entry.source == ConfigSource::Cluster;
                 let shown =
@@ -324,7 +325,11 @@ fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
         ConfigResource::Topic(name) if image.topic(name).is_none() => Vec::new(),
         ConfigResource::Node(node) if !image.nodes.contains_key(node) => Vec::new(),
         ConfigResource::Node(_) => node_config::names().collect(),
-        _ => topic_config::names().collect(),
+        // These hold the values of the config file, which would not apply again after a deletion.
+        ConfigResource::Cluster => {
+            topic_config::names().filter(|name| !topic_config::CLUSTER_WIDE.contains(name)).collect()
+        }
+        ConfigResource::Topic(_) => topic_config::names().collect(),
     };
     others.retain(|name| alter.changes.iter().all(|change| change.key != *name));
     alter

@@ -208,7 +208,9 @@ fn answer(
 
 fn once(topics: &[MetadataRequestTopic]) -> impl Iterator<Item = &MetadataRequestTopic> {
     let mut seen = BTreeSet::new();
-    topics.iter().filter(move |t| seen.insert((t.topic_id, t.name.as_deref())))
+    topics.iter().filter(move |t| {
+        seen.insert((t.topic_id, t.name.as_deref().filter(|_| t.topic_id == TopicId::default())))
+    })
 }
 
 fn find<'i>(

@@ -21,9 +21,10 @@ use super::messages::replicas::{
 use super::request::{Header, Kafka, Parts, Step};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
-use super::wire::{DecodeError, Reader};
+use super::wire::{DecodeError, DecodeKind, Reader};
 use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::request::{ElectionKind, PartitionRef, Reassignment, Refusal, Reply, Request, Why};
+use highwater_metadata::topic_name::NAME_LEN_MAX;
 
 /// A request that waits for the control core, with its partial response.
 #[derive(Debug)]
@@ -79,6 +80,11 @@ fn by_topic<T, P>(
     out
 }
 
+/// Refuses names that no topic can have and that would take much memory, because each partition gets a copy.
+fn check_names<'a>(r: &Reader<'_>, mut names: impl Iterator<Item = &'a String>) -> Result<(), DecodeError> {
+    if names.any(|name| name.len() > NAME_LEN_MAX) { Err(r.error(DecodeKind::LongTopicName)) } else { Ok(()) }
+}
+
 fn partition_ref(topic: &str, index: i32) -> Result<PartitionRef, Refusal> {
     let index = u32::try_from(index)
         .map_err(|_| Refusal::new(Why::UnknownTopic, "the number of a partition is negative"))?;
@@ -92,6 +98,7 @@ pub(super) fn reassign(
     r: &mut Reader<'_>,
 ) -> Result<Step<Waiting>, DecodeError> {
     let request: AlterPartitionReassignmentsRequest = header.body(r)?;
+    check_names(r, request.topics.iter().map(|topic| &topic.name))?;
     let allow_replication_factor_change = request.allow_replication_factor_change;
     let brokers = Brokers { image: cx.view, this: kafka.config.node };
     let (mut asking, mut partitions) = (Asking::new(), Vec::new());
@@ -164,6 +171,7 @@ pub(super) fn elect(
     r: &mut Reader<'_>,
 ) -> Result<Step<Waiting>, DecodeError> {
     let request: ElectLeadersRequest = header.body(r)?;
+    check_names(r, request.topic_partitions.iter().flatten().map(|topic| &topic.topic))?;
     let timeout = timeout(request.timeout_ms);
     let kind = match request.election_type {
         0 => ElectionKind::Preferred,

@@ -152,6 +152,8 @@ pub(super) struct Header {
     pub arrived: Instant,
     /// The throttle time that the response announces, because the client is over its quota.
     pub throttle_ms: i32,
+    /// Whether the changes in the request are refused, because the client was over its quota already.
+    pub is_over_quota: bool,
 }
 
 /// How many bits of a [`Token`] hold the index of a partition

@@ -442,6 +442,7 @@ impl Kafka {
             bytes: frame.len(),
             arrived: cx.now,
             throttle_ms: 0,
+            is_over_quota: false,
         };
         if !api.supports(version) {
             if api != ApiKey::ApiVersions {
@@ -453,6 +454,9 @@ impl Kafka {
         }
         let client_id = Head::decode_rest(r, header.v)?;
         self.charge(cx, session, &mut header, client_id, r)?;
+        if session.closed {
+            return Ok(());
+        }
         if api == ApiKey::Produce {
             let produce = Produce::start(self, cx, header, r)?;
             session.produces.push_back(produce);
@@ -567,6 +571,10 @@ impl Kafka {
                 address: session.peer.ip(),
             },
         );
+        if header.number == 0 && !meter.admits(&self.config, cx.now) {
+            session.close(cx, CloseReason::TooMany);
+            return Ok(());
+        }
         let pause = meter.on_request(&self.config, cx.view, header, r.clone())?;
         if !pause.is_zero() {
             session.pause(cx, pause);

@@ -150,9 +150,20 @@ class Pair:
             for topic in kafka["Responses"]:
                 topics.setdefault(subject(topic), topic | {"Partitions": []})["Partitions"] += topic["Partitions"]
             kafka["Responses"] = list(topics.values())
+        if api.name == "ListOffsets" and kafka != ours:
+            self.mark_deleted(kafka, ours)
         if api.name == "Produce":
             self.mark_duplicates(kafka, ours)
         return differences(kafka, ours, api.name)
+
+    def mark_deleted(self, *responses):
+        """Marks the offsets that lie before the start of their logs."""
+        for broker, response in zip(self.brokers, responses):
+            for topic in response["Topics"]:
+                for each in topic["Partitions"]:
+                    earliest = [topic | {"Partitions": [each | {"Timestamp": -2}]}]
+                    start = self.call(broker, "ListOffsets", 1, ReplicaId=-1, Topics=earliest)["Topics"][0]["Partitions"][0]
+                    each["IsDeleted"] = 0 <= each["Offset"] < start["Offset"]
 
     def mark_duplicates(self, *responses):
         """Marks the batches whose offsets an earlier batch has got already."""

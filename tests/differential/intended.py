@@ -23,6 +23,8 @@ DIFFERENCES = [
     (r"ListConfigResources\.ConfigResources\[8 1\]", lambda d: d.ours is None, "There are no Log4j loggers."),
     (r"DescribeQuorum\..*\.(LeaderEpoch|HighWatermark|LogEndOffset|Last\w+Timestamp|ReplicaDirectoryId|Host)", always,
      "The metadata logs have different entries."),
+    (r"ListOffsets\..*\.(Offset|Timestamp|LeaderEpoch|IsDeleted)", lambda d: d.beside["IsDeleted"],
+     "The largest timestamp is never that of a deleted record."),
     (r"Fetch\.SessionId", lambda d: d.ours == 0, "A fetch of fewer than 16 partitions gets no session."),
     (r"Fetch\..*\.(HighWatermark|LastStableOffset|LogStartOffset)", lambda d: d.beside["ErrorCode"] == 1,
      "OFFSET_OUT_OF_RANGE comes with the range of the log, which saves consumers a lookup."),

@@ -1,7 +1,5 @@
 //! Kafka's admin APIs on a cluster whose nodes route by core: a throttled reassignment, the quorum, and a node's removal.
 
-use std::time::Duration;
-
 use highwater::kafka::api::{Call, decode_response, request_frame};
 use highwater::kafka::messages::configs::{AlterConfigsRequest, AlterConfigsResource, AlterableConfig};
 use highwater::kafka::messages::controller::{
@@ -32,6 +30,18 @@ fn members(home: &Home) -> Vec<ReplicaState> {
     let log =
         call(home, &DescribeQuorumRequest { topics: vec![topic] }).topics.remove(0).partitions.remove(0);
     [log.current_voters, log.observers].concat()
+}
+
+/// Moves a partition to node 2.
+fn reassign(home: &Home, topic: &str, partition_index: i32) {
+    let partitions = vec![ReassignablePartition { partition_index, replicas: Some(vec![2048]) }];
+    let request = AlterPartitionReassignmentsRequest {
+        topics: vec![ReassignableTopic { name: topic.into(), partitions }],
+        ..Default::default()
+    };
+    wait_for("the reassignment", || {
+        (call(home, &request).responses[0].partitions[0].error_code == 0).then_some(())
+    });
 }
 
 fn size(home: &Home) -> Option<i64> {
@@ -74,16 +84,21 @@ fn a_partition_moves_at_its_throttle_and_a_node_is_unregistered() {
         name: "follower.replication.throttled.rate".into(),
         value: Some("1".into()),
     }]);
-    let partitions = vec![ReassignablePartition { partition_index: 0, replicas: Some(vec![2048]) }];
-    let request = AlterPartitionReassignmentsRequest {
-        topics: vec![ReassignableTopic { name: "moved".into(), partitions }],
-        ..Default::default()
-    };
-    wait_for("the reassignment", || {
-        (call(first, &request).responses[0].partitions[0].error_code == 0).then_some(())
-    });
+    reassign(first, "moved", 0);
     wait_for("the first batch", || size(second).filter(|&bytes| bytes > 0));
-    std::thread::sleep(Duration::from_secs(1));
+    // An unthrottled topic catches up meanwhile, from both shards.
+    conn.create_on("other", &[[1024]; 4], &[]);
+    for index in 0..4 {
+        wait_for("an append", || (conn.produce("other", index, &records).unwrap().0 == 0).then_some(()));
+        reassign(first, "other", index);
+    }
+    wait_for("the other topic", || {
+        call(first, &DescribeTopicPartitionsRequest::default()).topics[1]
+            .partitions
+            .iter()
+            .all(|p| p.replica_nodes == [2048])
+            .then_some(())
+    });
     assert!(size(second) < Some(100_000), "at one byte per second, the other batches take hours");
     configure(Vec::new());
     for home in &fleet.homes {

@@ -7,6 +7,10 @@ use super::{
 };
 use crate::mail::PartitionError;
 
+/// Limits the work that a small, highly compressed batch can cause. [`UNPACKED_BYTES_MIN`] are always allowed.
+const UNPACKED_PER_BYTE_MAX: usize = 256;
+const UNPACKED_BYTES_MIN: usize = 2 << 20;
+
 /// What the leader does with produced batches before it appends them. The default does nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Intake {
@@ -34,7 +38,10 @@ impl Intake {
         let oldest_ms =
             self.behind_ms_max.filter(|_| !self.log_append_time).map(|ms| wall_ms.saturating_sub(ms));
         let (mut unpacked, mut packed, mut headers) = (Vec::new(), Vec::new(), Vec::new());
-        let mut unpacked_bytes_max = UNPACKED_BYTES_MAX;
+        let mut unpacked_bytes_max = batches
+            .bytes()
+            .saturating_mul(UNPACKED_PER_BYTE_MAX)
+            .clamp(UNPACKED_BYTES_MIN, UNPACKED_BYTES_MAX);
         for (header, batch) in batches.iter() {
             let BatchHeader { mut attributes, base_timestamp_ms, mut max_timestamp_ms, records, .. } =
                 *header;

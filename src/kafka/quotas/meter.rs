@@ -99,7 +99,18 @@ impl Meter {
             _ if self.allowances[Quota::Mutations as usize].is_none() => Duration::ZERO,
             _ => match mutations(config, image, header, &mut r)? {
                 0 => Duration::ZERO,
-                count => charge(Quota::Mutations, count as f64),
+                count => {
+                    let debt = charge(Quota::Mutations, 0.0);
+                    // Clients that use older versions do not know the error, and are only slowed down.
+                    header.is_over_quota = !debt.is_zero()
+                        && matches!(
+                            (header.api, header.v.number),
+                            (ApiKey::CreateTopics, 6..)
+                                | (ApiKey::CreatePartitions, 3..)
+                                | (ApiKey::DeleteTopics, 5..)
+                        );
+                    if header.is_over_quota { debt } else { charge(Quota::Mutations, count as f64) }
+                }
             },
         };
         header.throttle_ms = i32::try_from(announced.as_millis()).unwrap_or(i32::MAX);
@@ -108,6 +119,11 @@ impl Meter {
             other = other.max(charge(Quota::Connections, 1.0));
         }
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))
+    }
+
+    /// Whether a new connection may stay, because a short pause brings its address back within its quota.
+    pub fn admits(&self, config: &KafkaConfig, now: Instant) -> bool {
+        self.charge(config, now, Quota::Connections, 0.0) < UNANNOUNCED_MAX
     }
 
     /// Returns the record bytes that one Fetch response may have: one second of the quota.

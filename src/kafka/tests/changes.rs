@@ -184,3 +184,15 @@ fn all_is_answered_in_order_whatever_comes_when() {
         model.check_idle();
     }
 }
+
+#[test]
+fn replacing_the_clusters_defaults_keeps_its_minimum_isr() {
+    use crate::messages::configs::{AlterConfigsRequest, AlterConfigsResource};
+
+    let mut client = Client::new();
+    let resources = vec![AlterConfigsResource { resource_type: 4, ..Default::default() }];
+    client.request(0, 1, &AlterConfigsRequest { resources, validate_only: false });
+    let Request::AlterConfigs { resources, .. } = client.asks.remove(0).1 else { panic!() };
+    let is_deleted = |name| resources[0].changes.iter().any(|change| change.key == name);
+    assert_eq!(["retention.ms", "min.insync.replicas"].map(is_deleted), [true, false]);
+}

@@ -101,8 +101,18 @@ fn partitions_requests_and_connections_are_charged() {
         replication_factor: 1,
         ..Default::default()
     }];
-    client.request(7, 1, &CreateTopicsRequest { topics, ..Default::default() });
+    let create = CreateTopicsRequest { topics, ..Default::default() };
+    client.request(7, 1, &create);
     assert_eq!(pause(&client), Duration::from_secs(4));
+    let reconnect =
+        |client: &Client| Client { view: client.view.clone(), ..Client::with(client.kafka.config.clone()) };
+    assert_eq!(reconnect(&client).ask(&create).topics[0].error_code, 89);
+    limit(&mut client, &[(Ip, None)], Quota::Connections, 1.0);
+    for is_closed in [false, false, true] {
+        let mut next = reconnect(&client);
+        next.request(0, 1, &ApiVersionsRequest::default());
+        assert_eq!(next.closed.is_some(), is_closed);
+    }
     for (entity, quota, rate, pauses_ms) in [
         ((User, None), Quota::Requests, 0.005, [0, 1000]),
         ((Ip, Some("127.0.0.1")), Quota::Connections, 0.8, [250, 0]),

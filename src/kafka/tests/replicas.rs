@@ -138,3 +138,11 @@ fn elections_are_asked_for_by_kind_and_of_all_partitions_the_answer_says_which()
     client.request(2, 1, &ElectLeadersRequest { election_type: 7, ..ElectLeadersRequest::default() });
     assert_eq!(client.response::<ElectLeadersRequest>(2).1.error_code, 42);
 }
+
+#[test]
+fn an_overlong_name_is_not_copied_for_each_partition() {
+    let mut client = Client::new();
+    let topics = vec![ReassignableTopic { name: "x".repeat(250), partitions: vec![wish(0, None)] }];
+    client.request(0, 1, &AlterPartitionReassignmentsRequest { topics, ..Default::default() });
+    assert_eq!(client.closed, Some(CloseReason::Malformed));
+}

@@ -61,6 +61,9 @@ pub enum DecodeKind {
     /// A string is longer than the protocol allows.
     #[error("a string has more than 32,767 bytes")]
     LongString,
+    /// A topic name is too long to be repeated for each of its partitions.
+    #[error("a topic name has more than 249 bytes")]
+    LongTopicName,
     /// A request repeats a name so often that its response could be huge.
     #[error("the same group or partition is named more than {REPEATS_MAX} times")]
     Repeats,

@@ -13,6 +13,7 @@ use highwater_shards::mail::{Durability, LogConfig, PartitionConfig};
 use self::table::*;
 pub use self::table::{FOLLOWER_THROTTLED, LEADER_THROTTLED};
 use super::command::{ConfigChange, ConfigOp};
+use super::groups::slots::is_internal;
 use super::image::{FeatureLevel, Image, Topic};
 
 /// The largest record batch that any topic can be set to accept, in bytes.
@@ -351,7 +352,8 @@ fn durability(config: &BTreeMap<String, String>) -> Option<Durability> {
     if word.is_some_and(|word| word != "replicated") || messages == Some(1) || number(FLUSH_MS) == Some(0) {
         return Some(Durability::Fsync);
     }
-    (word.is_some() || messages.is_some()).then_some(Durability::Replicated)
+    // Kafka's settings only add flushes, so they never weaken the durability.
+    word.map(|_| Durability::Replicated)
 }
 
 /// Returns the names and values of [`CLUSTER_WIDE`] settings that are in the config file but not yet in the metadata.
@@ -384,7 +386,7 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
             .min(defaults.batch_bytes_limit),
         log,
         // Coordinators must be able to write their records whatever the cluster's defaults are.
-        intake: if topic.name.starts_with("__") {
+        intake: if is_internal(&topic.name) {
             intake(|name| topic.config.get(name).map_or("", String::as_str))
         } else {
             intake(value)

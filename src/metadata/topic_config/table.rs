@@ -93,7 +93,7 @@ pub(super) const SETTINGS: &[Setting] = &[
         kind: ConfigKind::Long,
         default: "1",
         allowed: Allowed::Number { min: 1, max: i64::MAX },
-        doc: "1 selects the durability 'fsync', and any larger number 'replicated'. See highwater.durability.",
+        doc: "1 selects the durability 'fsync' (see highwater.durability). Other values have no effect.",
     },
     Setting {
         name: FLUSH_MS,

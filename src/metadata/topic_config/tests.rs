@@ -191,7 +191,7 @@ fn kafkas_flush_settings_select_the_durability() {
     let replicated = (DURABILITY, "replicated");
     let cases: [(&[_], &[_], _); 7] = [
         (&[], &[(FLUSH_MS, "1000")], true),
-        (&[], &[(FLUSH_MESSAGES, "1000")], false),
+        (&[(FLUSH_MESSAGES, "1000")], &[], true),
         (&[replicated], &[], false),
         (&[replicated], &[(FLUSH_MESSAGES, "1")], true),
         (&[replicated], &[(FLUSH_MS, "0")], true),

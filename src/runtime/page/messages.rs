@@ -139,7 +139,7 @@ fn decode(batches: &[Bytes], end: u64, count: u64, excerpt: &mut Excerpt) -> Res
                 let headers = record.headers().take(HEADERS_MAX);
                 excerpt.messages.push(Message {
                     offset,
-                    timestamp_ms: header.base_timestamp_ms.wrapping_add(record.timestamp_delta_ms),
+                    timestamp_ms: header.timestamp_ms(record.timestamp_delta_ms),
                     key: record.key.map(short),
                     value: record.value.map(|value| preview(value, VALUE_BYTES_MAX)),
                     headers: headers.map(|(name, value)| (short(name), value.map(short))).collect(),

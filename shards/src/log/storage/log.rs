@@ -186,6 +186,16 @@ impl Log {
         self.unmoved_bytes >= move_bytes.min(u64::from(self.config.segment_bytes))
     }
 
+    /// Whether the log has a maximum compaction lag, and its batches in memory would begin a new segment.
+    pub fn is_due_to_roll(&self, wall_ms: impl FnOnce() -> i64) -> bool {
+        self.config.compaction_lag_ms_max.is_some()
+            && self.unmoved_bytes > 0
+            && self.segments.last().is_none_or(|last| {
+                last.bytes + self.unmoved_bytes > u64::from(self.config.segment_bytes)
+                    || wall_ms().saturating_sub(last.begun_ms) >= self.config.segment_ms
+            })
+    }
+
     /// Returns the first journal entry that is not applied to the log's segments yet.
     pub fn first_unmoved(&self) -> Option<Lsn> {
         // The batches of a dropped log are no longer written to

@@ -364,10 +364,13 @@ impl Storage {
     /// Adds a batch to its log and keeps it in memory, after the journal has accepted the batch.
     fn keep(&mut self, slot: Slot, batch: TailBatch) {
         let (lsn, len) = (batch.lsn, batch.bytes.len());
+        let (now, zero_ms) = (self.now, self.config.wall_ms_at_zero);
         let move_bytes = self.config.move_bytes;
         let log = self.log_mut(slot).expect("the caller found it");
         log.push(batch);
-        let is_ripe = log.is_worth_a_move(move_bytes) && !log.is_ripe;
+        let is_ripe = (log.is_worth_a_move(move_bytes)
+            || log.is_due_to_roll(|| zero_ms.saturating_add(whole_ms(now))))
+            && !log.is_ripe;
         log.is_ripe |= is_ripe;
         let is_new = log.key.is_none();
         let is_first = log.segments.is_empty() && log.expiry_ms.is_none() && log.config.delete;

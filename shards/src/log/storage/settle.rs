@@ -60,11 +60,14 @@ impl Storage {
     pub(super) fn reconsider(&mut self, slot: Slot) {
         self.rekey(slot);
         let move_bytes = self.config.move_bytes;
+        let wall_ms = self.wall_ms();
         let Some(log) = self.log_mut(slot) else { return };
         let due = match (log.dropped, log.notes.back()) {
             (Some(dropped), _) => Some(dropped),
             (None, Some(noticed)) => Some(noticed.lsn),
-            (None, None) if log.is_worth_a_move(move_bytes) => Some(log.last),
+            (None, None) if log.is_worth_a_move(move_bytes) || log.is_due_to_roll(|| wall_ms) => {
+                Some(log.last)
+            }
             _ => None,
         };
         if let Some(lsn) = due

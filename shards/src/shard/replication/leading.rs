@@ -383,6 +383,16 @@ impl Replication {
         }
     }
 
+    /// Lets the subscriptions go on that have waited for their throttle.
+    pub(super) fn release_throttled(&mut self) {
+        for (conn, handle) in std::mem::take(&mut self.throttled) {
+            if let Some(out) = self.out(conn) {
+                out.behind.push_back(handle);
+                self.active.insert(conn);
+            }
+        }
+    }
+
     /// Sends a stream's followers the records that they lack, as far as its limits allow.
     pub(super) fn pump(&mut self, replicas: &mut Replicas, conn: ConnId) {
         loop {
@@ -412,6 +422,12 @@ impl Replication {
                 // If a rate is configured, it decides alone how much these
                 // followers are sent, so none of them gets priority.
                 let throttle = self.throttles.get(&(partition.id, stream.node));
+                if throttle.is_some() && self.now < self.throttled_until {
+                    sub.is_busy = true;
+                    self.throttled.push((conn, handle));
+                    self.timers.set(Timer::Throttle, self.throttled_until);
+                    continue;
+                }
                 if config.catch_up_bytes_per_second.is_none() && throttle.is_none() {
                     sub.urgency.look(self.now, sub.next, end);
                 }
@@ -479,8 +495,10 @@ impl Replication {
             out.catching_up += bytes;
             stats.bytes_out_catch_up += bytes as u64;
             stats.bytes_out_urgent += if sub.urgency.is_urgent() { bytes as u64 } else { 0 };
-            let throttle = self.throttles.get(&(partition.id, stream.node)).copied();
-            if let Some(rate) = throttle.into_iter().chain(self.config.catch_up_bytes_per_second).min() {
+            if let Some(&rate) = self.throttles.get(&(partition.id, stream.node)) {
+                self.throttled_until = after(self.now.max(self.throttled_until), bytes as u64, rate);
+            }
+            if let Some(rate) = self.config.catch_up_bytes_per_second {
                 *catch_up_from = after(self.now.max(*catch_up_from), bytes as u64, rate);
             }
         }

@@ -51,6 +51,8 @@ enum Timer {
     News,
     /// Followers outside the ISR may be sent more records.
     CatchUp,
+    /// Throttled followers may be sent more records.
+    Throttle,
     /// The ISRs must be checked for followers that lag.
     Lag,
 }
@@ -76,6 +78,10 @@ pub(super) struct Replication {
     /// Followers outside the ISR are sent no records before this time.
     catch_up_from: Instant,
     throttles: Throttles,
+    /// The followers in `throttles` are sent no records before this time.
+    throttled_until: Instant,
+    /// The subscriptions that wait for that time.
+    throttled: Vec<(ConnId, crate::stream::Handle)>,
     random: u64,
     counters: ReplicationStats,
     /// The acknowledgement latencies of in-sync followers, by node.
@@ -121,6 +127,8 @@ impl Replication {
             isr_proposals: Vec::new(),
             catch_up_from: Instant::ZERO,
             throttles: Throttles::new(),
+            throttled_until: Instant::ZERO,
+            throttled: Vec::new(),
             random: config.seed,
             counters: ReplicationStats::default(),
             acks: BTreeMap::new(),
@@ -179,6 +187,7 @@ impl Replication {
                 Timer::Stalled => self.retry_stalled(replicas),
                 Timer::News => self.tell_news(replicas),
                 Timer::CatchUp => self.go_on_catching_up(),
+                Timer::Throttle => self.release_throttled(),
                 Timer::Lag => self.check_lag(replicas),
             }
         }

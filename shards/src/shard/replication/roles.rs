@@ -1,6 +1,6 @@
 //! Applies assignments, and updates pending requests and subscriptions when a replica's role changes.
 
-use super::{Replication, Timer};
+use super::Replication;
 use crate::front::Throttles;
 use crate::ids::PartitionId;
 use crate::log::Slot;
@@ -14,8 +14,8 @@ impl Replication {
     pub fn set_throttles(&mut self, throttles: Throttles) {
         if throttles != self.throttles {
             self.throttles = throttles;
-            self.catch_up_from = self.now;
-            self.timers.set_at_latest(Timer::CatchUp, self.now);
+            self.throttled_until = self.now;
+            self.release_throttled();
         }
     }
 

@@ -23,7 +23,7 @@ import org.apache.kafka.tools.reassign.ReassignPartitionsCommand;
 /** The programs of Kafka's command line that look after brokers. They run in the process of {@link CommandLine}. */
 record OperatorTools(CommandLine line, Cluster cluster) {
     void addTo(Checks checks) {
-        checks.add("kafka-configs: durability, defaults of brokers, synonyms", this::settings);
+        checks.add("kafka-configs: defaults of brokers, synonyms", this::settings);
         checks.add("kafka-configs: quotas", this::quotas);
         checks.add("kafka-log-dirs", this::logDirs);
         checks.add("kafka-reassign-partitions: generate, execute with a throttle, verify", this::reassign);
@@ -42,11 +42,10 @@ record OperatorTools(CommandLine line, Cluster cluster) {
 
     private void settings() throws Exception {
         var topic = "--topic " + cluster.prefix + "settings";
-        run(TopicCommand::main, topic + " --create --config flush.messages=1000 --config segment.jitter.ms=5");
+        run(TopicCommand::main, topic + " --create --config flush.messages=1 --config segment.jitter.ms=5");
         run(ConfigCommand::main, "--broker-defaults --alter --add-config log.roll.jitter.ms=7");
         waitFor(() -> isDescribed("--broker-defaults", "log.roll.jitter.ms=7"));
         waitFor(() -> isDescribed(topic, "segment.jitter.ms=5, DYNAMIC_DEFAULT_BROKER_CONFIG:log.roll.jitter.ms=7"));
-        require(isDescribed(topic + " --all", "highwater.durability=replicated"), "flush.messages sets the durability");
         run(ConfigCommand::main, "--broker-defaults --alter --delete-config log.roll.jitter.ms");
         waitFor(() -> !isDescribed("--broker-defaults", "log.roll.jitter.ms"));
     }
