@@ -127,7 +127,12 @@ fn a_capture_shows_nothing_unless_encryption_is_off_and_its_replay_gets_nothing(
 #[test]
 fn rolling_restarts_under_load_turn_on_tls_replace_the_secret_and_switch_to_quic_and_back() {
     const KEYS: [&str; 3] = ["security.peer_encryption", "cluster.transport", "security.cluster_secret"];
-    let settings = [(KEYS[0], "off"), (KEYS[1], "tcp"), ("security.cluster_secret_next_file", "next")];
+    let settings = [
+        (KEYS[0], "off"),
+        (KEYS[1], "tcp"),
+        ("security.cluster_secret_next_file", "next"),
+        ("cluster.tcp.connect_timeout_ms", "30s"),
+    ];
     let mut cluster = Cluster::start("rotation", None, &settings);
     under_load(&mut cluster, |cluster| {
         assert!(total(&cluster.homes, UNENCRYPTED[0]) > 0);

@@ -228,6 +228,9 @@ impl Inner {
             let channel = tokio::time::timeout(inner.config.handshake_timeout, channel).await;
             match channel.unwrap_or_else(|late| Err(late.into())) {
                 Ok(channel) => answer(&inner, channel, from, peer).await,
+                Err(error) if error.kind() != io::ErrorKind::InvalidData => {
+                    inner.count_refusal(HandshakeError::Unfinished.name(), &format!("from {from}: {error}"));
+                }
                 Err(error) => {
                     let why = format!("the TLS handshake with node {} failed: {error}", peer.node);
                     inner.note_inbound(from, BAD_TLS, &why);

@@ -90,11 +90,17 @@ impl Peers {
 
     /// Makes new connections use this certificate, if the other node has one too. With
     /// [`Encryption::Required`](crate::auth::Encryption::Required), nodes without a certificate are refused.
+    /// If a CA is no longer trusted, all connections for calls are closed, so that their peers are verified again.
     #[cfg(feature = "tls")]
     pub fn set_certificate(&self, certificate: impl Into<Arc<Certificate>>) {
         let certificate = certificate.into();
-        if self.inner.credentials().certificate.as_ref().is_some_and(|own| Arc::ptr_eq(own, &certificate)) {
+        let before = self.inner.credentials().certificate.clone();
+        if before.as_ref().is_some_and(|own| Arc::ptr_eq(own, &certificate)) {
             return;
+        }
+        if before.is_some_and(|before| !certificate.has_authorities_of(&before)) {
+            self.inner.close_links(|_, _| true, "a CA is no longer trusted");
+            self.inner.inbound.borrow_mut().close_all();
         }
         self.inner.change_credentials(|credentials| {
             credentials.certificate = Some(certificate);

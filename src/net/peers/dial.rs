@@ -59,7 +59,10 @@ impl Inner {
         let channel = tokio::time::timeout(self.config.connect_timeout, Channel::over_tcp(stream, tls, keys))
             .await
             .map_err(|_| DialError::TimedOut)?
-            .map_err(|error| DialError::Tls { at: address, error })?;
+            .map_err(|error| match error.kind() {
+                std::io::ErrorKind::InvalidData => DialError::Tls { at: address, error },
+                _ => error.into(),
+            })?;
         #[cfg(feature = "quic")]
         match self.connect_quic(at, to, None).await {
             Some(Ok(connected)) => return Ok(connected),

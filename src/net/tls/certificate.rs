@@ -41,6 +41,11 @@ impl Certificate {
         Ok(own)
     }
 
+    /// Whether every CA of `other` is trusted here too.
+    pub(crate) fn has_authorities_of(&self, other: &Self) -> bool {
+        other.authorities.roots.iter().all(|ca| self.authorities.roots.contains(ca))
+    }
+
     /// Checks that a chain is valid now and names a node of this cluster, which must be `peer` if that is given.
     pub(super) fn verify(
         &self,

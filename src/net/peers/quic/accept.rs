@@ -13,7 +13,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::server::ServerSessionMemoryCache;
 
 use super::{ALPN, Quic, channel, token};
-use crate::auth::{Acceptor, HELLO_LEN, Judged, PROOF_LEN, Purpose};
+use crate::auth::{Acceptor, HELLO_LEN, HandshakeError, Judged, PROOF_LEN, Purpose};
 use crate::peers::channel::Channel;
 use crate::peers::credentials::Credentials;
 use crate::peers::{BAD_TLS, Inner, handshake};
@@ -40,7 +40,11 @@ pub(super) async fn serve(inner: Rc<Inner>) {
     while let Some(incoming) = quic.endpoint.accept().await {
         let from = incoming.remote_address().ip().to_canonical();
         let Some(settings) = quic.settings_for(&inner.credentials(), &incoming) else {
-            inner.note_inbound(from, "wrong secret", "its QUIC packet does not prove the cluster secret");
+            // Nodes with another secret fail over TCP already. This may also be a late packet for an earlier process.
+            inner.count_refusal(
+                HandshakeError::NotAPeer.name(),
+                &format!("a QUIC packet from {from} has no valid token"),
+            );
             incoming.ignore();
             continue;
         };

@@ -16,6 +16,7 @@ use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{ClientConfig, Connection};
 use rustls::client::Resumption;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 use super::accept::check_key;
 use super::{ALPN, Quic, channel, token};
@@ -31,6 +32,10 @@ use crate::{CallError, Class};
 const ROUTES_MAX: usize = 1024;
 /// Capacity of the session cache for one peer.
 const SESSIONS_MAX: usize = 16;
+/// If the first attempt on a route fails after at least this time, UDP counts as blocked.
+const BLOCKED_AFTER: Duration = Duration::from_millis(900);
+/// How long new connections do not wait for QUIC after that.
+const BLOCKED_PAUSE: Duration = Duration::from_secs(60);
 
 /// How this node reaches one process of a peer over QUIC.
 pub(super) struct Route {
@@ -41,6 +46,29 @@ pub(super) struct Route {
     settings: ClientConfig,
     /// The latest connection. It is locked while a stream is opened, so that all streams share one connection.
     connection: Mutex<Option<Connection>>,
+    has_worked: Cell<bool>,
+    blocked_until: Cell<Option<Instant>>,
+}
+
+/// An attempt to open a stream. Dropping it handles a failure, also if the caller has given up first.
+struct Attempt<'a> {
+    quic: &'a Quic,
+    route: &'a Rc<Route>,
+    began: Instant,
+    has_succeeded: bool,
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        if self.has_succeeded {
+            self.route.has_worked.set(true);
+        } else if !self.route.has_worked.get() && self.began.elapsed() >= BLOCKED_AFTER {
+            self.route.blocked_until.set(Some(Instant::now() + BLOCKED_PAUSE));
+        } else {
+            // The next handshake over TCP shows what has changed.
+            self.quic.routes.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, self.route));
+        }
+    }
 }
 
 impl Inner {
@@ -52,6 +80,7 @@ impl Inner {
         };
         let Some(trust) = self.credentials().trust(credential, 0, Some(peer.node)) else { return };
         let mut routes = quic.routes.borrow_mut();
+        routes.retain(|_, route| route.peer.node != peer.node || route.peer.incarnation == peer.incarnation);
         if routes.len() >= ROUTES_MAX {
             routes.pop_first();
         }
@@ -68,12 +97,14 @@ impl Inner {
                 credential,
                 settings,
                 connection: Mutex::default(),
+                has_worked: Cell::new(false),
+                blocked_until: Cell::new(None),
             })
         });
     }
 
-    /// Opens a stream, or returns `None` if the peer is not known to offer QUIC. `early` holds frames that are sent
-    /// without waiting for any handshake. After a failure the route is forgotten, and TCP finds out what is wrong.
+    /// Opens a stream, or returns `None` if the peer has no usable route. `early` holds frames that are sent
+    /// without waiting for any handshake.
     pub(in crate::peers) async fn connect_quic(
         &self,
         at: &Endpoint,
@@ -82,13 +113,17 @@ impl Inner {
     ) -> Option<io::Result<Connected>> {
         let quic = self.quic.get()?;
         let route = Rc::clone(quic.routes.borrow().get(&(at.host.clone(), at.port))?);
+        let began = Instant::now();
+        if route.blocked_until.get().is_some_and(|until| began < until) {
+            return None;
+        }
+        let mut attempt = Attempt { quic, route: &route, began, has_succeeded: false };
         // The limit leaves the caller time for TCP.
         let opened =
             tokio::time::timeout(self.config.connect_timeout / 3, self.open(quic, &route, to, early));
         let opened = opened.await.unwrap_or_else(|late| Err(late.into()));
-        if opened.is_err() {
-            quic.routes.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &route));
-        }
+        attempt.has_succeeded = opened.is_ok();
+        drop(attempt);
         Some(opened)
     }
 

@@ -69,7 +69,14 @@ fn calls_use_tls_over_tcp_if_one_node_has_no_quic_or_udp_is_blocked() {
         blocked.send = |_, _| Ok(());
         serve(&b, blocked, &[]);
         b.reach(&a).await.unwrap();
-        assert_eq!(refusals(&b.peers, "no quic"), 1);
+        b.reach(&a).await.unwrap();
+        assert_eq!(refusals(&b.peers, "no quic"), 1, "only the first connection waits for QUIC");
+        // These callers give up before the attempt does.
+        let mut tries = 0;
+        while a.peers.probe(&b.at, Duration::from_secs(2)).await.is_err() {
+            tries += 1;
+            assert!(tries < 20, "TCP is never used");
+        }
     });
 }
 
@@ -129,7 +136,7 @@ fn a_dialer_without_the_secret_gets_no_packet() {
             .initial_dst_cid_provider(Arc::new(|| token::seal(&secret(NEXT), Credential::Derived, &[1; 32])));
         tokio::select! {
             answer = quic(&a).endpoint.connect_with(settings, address, "x").unwrap() => panic!("{answer:?}"),
-            () = until(|| refusals(&b.peers, "wrong secret") > 0) => {}
+            () = until(|| refusals(&b.peers, "not a peer") > 0) => {}
         }
         let stats = quic(&b).endpoint.stats();
         assert_eq!((stats.accepted_handshakes, stats.refused_handshakes), (0, 0));

@@ -198,6 +198,22 @@ fn the_secret_and_the_ca_are_replaced_without_a_gap() {
     });
 }
 
+#[test]
+fn removing_a_ca_ends_the_calls_of_its_nodes_in_both_directions() {
+    run(async {
+        let (a, b) = (Echo::start(1, Some(On)).await, Echo::start(2, Some(On)).await);
+        let (old, new) = (&Authority::new("old"), &Authority::new("new"));
+        a.peers.set_certificate(new.issue(1, &[old, new]));
+        b.peers.set_certificate(old.issue(2, &[old, new]));
+        a.call_in_all_classes(&b).await;
+        b.call_in_all_classes(&a).await;
+        a.peers.set_certificate(new.issue(1, &[old, new]));
+        assert_eq!(a.peers.stats().inbound, 2, "a renewal closes nothing");
+        a.peers.set_certificate(new.issue(1, &[new]));
+        assert!(call(&a.peers, 2, b"x").await.is_err() && call(&b.peers, 1, b"x").await.is_err());
+    });
+}
+
 /// Users' problem 7 (nats-io/nats-server#8309).
 #[test]
 fn peers_that_are_reached_by_name_or_address_need_neither_in_their_certificate() {

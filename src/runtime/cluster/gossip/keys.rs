@@ -14,7 +14,7 @@
 //! | `end` | the end of the file, which is missing if the file was cut off |
 //!
 //! If the configured cluster secret has changed and the file lacks the key derived from the new secret, the file is out
-//! of date and is removed. While the secret is being replaced, the file stays as it is and its keys are accepted.
+//! of date and is removed. While the secret is being replaced, the keys of the file are still accepted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -112,7 +112,13 @@ impl KeyFile {
         let file = Self { path, origin: first.digest(), only: None };
         let keys = match file.read()? {
             // The secrets have been swapped. Nodes that have not got that far still use the keys of the file.
-            Some(contents) if contents.origin == next.digest() => {
+            Some(mut contents) if contents.origin == next.digest() => {
+                // A file with the new secret's key would outlive the last step, and its old keys with it.
+                if contents.keys.len() > 1 && contents.keys.contains(first) {
+                    contents.keys.retain(|key| key != first);
+                    Self { path: file.path.clone(), origin: contents.origin, only: None }
+                        .write(&contents.keys)?;
+                }
                 [vec![first.clone()], contents.keys].concat()
             }
             Some(contents) if contents.origin == file.origin || contents.keys.contains(first) => {
@@ -395,6 +401,10 @@ mod tests {
         ring.remove(1).unwrap();
         file.keep(&ring, None).unwrap();
         assert_eq!(steps(), [&[9, 2][..], &[2, 9], &[2]]);
+        // An operator has installed the new secret's key beforehand.
+        let (mut file, mut ring) = folder.open(1).unwrap();
+        install(&mut file, &mut ring, 2);
+        assert_eq!(steps(), [&[1, 2][..], &[2, 1], &[2]]);
     }
 
     #[test]

@@ -314,9 +314,8 @@ impl Gossip {
         let mut new = None;
         let (done, words) = match change {
             KeyChange::Install(KeySecret(secret)) => {
-                let (number, key) = secret.gossip_key();
-                let done = keys.install(number, &*key);
-                new = Some(Key { number, secret: key });
+                let key = new.insert(Key::of(&secret));
+                let (number, done) = (key.number, keys.install(key.number, &*key.secret));
                 if done == Err(KeyError::Twice(number)) {
                     return Err(format!(
                         "key {number} is installed already: it belongs to this secret, or by chance to \
