@@ -147,6 +147,9 @@ fn every_key_sets_its_own_field_and_no_other() {
         "sixteen bytes or more",
         "least_loaded",
         "glommio",
+        "quic",
+        "bbr",
+        "3",
     ];
     let defaults = Config::default();
     for key in KEYS.iter() {
