@@ -23,6 +23,8 @@ pub(super) struct Leader {
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
     /// The stamp of each producer's last marker in this epoch.
     pub marked: BTreeMap<ProducerId, Stamp>,
+    /// New producers whose first batch has arrived, but is not in the log yet.
+    pub starting: BTreeMap<ProducerId, ProducerEpoch>,
 }
 
 /// The leader's response to a subscription request.
@@ -56,6 +58,7 @@ impl Partition {
             in_sync,
             verified: BTreeMap::new(),
             marked: BTreeMap::new(),
+            starting: BTreeMap::new(),
         });
     }
 

@@ -175,6 +175,10 @@ impl Producers {
         }
     }
 
+    pub(super) fn knows(&self, id: ProducerId) -> bool {
+        self.by_id.contains_key(&id)
+    }
+
     /// Returns each producer with its epoch, its last sequence number, and the time of its last batch to within a second.
     pub(super) fn last_batches(
         &self,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{Partition, Role, producers};
-use crate::batch::BatchHeader;
+use crate::batch::{BatchHeader, BatchProducer};
 use crate::ids::{Offset, ProducerId};
 use crate::mail::PartitionError;
 use crate::time::Instant;
@@ -77,10 +77,31 @@ impl Partition {
             && !self.is_fenced(producer)
     }
 
+    /// Registers a batch that waits for verification. An unknown producer may begin at any sequence number, so if its
+    /// first batch fails, the next one must not take its place.
+    pub fn on_unverified(&mut self, batch: BatchProducer) {
+        if let Role::Leader(leader) = &mut self.role
+            && batch.base_sequence.0 == 0
+            && !self.producers.knows(batch.id)
+        {
+            if leader.starting.len() >= FENCES_MAX {
+                leader.starting.pop_first();
+            }
+            leader.starting.insert(batch.id, batch.epoch);
+        }
+    }
+
+    fn skips_first_batch(&self, batch: BatchProducer) -> bool {
+        batch.base_sequence.0 != 0
+            && !self.producers.knows(batch.id)
+            && self.leader().is_ok_and(|leader| leader.starting.get(&batch.id) == Some(&batch.epoch))
+    }
+
     /// Checks a new batch against its producer's transaction.
     ///
     /// # Errors
-    /// [`PartitionError::InvalidProducerEpoch`] if a marker has fenced the producer, and
+    /// [`PartitionError::InvalidProducerEpoch`] if a marker has fenced the producer,
+    /// [`PartitionError::OutOfOrderSequence`] if the batch overtakes the producer's first one, and
     /// [`PartitionError::NotInTransaction`] if the batch neither continues the open transaction nor may open one.
     #[inline]
     pub fn check_transaction(&self, header: &BatchHeader) -> Result<(), PartitionError> {
@@ -89,6 +110,9 @@ impl Partition {
             (None, None) => Ok(()),
             (Some(producer), _) if self.is_fenced(producer) => Err(PartitionError::InvalidProducerEpoch),
             (Some(producer), Some(open)) if producer == open => Ok(()),
+            (Some(_), None) if header.producer.is_some_and(|batch| self.skips_first_batch(batch)) => {
+                Err(PartitionError::OutOfOrderSequence)
+            }
             (Some(producer), None) if !self.needs_verification(producer) => Ok(()),
             _ => Err(PartitionError::NotInTransaction),
         }
@@ -140,6 +164,7 @@ impl Partition {
         let (Role::Leader(leader), Some(ledger)) = (&mut self.role, &self.ledger) else { return };
         let (Ending::Decided(producer, ..) | Ending::Forced(producer)) = ending;
         leader.verified.remove(&producer.id);
+        leader.starting.remove(&producer.id);
         if let Ending::Decided(.., stamp) = ending {
             leader.marked.insert(producer.id, stamp);
         }

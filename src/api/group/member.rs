@@ -221,8 +221,11 @@ impl Member {
                     Ok(offsets) => return self.tell(News::Take(offsets)),
                     Err(_) if self.site.has_stopped() => return,
                     Err(Refused::Gone) => return self.lose_all(),
-                    // If this fails, the next try says why.
-                    Err(Refused::Behind) => _ = self.heartbeat(),
+                    // The member's epoch or the offsets are about to change. Its other work goes on meanwhile.
+                    Err(Refused::Behind) => {
+                        self.due = Instant::now() + RETRY;
+                        return self.membership.put_off(&partitions);
+                    }
                     Err(Refused::Final(error)) => return self.tell(News::Failed(error)),
                     Err(Refused::Elsewhere) => {
                         self.coordinator = None;
@@ -302,7 +305,6 @@ impl Member {
         let told: Vec<_> = group.topics.iter().flat_map(|topic| &topic.partitions).collect();
         if told.iter().any(|told| told.error_code == ErrorCode::UnstableOffsetCommit.wire()) {
             // A transaction of the previous owner is still open.
-            std::thread::sleep(RETRY);
             return Err(Refused::Behind);
         }
         let offset = |partition: &u32| {

@@ -54,6 +54,12 @@ impl Membership {
         Some(Step::Take(new))
     }
 
+    /// Undoes a [`Step::Take`] that directly followed a heartbeat. [`Self::next`] returns it again.
+    pub fn put_off(&mut self, partitions: &[u32]) {
+        self.owned.retain(|partition| !partitions.contains(partition));
+        self.is_news = false;
+    }
+
     /// Records that the program has released the revoked partitions.
     pub fn gave_up(&mut self) {
         for partition in self.leaving.drain(..) {
@@ -82,6 +88,9 @@ mod tests {
     fn partitions_are_given_up_before_others_are_taken() {
         let mut member = Membership::default();
         told(&mut member, 1, &[0, 1, 2]);
+        assert_eq!(member.next(), Some(Step::Take(vec![0, 1, 2])));
+        member.put_off(&[0, 1, 2]);
+        assert!(!member.is_news);
         assert_eq!(member.next(), Some(Step::Take(vec![0, 1, 2])));
         assert_eq!((member.next(), member.is_news), (None, true));
 

@@ -3,7 +3,7 @@
 //! Control core, pure. A node has two roles. As a coordinator, it takes the steps of producers and sends markers. As a
 //! leader of partitions, it requests verifications and appends markers. A call to itself skips the network.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_groups::AskId;
@@ -34,14 +34,16 @@ pub(super) struct Relay {
     marked: BTreeMap<u64, (Vec<Result<(), TxnError>>, usize)>,
     /// For each marker that is being appended, its request and its index there.
     markers: BTreeMap<u64, (u64, usize)>,
+    /// The shards' verifications that a coordinator has not answered yet. Their repetitions are dropped.
+    verifying: BTreeSet<(NodeId, ShardId, u64)>,
 }
 
 /// What to do with the result of a request.
 #[derive(Debug)]
 pub(super) enum Then {
     Reply(Asker),
-    /// Answer these verifications of a shard.
-    Verified(ShardId, Vec<u64>),
+    /// Answer these verifications of a shard, which went to this coordinator.
+    Verified(NodeId, ShardId, Vec<u64>),
     /// Append offsets, if the group's slot is still in this leader epoch.
     Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
     Marked(Markers),
@@ -80,7 +82,10 @@ impl Control {
         match then {
             Then::Reply(asker) => self.send_reply(asker, Reply::Transaction(result)),
             Then::Marked(markers) => self.transactions.on_marked(&markers, &result),
-            Then::Verified(shard, numbers) => {
+            Then::Verified(node, shard, numbers) => {
+                for number in &numbers {
+                    self.relay.verifying.remove(&(node, shard, *number));
+                }
                 let verdict = match result {
                     Ok(TxnReply::Verified(stamp)) => Ok(stamp),
                     Err(TxnError::Fenced) => Err(PartitionError::InvalidProducerEpoch),
@@ -120,8 +125,12 @@ impl Control {
         }
     }
 
+    fn coordinator_of(&self, claim: &Claim) -> Option<NodeId> {
+        self.image.slot_of_transaction(&claim.id)?.coordinator
+    }
+
     fn verify(&mut self, claim: Claim, producer: Producer, partitions: Vec<PartitionId>, then: Then) {
-        let Some(node) = self.image.slot_of_transaction(&claim.id).and_then(|slot| slot.coordinator) else {
+        let Some(node) = self.coordinator_of(&claim) else {
             return self.proceed(then, Err(TxnError::NotCoordinator));
         };
         let step = if claim.adds {
@@ -136,11 +145,15 @@ impl Control {
     pub(super) fn on_verifications(&mut self, shard: ShardId, verifications: Vec<Verification>) {
         let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for Verification { number, claim, producer, partition } in verifications {
-            all.entry((claim, producer)).or_default().push((number, partition));
+            if let Some(node) = self.coordinator_of(&claim)
+                && self.relay.verifying.insert((node, shard, number))
+            {
+                all.entry((node, claim, producer)).or_default().push((number, partition));
+            }
         }
-        for ((claim, producer), wanted) in all {
+        for ((node, claim, producer), wanted) in all {
             let (numbers, partitions) = wanted.into_iter().unzip();
-            self.verify(claim, producer, partitions, Then::Verified(shard, numbers));
+            self.verify(claim, producer, partitions, Then::Verified(node, shard, numbers));
         }
     }
 

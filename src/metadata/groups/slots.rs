@@ -32,11 +32,19 @@ pub fn is_internal(topic: &str) -> bool {
 pub fn new_internal_topic(name: &str, image: &Image) -> NewTopic {
     let nodes = image.nodes.values().filter(|node| node.takes_replicas()).count();
     let setting = |name: &str, value: &str| (name.to_owned(), Some(value.to_owned()));
+    let mut config = vec![setting("cleanup.policy", "compact"), setting("segment.bytes", "16777216")];
+    if name == TRANSACTIONS_TOPIC {
+        // A decision that is lost after its first marker would leave half a transaction.
+        config.extend([
+            setting("highwater.durability", "fsync"),
+            setting("unclean.leader.election.enable", "false"),
+        ]);
+    }
     NewTopic {
         name: name.to_owned(),
         partitions: Some(SLOTS),
         replication_factor: Some(u16::try_from(nodes.clamp(1, REPLICAS)).unwrap_or(1)),
-        config: vec![setting("cleanup.policy", "compact"), setting("segment.bytes", "16777216")],
+        config,
         automatic: true,
         ..NewTopic::default()
     }

@@ -376,14 +376,18 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
     let mut log = log_config(value);
     // Retention would delete offsets and transactional ids that change rarely, whoever created their topic.
     log.delete &= image.internal_topics().all(|internal| internal.id != topic.id);
+    // The transaction coordinator repeats a write until it succeeds, so only the limit of the node applies to it.
+    let is_limited = image.transactions_topic().is_none_or(|state| state.id != topic.id);
     // Values were checked when they were set. A value that a later release does not accept any more counts as unset.
     PartitionConfig {
         durability: settings(&topic.config, image).durability,
         isr_min: value(ISR_MIN).parse().unwrap_or(1),
-        batch_bytes_max: value(BATCH_BYTES)
-            .parse()
-            .unwrap_or(BATCH_BYTES_DEFAULT)
-            .min(defaults.batch_bytes_limit),
+        batch_bytes_max: if is_limited {
+            value(BATCH_BYTES).parse().unwrap_or(BATCH_BYTES_DEFAULT)
+        } else {
+            u32::MAX
+        }
+        .min(defaults.batch_bytes_limit),
         log,
         // Coordinators must be able to write their records whatever the cluster's defaults are.
         intake: if is_internal(&topic.name) {

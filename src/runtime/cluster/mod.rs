@@ -107,8 +107,8 @@ pub(in crate::runtime) struct Cluster {
     told: mpsc::Receiver<TaskResult>,
     /// Takes the orders of operators. `None` if the program that runs this node takes none.
     program: Option<mpsc::Sender<Order>>,
-    /// Counts the calls about transactions that are in flight to each node.
-    txn_calls: std::collections::BTreeMap<NodeId, Slots>,
+    /// Counts the calls about transactions that are in flight to each node: markers (`true`) and others.
+    txn_calls: std::collections::BTreeMap<(NodeId, bool), Slots>,
     pin: Pin,
 }
 

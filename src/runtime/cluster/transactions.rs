@@ -26,7 +26,12 @@ const CALLS_MAX: usize = 256;
 impl Cluster {
     pub fn call_txn(&mut self, id: TxnCallId, node: NodeId, request: &TxnRequest) {
         let (peers, tell, body) = (self.peers.clone(), self.tell.clone(), seal(REQUEST, request));
-        let slot = self.txn_calls.entry(node).or_default().take(CALLS_MAX);
+        // Verifications may wait for markers, so each kind has a limit of its own.
+        let slot = self
+            .txn_calls
+            .entry((node, matches!(request, TxnRequest::Mark(..))))
+            .or_default()
+            .take(CALLS_MAX);
         tokio::task::spawn_local(async move {
             let call = async {
                 let _slot = slot?;

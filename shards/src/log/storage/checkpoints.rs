@@ -133,14 +133,14 @@ impl Checkpoints {
         }
     }
 
-    /// Refuses appends until the next checkpoint is complete. This is necessary when the
-    /// journal has lost entries that the last checkpoint includes. New entries would get
-    /// the positions of the lost ones, and recovery from that checkpoint would skip them.
     /// Whether a checkpoint holds lists of segments for which it has not yet noted the replication state.
     pub fn is_syncing(&self) -> bool {
         matches!(self.state, State::Syncing(_))
     }
 
+    /// Refuses appends until the next checkpoint is complete. This is necessary when the
+    /// journal has lost entries that the last checkpoint includes. New entries would get
+    /// the positions of the lost ones, and recovery from that checkpoint would skip them.
     pub fn need(&mut self) {
         self.is_needed = true;
     }

@@ -111,7 +111,10 @@ impl Replicas {
         bytes: &[u8],
     ) -> Result<(), PartitionError> {
         let partition = &mut self.partitions[slot];
-        let (base, urgency) = (partition.log_end(), urgency(partition.durability()));
+        let base = partition.log_end();
+        // A lost marker leaves its transaction hanging, so it does not wait for the flush interval.
+        let urgency =
+            if header.attributes.is_control() { Urgency::Sync } else { urgency(partition.durability()) };
         let marker =
             self.storage.append(self.now, slot, base, epoch, header, bytes, urgency).map_err(refused)?;
         partition.appended(self.now, header, base);

@@ -58,12 +58,16 @@ impl Replicas {
 
     fn park(&mut self, to: ReplyTo, partition: PartitionId, claim: Claim, op: Box<Op>) -> Option<Op> {
         let Op::Append { deadline, records, .. } = &*op else { return Some(*op) };
-        let producer = batch::parse_header(records).ok().and_then(|header| header.transactional());
-        let (Some(producer), Some(slot)) = (producer, self.slot(partition)) else { return Some(*op) };
-        let (replica, all) = (&self.partitions[slot], &mut self.unverified);
+        let producer =
+            batch::parse_header(records).ok().and_then(|header| header.transactional().zip(header.producer));
+        let (Some((producer, batch)), Some(slot)) = (producer, self.slot(partition)) else {
+            return Some(*op);
+        };
+        let (replica, all) = (&mut self.partitions[slot], &mut self.unverified);
         if !replica.needs_verification(producer) && !all.numbers.contains_key(&(partition, producer)) {
             return Some(*op);
         }
+        replica.on_unverified(batch);
         if all.bytes >= BYTES_MAX {
             self.refuse_as_overloaded(to);
             return None;

@@ -160,6 +160,10 @@ fn batches_wait_in_order_for_one_verification() {
         let token = rig.append(0, Acks::Leader, batch.build());
         assert_eq!(rig.error(token), Some(PartitionError::NotInTransaction));
     }
+    let overtaking = rig.offer(Q, 1, "e");
+    rig.verify(Ok(stamp(1, 2)));
+    assert_eq!(rig.error(overtaking), Some(PartitionError::OutOfOrderSequence));
+    rig.send(Q, 0, "d");
 }
 
 #[test]
@@ -270,20 +274,20 @@ fn a_truncated_marker_reopens_its_transaction() {
 #[test]
 fn a_follower_that_skips_a_deleted_marker_keeps_no_open_transaction() {
     let mut cluster = Cluster::new();
-    cluster.assign(0, A, 1, &[A, B], PartitionConfig::default());
+    cluster.assign(0, A, 1, &[A, B, C], PartitionConfig::default());
     cluster.rig(A).send(P, 0, "a");
     cluster.settle();
     cluster.cut_off(C);
-    cluster.assign(0, A, 1, &[A, B], PartitionConfig::default());
     let leader = cluster.rig(A);
     leader.send(Q, 0, "b");
     leader.end(P, Commit);
     leader.send(Q, 1, "c");
     leader.end(Q, Abort);
     cluster.append(A, 0, "d");
+    cluster.assign(0, A, 1, &[A, B], PartitionConfig::default());
     cluster.settle();
     cluster.rig(A).delete_before(3);
-    assert_eq!(cluster.replica(C, 0).log_end(), Offset(1));
+    assert_eq!((cluster.replica(C, 0).log_end(), cluster.replica(A, 0).log_start()), (Offset(1), Offset(3)));
     cluster.cut_off.clear();
     cluster.settle();
     assert_eq!(cluster.rig(C).committed(), "d");

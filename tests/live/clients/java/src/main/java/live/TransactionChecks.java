@@ -134,6 +134,8 @@ final class TransactionChecks {
         try (var producer = producer(cluster, topic, PATIENT_MS); var consumer = consumer(cluster, topic)) {
             consumer.subscribe(List.of(topic));
             waitFor(() -> consumer.poll(Duration.ofMillis(100)).isEmpty() && !consumer.assignment().isEmpty());
+            // This completes the lookup that the poll began. Otherwise `committed` would return its answer.
+            same(consumer.position(partition), 0L, "the first position");
             long offset = 5;
             for (Runnable end : List.<Runnable>of(producer::commitTransaction, producer::abortTransaction)) {
                 producer.beginTransaction();
