@@ -24,14 +24,8 @@ mkdir -p "$tools"
 results=$(mktemp -d)
 trap 'rm -rf "$results"' EXIT
 
-# A virtual environment with the pinned packages, made again when the pins change.
+"$here/venv.sh" "$tools/venv"
 python=$tools/venv/bin/python
-if ! cmp -s "$here/requirements.txt" "$tools/venv/requirements.txt"; then
-  rm -rf "$tools/venv"
-  python3 -m venv "$tools/venv"
-  "$tools/venv/bin/pip" install --quiet --disable-pip-version-check -r "$here/requirements.txt"
-  cp "$here/requirements.txt" "$tools/venv/requirements.txt"
-fi
 
 install_kafkajs() {
   if ! cmp -s "$here/package-lock.json" "$tools/package-lock.json"; then

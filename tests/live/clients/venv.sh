@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# Makes a virtual environment with the pinned packages, and makes it again when the pins change: venv.sh FOLDER
+set -euo pipefail
+
+here=$(dirname "$0")
+venv=$1
+if ! cmp -s "$here/requirements.txt" "$venv/requirements.txt"; then
+  rm -rf "$venv"
+  python3 -m venv "$venv"
+  "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$here/requirements.txt"
+  cp "$here/requirements.txt" "$venv/requirements.txt"
+fi
