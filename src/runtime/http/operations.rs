@@ -134,7 +134,7 @@ impl Operation {
         let results = match ask(commands, |reply| Command::Request { request, reply }).await {
             Some(Reply::ChangeNode(result)) => vec![result],
             Some(Reply::Reassign(results)) => results,
-            Some(Reply::ElectLeaders(all)) => all?.into_iter().map(|(_, result)| result).collect(),
+            Some(Reply::ElectLeaders(all)) => all?.into_iter().map(named).collect(),
             _ => return Err(stopping()),
         };
         let matters =
@@ -166,6 +166,11 @@ fn respond(result: Result<String, Unchanged>) -> Answer {
         Ok(body) => typed(StatusCode::OK, "application/json", body),
         Err(unchanged) => cluster::answer(&Err(unchanged)),
     }
+}
+
+/// Puts the partition's name before a refusal, which has only its id.
+fn named((at, result): (PartitionRef, Result<(), Refusal>)) -> Result<(), Refusal> {
+    result.map_err(|refusal| Refusal::new(refusal.why, format!("{}:{}: {refusal}", at.topic, at.index)))
 }
 
 fn partitions(body: &[u8]) -> Result<Vec<Reassignment>, Unchanged> {
