@@ -106,8 +106,7 @@ fn serve(args: &ServeArgs, loaded: &Loaded) -> Result<(), Failure> {
         }
         std::future::pending::<()>().await;
     };
-    let supervisor =
-        Supervisor { args, running: loaded.config.clone(), logging: &logging, node: engine.client() };
+    let supervisor = Supervisor::new(args, loaded.config.clone(), &logging, engine.client());
     let asked_to_stop = runtime.block_on(async {
         tokio::select! {
             stop = supervisor.run(&mut signals) => Some(stop),
@@ -122,7 +121,16 @@ fn serve(args: &ServeArgs, loaded: &Loaded) -> Result<(), Failure> {
     engine.stop()?;
     tracing::info!("stopped");
     drop(logging);
-    if asked_to_stop == Some(Stop::Restart) { Err(Supervisor::restart()) } else { Ok(()) }
+    // A signal that arrived while the node stopped overrides a restart.
+    let is_terminated = async {
+        let terminated = async { while signals.recv().await == "SIGHUP" {} };
+        tokio::time::timeout(std::time::Duration::from_millis(10), terminated).await.is_ok()
+    };
+    if asked_to_stop == Some(Stop::Restart) && !runtime.block_on(is_terminated) {
+        Err(Supervisor::restart())
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the content of [`greeting`] as JSON, for `log.format: json`.

@@ -121,9 +121,12 @@ impl Client {
         let mut failures = Vec::new();
         for (at, access) in &self.ports {
             match access.open(at, self.timeout) {
-                Ok(mut stream) => {
-                    return self.talk(&mut *stream, at, &request(method, path, at, access, body));
-                }
+                Ok(mut stream) => match self.talk(&mut *stream, at, &request(method, path, at, access, body))
+                {
+                    // A change may have taken effect, so only reads go on to the next node.
+                    Err(failure) if method == "GET" => failures.push(failure.message),
+                    answer => return answer,
+                },
                 Err(failure) if failure.status == ExitStatus::Unreachable => failures.push(failure.message),
                 Err(failure) => return Err(failure),
             }

@@ -52,8 +52,8 @@ pub struct AdminArgs {
 /// How a command gets access to a node.
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
-    /// Take addresses, TLS and login from ~/.config/highwater/NAME.yaml, or from this file. Variables such as
-    /// HIGHWATER_BOOTSTRAP and HIGHWATER_ADMIN override it, and flags override both [default: default]
+    /// Take addresses, TLS and login from ~/.config/highwater/NAME.yaml, or from this file. Without this flag they come
+    /// from variables such as HIGHWATER_BOOTSTRAP and HIGHWATER_ADMIN, then from default.yaml
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
     /// Use TLS; --tls-ca and --tls-cert imply it

@@ -1,5 +1,6 @@
 //! Fills in the flags for addresses and credentials that a command line leaves out: first from `HIGHWATER_*` variables,
-//! then from a context file. Commands see only flags, so they all follow the same rules.
+//! then from a context file. An explicit `--context` turns the variables off, because they may be for another cluster.
+//! Commands see only flags, so they all follow the same rules.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -37,6 +38,7 @@ pub(super) fn complete(
     let file = locate(name, variable).map(|path| read(&path)).transpose();
     let mut file =
         file.map_err(|why| clap::Error::raw(ErrorKind::InvalidValue, why + "\n"))?.unwrap_or_default();
+    let variable = |name: &str| variable(name).filter(|_| !matches.contains_id("context"));
     if variable(ENV_PASSWORD).is_some() {
         file.remove("password_file");
     }
@@ -122,6 +124,7 @@ mod tests {
         assert_eq!(completed("h topic list", "HIGHWATER_BOOTSTRAP=v:1"), "h topic list --bootstrap=v:1");
         assert_eq!(completed("h topic list -b f:1", "HIGHWATER_BOOTSTRAP=v:1"), "h topic list -b f:1");
         assert_eq!(completed("h members", "HIGHWATER_CONTEXT=prod"), "h members --admin=p:2");
+        assert!(completed("h members --context prod", "HIGHWATER_ADMIN=v:2").ends_with("--admin=p:2"));
         assert_eq!(completed("h serve", "HIGHWATER_ADMIN=v:2"), "h serve");
         assert!(completed("h members --context bad", "").contains("bad.yaml, line 2: expected one of"));
         assert!(completed("h members --context none", "").contains("cannot be read"));

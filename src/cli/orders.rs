@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::AdminArgs;
 use super::moves::summary;
@@ -59,7 +59,10 @@ impl Order {
         &self,
         admin: &AdminArgs,
     ) -> Result<BTreeMap<NodeId, Result<T, Failure>>, Failure> {
-        let nodes = summary(admin)?.nodes;
+        let (mut nodes, status) = (summary(admin)?.nodes, admin.get::<Value>("/cluster")?);
+        // A removed node stays in the layout until another node has its replicas.
+        let members = status["members"].as_array().map_or(&[][..], Vec::as_slice);
+        nodes.retain(|id, node| node.is_up || members.iter().any(|member| member["id"] == id.0));
         if nodes.is_empty() {
             return Err(refused("the node is in no cluster yet; see `highwater cluster status`"));
         }

@@ -69,6 +69,9 @@ pub struct MoveArgs {
     /// All nodes that hold a replica afterwards, the leader first
     #[arg(long, required = true, value_name = "NODE,...", value_delimiter = ',')]
     to: Vec<u32>,
+    /// Allow fewer replicas than the partitions have now; the other copies are deleted
+    #[arg(long)]
+    fewer_replicas: bool,
     /// Start all moves and return at once
     #[arg(long, conflicts_with = "parallel")]
     no_wait: bool,
@@ -121,6 +124,14 @@ impl MoveArgs {
     fn run(&self, partitions: &[Partition]) -> Result<(), Failure> {
         let admin = &self.chosen.admin;
         let to: Vec<NodeId> = self.to.iter().copied().map(NodeId).collect();
+        let before = |p: &Partition| p.replicas.len() - p.adding.len();
+        if let Some(p) = partitions.iter().find(|p| !self.fewer_replicas && to.len() < before(p)) {
+            return Err(refused(format!(
+                "{} has {} replicas: name as many nodes in --to, or delete copies with --fewer-replicas",
+                p.name(),
+                before(p)
+            )));
+        }
         let is_new = |id| to.contains(id) && partitions.iter().any(|p| !p.replicas.contains(id));
         let nodes = moves::summary(admin)?.nodes;
         if let Some((id, _)) = nodes.iter().find(|(id, node)| !node.is_up && is_new(id)) {

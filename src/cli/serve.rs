@@ -68,7 +68,7 @@ impl ServeArgs {
     pub(super) fn check_line(&self) -> Vec<OsString> {
         let settings =
             self.overrides.settings().into_iter().map(|it| format!("--set={}={}", it.path, it.value).into());
-        let words = ["config", "check", "--any-host"].map(OsString::from);
+        let words = ["config", "check"].map(OsString::from);
         words.into_iter().chain(self.config.clone().map(OsString::from)).chain(settings).collect()
     }
 

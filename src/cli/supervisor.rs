@@ -14,13 +14,14 @@ use tokio::sync::{mpsc, oneshot};
 use super::ServeArgs;
 use super::docs::Release;
 use super::orders::{Follower, Order};
-use super::rotation::{Fingerprint, Step};
+use super::rotation::{Fingerprint, Step, fingerprint};
 use crate::api::Client;
-use crate::config::Config;
 use crate::config::reload::{self, Difference};
+use crate::config::{Config, Mode};
 use crate::error::{ExitStatus, Failure};
 use crate::logging::Logging;
 use crate::metadata::image::FeatureLevel;
+use crate::runtime::certificates::Certificates;
 use crate::runtime::signals::StopSignals;
 use crate::runtime::{Command, ask};
 
@@ -30,8 +31,6 @@ const ORDERS_MAX: usize = 16;
 const CHECK_TIME_MAX: Duration = Duration::from_secs(8);
 /// Delay between the answer to a restart and the stop, in which the answer is sent.
 const ANSWER_TIME: Duration = Duration::from_millis(100);
-/// The highest feature level of the releases that have no `highwater version`.
-const UNREPORTED_LEVEL_MAX: FeatureLevel = FeatureLevel::STORE;
 
 /// Why a node is to stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,17 +43,21 @@ pub enum Stop {
 
 /// Carries out what operators ask of the process of a node.
 pub struct Supervisor<'a> {
-    /// Where the configuration comes from.
-    pub args: &'a ServeArgs,
+    args: &'a ServeArgs,
     /// The configuration that is in effect.
-    pub running: Config,
-    /// The log of the process.
-    pub logging: &'a Logging,
-    /// The node.
-    pub node: Client,
+    running: Config,
+    /// The secrets that the node accepts, beginning with the one that it uses.
+    secrets: Vec<Fingerprint>,
+    logging: &'a Logging,
+    node: Client,
 }
 
-impl Supervisor<'_> {
+impl<'a> Supervisor<'a> {
+    /// Supervises a node that was just started with the configuration `running`, which `args` name.
+    pub fn new(args: &'a ServeArgs, running: Config, logging: &'a Logging, node: Client) -> Self {
+        Self { args, secrets: secrets_of(&running).unwrap_or_default(), running, logging, node }
+    }
+
     /// Handles signals and orders until the node is to stop.
     pub async fn run(mut self, signals: &mut StopSignals) -> Stop {
         let had_terminal = stderr().is_terminal();
@@ -96,7 +99,12 @@ impl Supervisor<'_> {
 
     async fn carry_out(&mut self, order: &Order) -> Result<Value, String> {
         Ok(match order {
-            Order::Diff => json!(reload::differences(&self.running, &self.load()?)),
+            Order::Diff => {
+                let new = self.load()?;
+                let mut differences = reload::differences(&self.running, &new);
+                differences.extend(self.secrets_difference(&new)?);
+                json!(differences)
+            }
             Order::Reload => json!(self.reload().await?),
             Order::Set(settings) => {
                 let mut new = self.running.clone();
@@ -119,33 +127,50 @@ impl Supervisor<'_> {
 
     async fn reload(&mut self) -> Result<Vec<Difference>, String> {
         let new = self.load()?;
-        let has_new_secrets = self.reload_secrets(&reload::adopt(&self.running, &new)).await?;
+        let secrets = self.secrets_difference(&new)?;
+        self.reload_secrets(reload::adopt(&self.running, &new)).await?;
         let mut differences = self.apply(&new).await?;
-        if has_new_secrets {
-            let [key, old, new] = ["the cluster's secrets", "old", "new"].map(String::from);
-            differences.push(Difference { key, old, new, needs_restart: false });
-        }
+        differences.extend(secrets);
         tracing::info!(changes = differences.len(), "reloaded the configuration");
         Ok(differences)
     }
 
-    async fn reload_secrets(&self, config: &Config) -> Result<bool, String> {
-        let security = Box::new(config.security.clone());
-        let has_changed = self.ask(|reply| Command::ReloadSecrets { security, reply }).await??;
-        if has_changed {
-            tracing::info!("the cluster's secrets changed");
+    /// Reads the secrets. Refuses one that was not announced as the next, since it would cut the node off from the others.
+    fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
+        let found = secrets_of(config)?;
+        if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {
+            return Err(
+                "its secret is not the one that the cluster uses: put that back, and change it only with \
+                        `highwater cluster rotate-secret`"
+                    .into(),
+            );
         }
-        Ok(has_changed)
+        Ok(found)
     }
 
-    async fn rotate(&self, step: &Step) -> Result<Fingerprint, String> {
+    fn secrets_difference(&self, new: &Config) -> Result<Option<Difference>, String> {
+        let differs = self.checked_secrets(new)? != self.secrets;
+        let [key, old, new] = ["the cluster's secrets", "old", "new"].map(String::from);
+        Ok(differs.then_some(Difference { key, old, new, needs_restart: false }))
+    }
+
+    async fn reload_secrets(&mut self, config: Config) -> Result<(), String> {
+        let (secrets, security) = (self.checked_secrets(&config)?, Box::new(config.security));
+        if self.ask(|reply| Command::ReloadSecrets { security, reply }).await?? {
+            tracing::info!("the cluster's secrets changed");
+        }
+        self.secrets = secrets;
+        Ok(())
+    }
+
+    async fn rotate(&mut self, step: &Step) -> Result<Fingerprint, String> {
         let in_use = step.take(&self.running.security)?;
-        let reloaded = self.reload_secrets(&self.running).await;
+        let reloaded = self.reload_secrets(self.running.clone()).await;
         if reloaded.is_err() && matches!(step, Step::Accept(_)) {
             // The refused secret would keep the node from starting.
             Step::Retire.take(&self.running.security)?;
         }
-        reloaded.map(|_| in_use)
+        reloaded.map(|()| in_use)
     }
 
     async fn apply(&mut self, new: &Config) -> Result<Vec<Difference>, String> {
@@ -176,12 +201,18 @@ impl Supervisor<'_> {
                 why.trim().trim_start_matches("highwater: ")
             ));
         }
+        // The file may have keys that only the installed program knows.
+        let config = self.load().unwrap_or_else(|_| self.running.clone());
+        self.checked_secrets(&config)?;
+        Certificates::load(&config, 0)?;
         let version = run_program(vec!["version".into(), "--json".into()]).await?;
         match serde_json::from_slice::<Release>(&version.stdout) {
             Ok(release) if release.feature_level >= level => {
                 Ok(format!("{name}, version {}", release.version))
             }
-            Err(_) if image.feature_level <= UNREPORTED_LEVEL_MAX => Ok(format!("{name}, an older release")),
+            Err(_) if image.feature_level <= unreported_level().await? => {
+                Ok(format!("{name}, an older release"))
+            }
             _ => Err(format!(
                 "{name} is too old for this cluster, which uses feature level {level}: install a newer release"
             )),
@@ -201,6 +232,20 @@ impl Supervisor<'_> {
         }
         Ok(all)
     }
+}
+
+fn secrets_of(config: &Config) -> Result<Vec<Fingerprint>, String> {
+    if config.cluster.mode == Mode::Standalone {
+        return Ok(Vec::new());
+    }
+    let both = [config.security.secret()?, config.security.next_secret()?];
+    Ok(both.iter().flatten().map(|secret| fingerprint(secret.bytes())).collect())
+}
+
+/// Returns the feature level of an installed release that has no `highwater version`.
+async fn unreported_level() -> Result<FeatureLevel, String> {
+    let has_groups = run_program(vec!["group".into(), "--help".into()]).await?.status.success();
+    Ok(if has_groups { FeatureLevel::STORE } else { FeatureLevel::FIRST })
 }
 
 /// Returns the name by which the program was started. Unlike /proc/self/exe, it leads to a file or link that was replaced.

@@ -66,10 +66,10 @@ fn render(sample: &Value, rows: usize) -> String {
     let overview = &sample["overview"];
     let [cluster, topics, partitions] =
         ["cluster_id", "topics", "partitions"].map(|key| cell(&overview[key]));
-    let [offline, under, moving] =
-        ["offline", "under_replicated", "moving"].map(|key| cell(&overview["health"][key]));
+    let [offline, short, under, moving] =
+        ["offline", "under_min_isr", "under_replicated", "moving"].map(|key| cell(&overview["health"][key]));
     let mut text = format!("cluster {cluster}: {topics} topics, {partitions} partitions\n");
-    text += &format!("{offline} offline, {under} under-replicated, {moving} moving\n");
+    text += &format!("{offline} offline, {short} under min ISR, {under} under-replicated, {moving} moving\n");
     for problem in items(&overview["problems"]).iter().take(rows) {
         text += &format!("{}: {}\n", cell(&problem["severity"]), cell(&problem["title"]));
     }
@@ -121,7 +121,10 @@ pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure
         topics.row([cell(name), bytes(one), bytes(all)]);
         topic_values.push(json!({"name": name, "size_bytes": one, "disk_bytes": all}));
     }
-    let text = [nodes.render(""), topics.render("")].join("\n");
+    let mut text = [nodes.render(""), topics.render("")].join("\n");
+    for node in items(&overview["nodes"]).iter().filter(|node| node["figures"].is_null()) {
+        text += &format!("node {} did not answer, so its replicas are not counted\n", cell(&node["id"]));
+    }
     show(out, admin.json, &text, &json!({"nodes": node_values, "topics": topic_values}))
 }
 

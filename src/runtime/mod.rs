@@ -6,7 +6,7 @@ mod bell;
 #[cfg(feature = "node")]
 pub mod boot;
 #[cfg(feature = "node")]
-mod certificates;
+pub(crate) mod certificates;
 #[cfg(feature = "node")]
 mod cluster;
 #[cfg(feature = "node")]

@@ -1,7 +1,8 @@
 //! Restores a backup of the metadata into a running cluster.
 //!
 //! This code runs on the control core. It makes ordinary requests, so the cluster may have other nodes than the backup,
-//! and every check applies. It deletes nothing, and a restore that was interrupted can be repeated.
+//! and every check applies. It changes no setting that applies to an existing topic, because that could delete
+//! records, and reports the difference instead. A restore that was interrupted can be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,14 +23,15 @@ use crate::metadata::request::{
 use crate::metadata::security::SecurityChange;
 use crate::metadata::security::acl::{AclFilter, Permission};
 
+const DENIAL: &str = "denying ACL";
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of requests in flight. They share entries of the metadata log.
 const IN_FLIGHT_MAX: usize = 32;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Restored {
-    /// How many items of each kind were restored.
-    pub restored: BTreeMap<String, u64>,
+    /// The names of the restored items, by kind.
+    pub restored: BTreeMap<String, Vec<String>>,
     pub failures: Vec<String>,
 }
 
@@ -44,18 +46,27 @@ struct Item {
 pub async fn restore(backup: &Image, commands: &mpsc::Sender<Command>) -> Option<Restored> {
     let (now, _) = ask(commands, |reply| Command::Metadata { reply }).await?;
     let mut report = Restored::default();
-    for items in missing(backup, &now).chunks(IN_FLIGHT_MAX) {
+    let mut differences = Vec::new();
+    let all = missing(backup, &now, &mut differences);
+    let rounds: Vec<_> =
+        all.chunk_by(|a, b| a.kind == b.kind).flat_map(|kind| kind.chunks(IN_FLIGHT_MAX)).collect();
+    for items in rounds {
         let mut running = Vec::new();
         for item in items {
             running.push(create(item, commands));
         }
         for (item, result) in items.iter().zip(join_all(running).await) {
             match result? {
-                Ok(()) => *report.restored.entry(item.kind.into()).or_default() += 1,
+                Ok(()) => report.restored.entry(item.kind.into()).or_default().push(item.name.clone()),
                 Err(refusal) => report.failures.push(format!("{} {}: {refusal}", item.kind, item.name)),
             }
         }
+        if items[0].kind == DENIAL && !report.failures.is_empty() {
+            report.failures.push("stopped, so that nobody gets rights that the backup denies".into());
+            break;
+        }
     }
+    report.failures.append(&mut differences);
     Some(report)
 }
 
@@ -77,12 +88,18 @@ async fn create(item: &Item, commands: &mpsc::Sender<Command>) -> Option<Result<
     Some(Ok(()))
 }
 
-fn missing(backup: &Image, now: &Image) -> Vec<Item> {
+fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<Item> {
     let mut items = Vec::new();
     let mut add = |kind, name: &str, requests| items.push(Item { kind, name: name.into(), requests });
     for (key, value) in
         backup.cluster_config.iter().filter(|(key, value)| now.cluster_config.get(*key) != Some(value))
     {
+        if now.topics().any(|topic| !is_internal(&topic.name)) {
+            differences.push(format!(
+                "the cluster has topics, so it did not get the backup's default {key}={value}"
+            ));
+            continue;
+        }
         let changes = vec![ConfigChange { key: key.clone(), op: ConfigOp::Set(value.clone()) }];
         let resources = vec![AlterConfig { resource: ConfigResource::Cluster, changes }];
         add("cluster setting", key, vec![Request::AlterConfigs { resources, validate_only: false }]);
@@ -93,7 +110,8 @@ fn missing(backup: &Image, now: &Image) -> Vec<Item> {
     // Denials come first, and all ACLs before users and topics, so that nobody has too many rights in between.
     acls.sort_by_key(|acl| acl.permission != Permission::Deny);
     for acl in acls {
-        add("ACL", &acl.principal, vec![Request::Security(vec![SecurityChange::CreateAcl(acl.clone())])]);
+        let kind = if acl.permission == Permission::Deny { DENIAL } else { "ACL" };
+        add(kind, &acl.principal, vec![Request::Security(vec![SecurityChange::CreateAcl(acl.clone())])]);
     }
     for (name, user) in
         backup.security.users.iter().filter(|(name, _)| !now.security.users.contains_key(*name))
@@ -111,6 +129,7 @@ fn missing(backup: &Image, now: &Image) -> Vec<Item> {
         add("quota", &format!("{entity:?}"), vec![Request::AlterQuotas { changes, validate_only: false }]);
     }
     for topic in backup.topics().filter(|topic| !is_internal(&topic.name)) {
+        differences.extend(now.topic(&topic.name).into_iter().flat_map(|found| compare(topic, found)));
         let has = now.topic(&topic.name).map_or(0, |topic| topic.partitions.len());
         if has < topic.partitions.len() {
             let steps = (has..topic.partitions.len()).step_by(PARTITIONS_PER_REQUEST_MAX);
@@ -124,6 +143,28 @@ fn missing(backup: &Image, now: &Image) -> Vec<Item> {
     items
 }
 
+fn factor(topic: &Topic) -> u16 {
+    topic
+        .partitions
+        .iter()
+        .map(|p| p.replicas.len().saturating_sub(p.removing.len()) as u16)
+        .max()
+        .unwrap_or(1)
+}
+
+/// Says what an existing topic lacks of its backup, as when a client has created it automatically.
+fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
+    let (name, replicas) = (&saved.name, factor(saved));
+    let other = saved.config.iter().filter(|(key, value)| found.config.get(*key) != Some(value));
+    let other = other.map(|(key, value)| {
+        format!("topic {name} differs from the backup: `highwater topic alter {name} --set {key}={value}`")
+    });
+    let fewer = format!(
+        "topic {name} has fewer replicas than the backup's {replicas}: see `highwater partition move`"
+    );
+    other.chain((factor(found) < replicas).then_some(fewer)).collect()
+}
+
 /// Returns the request for the next partitions of a topic of which the cluster has `has` partitions.
 fn grow(topic: &Topic, has: usize) -> Request {
     let (name, total) =
@@ -132,12 +173,11 @@ fn grow(topic: &Topic, has: usize) -> Request {
         let topics = vec![MorePartitions { topic: name, total, assignment: Vec::new() }];
         return Request::CreatePartitions { topics, validate_only: false, timeout: TIMEOUT };
     }
-    let factors = topic.partitions.iter().map(|p| p.replicas.len().saturating_sub(p.removing.len()) as u16);
     let config = topic.config.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
     let new = NewTopic {
         name,
         partitions: Some(total),
-        replication_factor: factors.max(),
+        replication_factor: Some(factor(topic)),
         config,
         ..NewTopic::default()
     };

@@ -42,13 +42,19 @@ pub(super) fn restore(args: &FileArgs, out: &mut dyn Write) -> Result<(), Failur
     step(&format!("restoring {}", describe(&image)));
     let report: Restored =
         args.admin.post("/metadata/restore", &json!({"base64": BASE64_STANDARD.encode(bytes)}))?;
-    let kinds: Vec<_> = report.restored.iter().map(|(kind, number)| count(number, kind)).collect();
+    let kinds: Vec<_> = report
+        .restored
+        .iter()
+        .map(|(kind, names)| {
+            printable(&format!("restored {}: {}", count(names.len(), kind), names.join(", ")))
+        })
+        .collect();
     let text = match kinds.is_empty() {
         true if report.failures.is_empty() => "the cluster lacks nothing of this backup".into(),
         true => "restored nothing".into(),
-        false => format!("restored {}", kinds.join(", ")),
+        false => kinds.join("\n"),
     };
-    show(out, args.admin.json, &printable(&text), &json!(report))?;
+    show(out, args.admin.json, &text, &json!(report))?;
     let failures: Vec<_> = report.failures.iter().map(|why| printable(why)).collect();
     if failures.is_empty() { Ok(()) } else { Err(refused(failures.join("\n"))) }
 }

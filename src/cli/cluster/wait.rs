@@ -63,6 +63,9 @@ fn under_replicated(admin: &AdminArgs, status: &Status) -> Result<usize, Failure
         let layout = moves::summary(admin)?;
         // This also finds nodes that are stopping, and replaced nodes that have not returned.
         return match layout.nodes.iter().find(|(_, node)| !node.is_up) {
+            Some((id, _)) if !status.is_member(id.0) => Err(refused(format!(
+                "node {id} was replaced or removed, and its replicas wait for a new node"
+            ))),
             Some((id, _)) => Err(refused(format!("node {id} is down"))),
             None => Ok(layout.under_replicated),
         };

@@ -21,11 +21,14 @@ use crate::cli::output::{count, refused, show, words_of};
 use crate::cli::progress::{Progress, step};
 use crate::cli::values::{Target, key_and_value, target};
 use crate::error::Failure;
+use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 
 /// Records are sent when this many bytes have gathered, or when no further line is waiting.
 const SEND_BYTES: usize = 256 << 10;
+/// Upper bound of the header of a batch and the framing of one record.
+const FRAMING_BYTES: usize = 100;
 const LINE_BYTES_MAX: u64 = 64 << 20;
 
 /// The arguments of `highwater topic produce`.
@@ -73,10 +76,21 @@ impl ProduceArgs {
         let lanes = router.partitions.keys().map(|index| (*index, first, BatchWriter::default())).collect();
         let mut producer =
             Producer { args: self, router, lanes, turn: first.id.0 as usize, bytes: 0, written: 0 };
-        let copied = producer.copy_input();
+        let copied = producer.copy_input(self.batch_bytes_max(client).unwrap_or(SEND_BYTES).min(SEND_BYTES));
         let said = format!("wrote {} to {}", count(producer.written, "record"), self.target);
         show(out, self.node.json, &said, &json!({"topic": self.target.topic, "records": producer.written}))?;
         copied
+    }
+
+    /// Returns the topic's `max.message.bytes`, if this client may read it.
+    fn batch_bytes_max(&self, client: &mut Connection) -> Option<usize> {
+        let resource = DescribeConfigsResource {
+            resource_type: super::RESOURCE_TOPIC,
+            resource_name: self.target.topic.clone(),
+            configuration_keys: Some(vec!["max.message.bytes".into()]),
+        };
+        let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
+        client.call(1, &request).ok()?.results.pop()?.configs.pop()?.value?.parse().ok()
     }
 
     fn parse(&self, text: &[u8]) -> Result<Line, String> {
@@ -114,12 +128,14 @@ struct Producer<'a> {
 }
 
 impl Producer<'_> {
-    fn copy_input(&mut self) -> Result<(), Failure> {
+    fn copy_input(&mut self, bytes_max: usize) -> Result<(), Failure> {
         let mut progress = (!stdin().is_terminal()).then(Progress::new);
         if progress.is_none() {
             step("each line becomes a record; Ctrl-D ends the input");
         }
         let (mut input, mut text) = (BufReader::with_capacity(SEND_BYTES, stdin().lock()), Vec::new());
+        let headers: usize = self.args.header.iter().map(|(name, value)| name.len() + value.len() + 10).sum();
+        let overhead = FRAMING_BYTES + headers + self.args.key.as_ref().map_or(0, String::len);
         for number in 1_u64.. {
             text.clear();
             let line = match (&mut input).take(LINE_BYTES_MAX).read_until(b'\n', &mut text) {
@@ -128,10 +144,15 @@ impl Producer<'_> {
                 Err(error) => Err(error.to_string()),
             };
             match line {
-                Ok(line) => self.push(&line),
+                Ok(line) => {
+                    if self.bytes + text.len() + overhead > bytes_max {
+                        self.send()?;
+                    }
+                    self.push(&line);
+                }
                 Err(why) => return self.send().and(Err(refused(format!("stopped at line {number}: {why}")))),
             }
-            if self.bytes >= SEND_BYTES || !input.buffer().contains(&b'\n') {
+            if !input.buffer().contains(&b'\n') {
                 self.send()?;
                 if let Some(progress) = &mut progress {
                     progress.show(&format!("wrote {}", count(self.written, "record")));

@@ -172,7 +172,7 @@ fn now_s() -> i64 {
 }
 
 /// The certificates of all listeners.
-pub(super) struct Certificates {
+pub(crate) struct Certificates {
     sender: watch::Sender<Vec<Site>>,
     sites: watch::Receiver<Vec<Site>>,
     interval: Duration,

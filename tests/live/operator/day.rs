@@ -47,6 +47,7 @@ fn drain(site: &Site) {
     site.run("hw topic create pairs -p 6 -r 2");
     assert_eq!(site.json("hw partition list pairs --node 3"), json!([]));
     site.refuses("hw partition move pairs:0 --to 3,1", "is drained");
+    site.refuses("hw partition move orders --to 2", "--fewer-replicas");
     site.says("hw cluster undrain 3", "it leads 2 partitions");
     site.says("hw cluster rebalance", "copies 4 replicas");
     site.says("hw cluster rebalance --execute --parallel 3", "copied 4 replicas");
@@ -73,6 +74,7 @@ fn move_and_find_the_slow_follower(site: &Site) {
 fn replace(site: &Site, third: Node) -> Node {
     third.kill();
     site.says("rm -r data3; hw cluster replace 3", "may come back");
+    site.says("hw config diff", "node 2: no changes");
     site.refuses("./highwater cluster upgrade --timeout 1", "No node was restarted");
     let third = site.start(3);
     site.says("hw cluster wait", "3 nodes up");
@@ -88,6 +90,8 @@ fn rotate(site: &Site) {
     site.run("cp secret1 old; mv secret2.next secret2; cp old secret2.next; hw config reload");
     site.says("hw cluster rotate-secret", "rotated the secret of 3 nodes");
     site.run("cmp secret1 secret2; cmp secret1 secret3; test ! -e secret2.next; ! cmp -s secret1 old");
+    site.refuses("cp old secret1; hw config reload", "not the one that the cluster uses");
+    site.run("cp secret2 secret1");
     // In the upgrade that follows, a node that starts from its file has to be accepted by those that reloaded.
 }
 

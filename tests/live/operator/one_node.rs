@@ -24,6 +24,7 @@ fn records_keep_their_keys_headers_times_and_bytes() {
         "hw topic consume a --from 2 --follow -n 2 | { read x; echo late | hw topic produce a; cat; }";
     site.says(follow, "late");
     site.refuses(r"printf 'k:v\nplain\n' | hw topic produce a -K :", "stopped at line 2");
+    site.says("hw topic alter b --set max.message.bytes=2000; seq 1000 | hw topic produce b", "wrote 1000");
     site.refuses("hw topic consume a:7", "counted from 0");
     site.refuses("hw topic produce none", "no such topic");
     site.refuses("hw cluster drain 1", "has no other replica");
@@ -72,6 +73,10 @@ fn the_metadata_is_restored_into_a_new_cluster() {
         (&json!({"retention.ms": "5000"}), &json!(1))
     );
     site.says("hw restore metadata saved", "lacks nothing");
+    site.refuses(
+        "hw topic alter a --unset retention.ms; hw restore metadata saved",
+        "--set retention.ms=5000",
+    );
 }
 
 #[test]
