@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::query::{CoreFigures, NodeFigures};
 use super::topics::Health;
 use crate::config::Config;
-use crate::metadata::image::{Image, Topic};
+use crate::metadata::image::{Image, PartitionState, Topic};
 
 /// An in-sync follower that has lagged for this long is slow.
 const SLOW_US: u64 = 1_000_000;
@@ -256,7 +256,10 @@ impl Facts<'_> {
             );
             Problem::new(Warning, format!("Node {id} is a slow follower"), detail)
                 .remedy("On its host, check the disk and the kernel", "highwater tune check")
-                .remedy("Take load off it", self.by_admin(&format!("cluster drain {id}")))
+                .remedy(
+                    "Move its replicas to other nodes",
+                    self.by_admin(&format!("cluster drain {id} --replicas")),
+                )
         })
     }
 
@@ -275,23 +278,21 @@ impl Facts<'_> {
             let title =
                 format!("{} {} {what}", counted(count, "partition"), if count == 1 { "is" } else { "are" });
             Some((
-                Problem::new(severity, title, format!("{effect} This affects {}.", names(&affected))),
+                Problem::new(severity, title, format!("{effect} Affected topics: {}.", names(&affected))),
                 first,
             ))
         };
         let effect = "They can be neither read nor written until a node with all their records returns.";
         problems.extend(find(|health| health.offline, Critical, "offline", effect).map(
             |(problem, topic)| {
-                let index = topic.partitions.iter().position(|state| state.leader.is_none()).unwrap_or(0);
-                problem
-                    .remedy(
-                        "See which nodes hold them, then start these",
-                        self.by_kafka(&format!("topic describe {}", topic.name)),
-                    )
-                    .remedy(
-                        "Last resort, which can lose acknowledged records",
-                        self.by_admin(&format!("partition elect {}:{index} --unclean", topic.name)),
-                    )
+                let describe = self.by_kafka(&format!("topic describe {}", topic.name));
+                let problem = problem.remedy("See which nodes hold them, then start these", describe);
+                let has_candidate = |state: &PartitionState| {
+                    state.leader.is_none() && state.replicas.iter().any(|node| self.image.can_lead(*node))
+                };
+                let Some(index) = topic.partitions.iter().position(has_candidate) else { return problem };
+                let elect = self.by_admin(&format!("partition elect {}:{index} --unclean", topic.name));
+                problem.remedy("Last resort, which can lose acknowledged records", elect)
             },
         ));
         let effect = "Producers with acks=all are refused until more replicas are in sync.";
@@ -331,14 +332,18 @@ impl Facts<'_> {
 }
 
 fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+    let mut digits = count.to_string();
+    for at in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
+        digits.insert(at, ',');
+    }
+    format!("{digits} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn names(topics: &[&Topic]) -> String {
     let shown: Vec<&str> = topics.iter().take(3).map(|topic| &*topic.name).collect();
     match topics.len() - shown.len() {
         0 => shown.join(", "),
-        more => format!("{} and {}", shown.join(", "), counted(more, "other topic")),
+        more => format!("{} and {}", shown.join(", "), counted(more, "other")),
     }
 }
 
@@ -348,7 +353,7 @@ mod tests {
 
     use super::super::query::StreamFigures;
     use super::*;
-    use crate::metadata::image::{NodeInfo, PartitionState};
+    use crate::metadata::image::NodeInfo;
 
     /// Returns an image with one partition on nodes 1 to 3 for each `(ISR, replicas being added)`.
     fn image(partitions: &[(&[u32], &[u32])]) -> Image {

@@ -116,7 +116,7 @@ const checks = {
       ['4', 'nodes', /Node 1 up .* Node 2 up .* Node 3 up/],
       ['6', 'cores', /Node 3 Core 0 \d+% busy .*orders \d.* Core 1/],
       ['7', 'time', /is the slowest step .* Flush on the leader .*(Replication to node \d .*){2}High watermark [1-9]/],
-      ['8', 'streams', /Node 3 core \d Node 2 core \d in sync \d+ [1-9]\S* \w+\/s [1-9]/],
+      ['8', 'streams', /Node 3 core \d Node 2 core \d in sync \d+ [1-9]\S* \w+\/s \d+% [1-9]/],
       ['1', 'overview', /3 of 3 nodes up.* Records per second [1-9]/],
     ]) {
       await press(key);
@@ -171,10 +171,10 @@ const checks = {
     // However slow the machine is, the second poll knows. The first one may have been sent before.
     await page.waitForRequest(/api\/overview/);
     const { problems } = await (await (await page.waitForRequest(/api\/overview/)).response()).json();
-    assert(problems.some(problem => problem.title.startsWith('Node 3')));
+    assert(problems.some(problem => /^Node 3 (does not answer|is down)/.test(problem.title)));
     const ms = await named;
     assert(!options.timed || ms < 2000, `${ms} ms`);
-    await shows(/Node 3 is down .* cluster replace 3 .* are offline .* are under-replicated/);
+    await shows(/Node 3 is down .* cluster replace 3 .* 3,33\d partitions are offline .* are under-replicated/);
     await look('down');
     return `after ${ms} ms`;
   },

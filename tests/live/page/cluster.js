@@ -35,6 +35,7 @@ class Cluster {
   constructor(binary) {
     this.binary = binary;
     this.folder = fs.mkdtempSync(`${os.tmpdir()}/highwater-page-`);
+    process.on('SIGTERM', () => process.exit(1));
     process.on('exit', () => {
       for (const node of this.nodes) node.process?.kill('SIGKILL');
       fs.rmSync(this.folder, { recursive: true, maxRetries: 10 });

@@ -85,7 +85,7 @@ const href = ({ view, ...rest }) => `#${view}?${query(rest)}`.replace(/\?$/, '')
 const link = (text, to, isCurrent) => h('a', { href: href(to), 'aria-current': isCurrent ? 'true' : null }, text);
 const topicLink = name => link(name, { view: 'topic', name });
 const partitionName = row => `${row.topic}:${row.partition}`;
-const coreName = (node, shard) => [`Node ${node}`, h('span.soft', ` core ${shard}`)];
+const coreName = (node, shard) => h('span.place', `Node ${node}`, h('span.soft', ` core ${shard}`));
 const badge = (tone, text) => h(`span.state.${tone}`, text);
 const empty = text => h('.card.empty', text);
 const heading = (title, text, ...controls) => h('.spread', h('.heading', h('h1', title), h('p', text)), h('.row', controls));
@@ -108,14 +108,17 @@ async function copy(code) {
   getSelection().selectAllChildren(code);
   // The clipboard API exists only on localhost and over HTTPS.
   const isCopied = await navigator.clipboard?.writeText(text).then(() => true, () => false);
-  if (isCopied || document.execCommand('copy')) update({ copied: text });
+  if (!isCopied && !document.execCommand('copy')) return;
+  getSelection().removeAllRanges();
+  update({ copied: text });
   setTimeout(() => update({ copied: null }), 1500);
 }
 
 const commands = remedies => h('.commands', remedies.map(({ when, command }) => h('.command',
   h('small', when),
   h('button', { onclick: event => copy(event.currentTarget.firstChild) },
-    h('code', command), h('small', state.copied === command ? 'Copied' : 'Copy')))));
+    h('code', command.split(/(?<= )/).map(word => h('span', word))),
+    h('small', state.copied === command ? 'Copied' : 'Copy')))));
 const byKafka = (when, words) => ({ when, command: `highwater ${words}${state.cluster.flags.bootstrap}` });
 const byAdmin = (when, words) => ({ when, command: `highwater ${words}${state.cluster.flags.admin}` });
 
@@ -184,7 +187,8 @@ function diskMeter({ figures }) {
 
 function historyWith(cluster) {
   const cores = cluster.nodes.flatMap(coresOf);
-  const point = { at: Date.now(), ack_us: max(cores, core => core.ack_us) || null };
+  const times = cores.flatMap(core => core.ack_us ?? []).sort((a, b) => a - b);
+  const point = { at: Date.now(), ack_us: times[times.length >> 1] ?? null };
   for (const key of ['records_in', 'bytes_in', 'bytes_out']) point[key] = sum(cores, core => core[key]);
   return [...state.history.filter(old => point.at - old.at < HISTORY_MS), point];
 }
@@ -210,13 +214,16 @@ function overview() {
       h(`section.card.problem.${severity}`, h('', h('h2', badge(severity, title)), h('p', detail)), commands(remedies)))),
     figures(
       trend('Records per second', 'records_in', count), trend('Produced', 'bytes_in', rate),
-      trend('Consumed', 'bytes_out', rate), trend('Commit, slowest core', 'ack_us', micros)),
+      trend('Consumed', 'bytes_out', rate), trend('Median record time', 'ack_us', micros)),
     h('.cards', nodes.map(node => h('section.card.stack',
       h('', h('.spread', h('h2', `Node ${node.id}`), nodeState(node)),
         h('small', [node.address, node.rack, role(node)].filter(Boolean).join(' · '))),
       h('dl',
-        fact('Leads', `${count(node.leaders)} of ${plural(node.replicas, 'replica')}`),
+        fact('Leads', `${count(node.leaders)} of its ${plural(node.replicas, 'partition')}`),
+        fact('Clients', count(nodeSum('connections')(node))),
         fact('Produced', rate(nodeSum('bytes_in')(node))),
+        fact('Consumed', rate(nodeSum('bytes_out')(node))),
+        fact('Stored', bytes(nodeSum('size_bytes')(node))),
         fact('Busiest core', node.figures ? busyMeter(max(coresOf(node), core => core.busy)) : '–'),
         fact('Disk', diskMeter(node)))))),
   ];
@@ -374,12 +381,13 @@ function topicMessages({ topic, messages }, name) {
   ];
 }
 
-/** Messages are read again only in the live tail, or when the viewer has chosen others. */
+/** Messages are read again only in the live tail, after a failure, or when the viewer has chosen others. */
 async function loadTopic(isNew) {
   const { name, skip, unhealthy, tab, live, partition, from, before, time } = route;
   const read = () => api('messages', { name, partition, from, before, time: time && Date.parse(`${time}Z`) })
     .catch(error => ({ error: error.message }));
-  const kept = !isNew && !live && state.data?.messages;
+  const old = state.data?.messages;
+  const kept = !isNew && !live && old?.missing?.length === 0 && old.excerpts.length > 0 && old;
   const [data, messages] = await Promise.all([api('topic', { name, skip, unhealthy }), tab === 'Messages' && (kept || read())]);
   return { ...data, messages };
 }
@@ -552,7 +560,7 @@ function streamState({ to }) {
 
 function streams() {
   const rows = state.cluster.nodes.flatMap(({ id, figures }) => figures?.streams.map(stream => ({ node: id, ...stream })) ?? []);
-  const credit = ({ to }) => to.credit_bytes / to.window_bytes;
+  const credit = ({ to }) => 1 - to.credit_bytes / (to.window_bytes || 1);
   return [
     heading('Streams', 'A leading core pushes records to each following core, as far as the follower’s credit allows.'),
     table(rows, [
@@ -561,8 +569,9 @@ function streams() {
       column('State', streamState, '', ({ to }) => -to.lag_us),
       minor('Partitions', ({ to }) => to.partitions),
       metered('Sent', rows, row => row.bytes_out, rate),
-      column('Credit left', row => meter(credit(row), bytes(row.to.credit_bytes), credit(row) < 0.25), '.number', credit),
-      numeric('Lag, records', ({ to }) => to.lag_records),
+      column('Credit in use', row => meter(credit(row), percent(credit(row)), credit(row) > 0.75), '.number.minor', credit),
+      minor('Credit left', ({ to }) => to.credit_bytes, bytes),
+      minor('Lag, records', ({ to }) => to.lag_records),
     ], { none: 'No partition is being replicated.' }),
   ];
 }
@@ -623,7 +632,7 @@ function update(change) {
     h('span', cluster && `Cluster ${cluster.cluster_id}, seen from node ${cluster.node}. Run the commands on its host.`),
     h('.row',
       h('span.minor', h('kbd', '1'), ' to ', h('kbd', TABS.length), ' views'), h('span.minor', h('kbd', '/'), ' filter'),
-      h('button', { onclick: togglePause }, h('kbd.minor', 'p'), isPaused ? ' resume' : ' pause')),
+      h('button', { onclick: togglePause }, h('kbd.minor', 'p'), isPaused ? ' resume updates' : ' pause updates')),
   ]);
 }
 
