@@ -135,6 +135,7 @@ fn every_key_sets_its_own_field_and_no_other() {
         "core",
         "json",
         "debug",
+        "anywhere",
         "truncate",
         "compact",
         "replicated",

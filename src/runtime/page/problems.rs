@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::query::{CoreFigures, NodeFigures};
 use super::topics::Health;
-use crate::config::Config;
+use crate::config::{AdminAccess, Config};
 use crate::metadata::image::{Image, PartitionState, Topic};
 
 /// An in-sync follower that has lagged for this long is slow.
@@ -54,6 +54,10 @@ pub struct Addresses {
 
 impl Addresses {
     pub fn of(config: &Config) -> Self {
+        // Certificates name hosts, so the addresses have to come with the login, from the operator's context.
+        if config.admin_access() == AdminAccess::Login {
+            return Self::default();
+        }
         let flag = |name: &str, mut at: SocketAddr, default_port: u16| {
             if at.ip().is_unspecified() {
                 at.set_ip(Ipv4Addr::LOCALHOST.into());
@@ -120,9 +124,9 @@ impl Facts<'_> {
     pub fn diagnose(&self) -> (Health, Vec<Problem>) {
         let mut problems: Vec<Problem> = self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
         problems.extend(self.of_controller());
+        problems.extend(self.of_disks());
         for node in self.nodes {
             let Some(figures) = &node.figures else { continue };
-            problems.extend(self.of_disk(node.id, figures));
             problems.extend(self.of_cores(node.id, figures));
             problems.extend(self.of_follower(node.id));
         }
@@ -198,20 +202,25 @@ impl Facts<'_> {
         })
     }
 
-    fn of_disk(&self, id: NodeId, figures: &NodeFigures) -> Option<Problem> {
-        let free = figures.disk_free_bytes as f64 / figures.disk_bytes as f64;
-        (figures.disk_bytes > 0 && free < DISK_LOW).then(|| {
-            let title = format!("The disk of node {id} is {:.0}% full", 100.0 * (1.0 - free));
-            let gib = figures.disk_free_bytes as f64 / f64::from(1 << 30);
-            let detail =
-                format!("{gib:.1} GiB are free under {}. A full disk refuses producers.", figures.data_dir);
-            Problem::new(if free < DISK_CRITICAL { Critical } else { Warning }, title, detail)
+    /// Disks tend to fill together, so only the fullest one is described.
+    fn of_disks(&self) -> Option<Problem> {
+        let free = |figures: &NodeFigures| figures.disk_free_bytes as f64 / figures.disk_bytes as f64;
+        let all = self.nodes.iter().filter_map(|node| Some((node.id, node.figures.as_ref()?)));
+        let low: Vec<_> =
+            all.filter(|(_, figures)| figures.disk_bytes > 0 && free(figures) < DISK_LOW).collect();
+        let (id, fullest) = low.iter().min_by(|a, b| free(a.1).total_cmp(&free(b.1)))?;
+        let title = format!("The disk of node {id} is {:.0}% full", 100.0 * (1.0 - free(fullest)));
+        let (gib, folder) = (fullest.disk_free_bytes as f64 / f64::from(1 << 30), &fullest.data_dir);
+        let mut detail = format!("{gib:.1} GiB are free under {folder}. A full disk refuses producers.");
+        if low.len() > 1 {
+            detail += &format!(" Space is also low on {}.", counted(low.len() - 1, "other node"));
+        }
+        let shorten = self.by_kafka("topic alter TOPIC --set retention.ms=86400000");
+        let problem =
+            Problem::new(if free(fullest) < DISK_CRITICAL { Critical } else { Warning }, title, detail)
                 .remedy("Find the largest topics", self.by_admin("cluster disk"))
-                .remedy(
-                    "Delete a topic's records that are older than a day",
-                    self.by_kafka("topic alter TOPIC --set retention.ms=86400000"),
-                )
-        })
+                .remedy("Delete a topic's records that are older than a day", shorten);
+        Some(problem)
     }
 
     fn of_cores(&self, id: NodeId, figures: &NodeFigures) -> Vec<Problem> {

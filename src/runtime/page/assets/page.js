@@ -387,7 +387,7 @@ async function loadTopic(isNew) {
   const read = () => api('messages', { name, partition, from, before, time: time && Date.parse(`${time}Z`) })
     .catch(error => ({ error: error.message }));
   const old = state.data?.messages;
-  const kept = !isNew && !live && old?.missing?.length === 0 && old.excerpts.length > 0 && old;
+  const kept = !isNew && !live && old?.excerpts?.length > 0 && old;
   const [data, messages] = await Promise.all([api('topic', { name, skip, unhealthy }), tab === 'Messages' && (kept || read())]);
   return { ...data, messages };
 }
