@@ -139,7 +139,7 @@ pub fn boot_with(
         image.cluster_id = opened.identity.cluster_id.as_str().into();
     }
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
-    let logins = LoginSetup::read(config, &image, commands.downgrade()).map_err(NodeError::Logins)?;
+    let logins = LoginSetup::read(config, commands.downgrade()).map_err(NodeError::Logins)?;
     reshard(config, &data_dir, &image, shard_count)?;
     let admin = config.admin.addr.map(listen_admin).transpose()?;
     let peers = match config.cluster.mode {

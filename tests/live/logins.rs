@@ -51,7 +51,7 @@ fn users_and_acls_are_edited_by_the_command_line_and_survive_a_crash() {
 
     node.kill();
     fs::write(home.root.join("first-user"), "admin:second").unwrap();
-    let _node = home.start();
+    let node = home.start();
     assert!(run(&home, ("admin", "second"), "user list").unwrap_err().contains("password is wrong"));
     assert_eq!(
         admin("user list").unwrap()[1],
@@ -67,6 +67,13 @@ fn users_and_acls_are_edited_by_the_command_line_and_survive_a_crash() {
     assert!(ann("topic list").unwrap_err().contains("password is wrong"));
     let (_, metrics) = http_get(home.admin, "/metrics").unwrap();
     assert!(metrics.contains("highwater_users 1\n") && metrics.contains("highwater_acls 1\n"));
+
+    // A cluster that has users but no superuser gets one from the file.
+    admin("user create bob").unwrap();
+    admin("user delete admin").unwrap();
+    node.kill();
+    let _node = home.start();
+    run(&home, ("admin", "second"), "user list").unwrap();
 }
 
 /// Users' problems 10 and 12.

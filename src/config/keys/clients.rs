@@ -18,7 +18,10 @@ pub(super) const USERS: &[Key] = &[
         "security.first_user_file",
         Or("none", FilePath),
         |c| c.security.clients.first_user_file,
-        ["A file with one line NAME:PASSWORD. The user is created at start if the cluster has no users."]
+        [
+            "A file with one line NAME:PASSWORD. The user is created at start if the cluster has no users,",
+            "or if it is a superuser and no superuser has a password."
+        ]
     ),
     key!(
         "security.principal_mapping_rules",

@@ -1,11 +1,12 @@
 //! Validates and applies changes of users and ACLs. Control core, pure and deterministic.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::delta::Delta;
 use crate::image::{FeatureLevel, Image};
 use crate::request::{Refusal, Why};
-use crate::security::acl::{Acl, CLUSTER_NAME, ResourceType};
+use crate::security::acl::{Acl, CLUSTER_NAME, Permission, ResourceType, WILDCARD};
 use crate::security::users::{Credential, ITERATIONS, Scram};
 use crate::security::{Security, SecurityChange};
 
@@ -37,7 +38,7 @@ impl SecurityChange {
                 }
                 check_user(name, credentials.iter().flat_map(|(_, credential)| credential))
             }
-            Self::FirstUser { name, user } => check_user(name, user.values()),
+            Self::FirstUser { name, user, .. } => check_user(name, user.values()),
         }
     }
 }
@@ -59,6 +60,11 @@ fn check_acl(acl: &Acl) -> Result<(), Refusal> {
         format!("the resource name of the cluster is `{CLUSTER_NAME}`")
     } else if !acl.principal.contains(':') {
         format!("the principal has no type: write `User:{}`", acl.principal)
+    } else if acl.permission == Permission::Deny
+        && acl.host != WILDCARD
+        && acl.host.parse::<IpAddr>().is_err()
+    {
+        "this ACL would deny nothing: its host must be one IP address or `*`".to_owned()
     } else {
         return Ok(());
     };
@@ -113,7 +119,7 @@ impl Image {
                 return Ok(deleted);
             }
             SecurityChange::AlterUser { name, credentials } => alter_user(security, name, credentials)?,
-            SecurityChange::FirstUser { name, user } if security.users.is_empty() => {
+            SecurityChange::FirstUser { name, user, superusers } if security.lacks_first_user(superusers) => {
                 security.users.insert(name.clone(), Arc::new(user.clone()));
             }
             SecurityChange::FirstUser { .. } | SecurityChange::Barrier => {}

@@ -14,6 +14,7 @@ mod tests;
 mod trie;
 pub mod users;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -34,6 +35,15 @@ pub struct Security {
 }
 
 impl Security {
+    /// Whether none of `superusers` has a password or, if that set is empty, nobody has one.
+    pub fn lacks_first_user(&self, superusers: &BTreeSet<String>) -> bool {
+        if superusers.is_empty() {
+            self.users.is_empty()
+        } else {
+            !superusers.iter().any(|name| self.users.contains_key(name))
+        }
+    }
+
     /// Returns a user's credential for one mechanism.
     pub fn credential(&self, user: &str, scram: Scram) -> Option<&Credential> {
         self.users.get(user)?.get(&scram)
@@ -76,12 +86,14 @@ pub enum SecurityChange {
         /// The new credential for each mechanism that changes; `None` deletes it.
         credentials: Vec<(Scram, Option<Credential>)>,
     },
-    /// Creates a user if the cluster has none.
+    /// Creates a user if [`Security::lacks_first_user`].
     FirstUser {
         /// The user's name.
         name: String,
         /// The user's credentials.
         user: User,
+        /// All superusers if the user is one of them; otherwise empty.
+        superusers: BTreeSet<String>,
     },
 }
 

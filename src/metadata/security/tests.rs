@@ -120,6 +120,7 @@ fn users_and_acls_change_whole_and_survive_a_snapshot() {
     let first = |name: &str| SecurityChange::FirstUser {
         name: name.into(),
         user: [(Scram::Sha256, credential(4096))].into(),
+        superusers: BTreeSet::new(),
     };
     let alter = |credentials| SecurityChange::AlterUser { name: "ann".into(), credentials };
     assert_eq!(apply(image, first("ann")), Err(Why::InvalidRequest));
@@ -127,6 +128,13 @@ fn users_and_acls_change_whole_and_survive_a_snapshot() {
     apply(image, first("ann")).unwrap();
     apply(image, first("bob")).unwrap();
     for (change, why) in [
+        (
+            SecurityChange::CreateAcl(Acl {
+                host: "10.0.0.0/8".into(),
+                ..acl(Permission::Deny, Pattern::Literal, "a")
+            }),
+            Why::InvalidRequest,
+        ),
         (first("a\0b"), Why::UnacceptableCredential),
         (alter(vec![(Scram::Sha256, Some(credential(4095)))]), Why::UnacceptableCredential),
         (alter(vec![(Scram::Sha256, None); 2]), Why::DuplicateResource),

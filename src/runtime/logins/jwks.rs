@@ -1,6 +1,6 @@
 //! Keeps the public keys of the token issuer up to date, from a file or a URL. Control core.
 //!
-//! The keys are loaded periodically, and whenever none of them has signed a token. If that fails, the old keys stay.
+//! The keys are loaded periodically, and whenever a token names none of them. If that fails, the old keys stay.
 
 use std::cell::RefCell;
 use std::error::Error;
@@ -88,7 +88,7 @@ impl Issuer {
             helper.run(move || keys.claims(&token))
         };
         let mut claims = verify().await?;
-        if claims == Err(Invalid::Signature) {
+        if claims == Err(Invalid::UnknownKey) {
             self.load().await?;
             claims = verify().await?;
         }
@@ -107,7 +107,12 @@ impl Issuer {
                 Source::Url(url, tls) => Box::pin(fetch(&url, tls)).await,
             };
             self.keys.replace(Arc::new(keys.map_err(|why| why.to_string())?));
-            Ok(())
+            // An empty set still replaces the old keys, because the issuer has withdrawn them.
+            if self.keys.borrow().is_empty() {
+                Err("it has no key for RS256 or ES256".to_owned())
+            } else {
+                Ok(())
+            }
         };
         self.refresh.run(update).await.map_err(|why| match &self.source {
             Source::File(path) => failed(path.display(), why),

@@ -28,6 +28,8 @@ pub(super) enum Invalid {
     #[error("the token must be signed with RS256 or ES256, without critical extensions")]
     Algorithm,
     #[error("no key of the issuer has signed the token")]
+    UnknownKey,
+    #[error("the token's signature is wrong")]
     Signature,
     #[error("the token has expired, or has no `exp` claim")]
     Expired,
@@ -83,6 +85,10 @@ impl Keys {
         Ok(Self(keys.iter().filter_map(|jwk| Some((jwk["kid"].clone(), Key::parse(jwk)?))).collect()))
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Verifies the token's signature, and returns its claims.
     pub fn claims(&self, token: &str) -> Result<Value, Invalid> {
         let (signed, signature) = token.rsplit_once('.').ok_or(Invalid::Malformed)?;
@@ -94,7 +100,8 @@ impl Keys {
         };
         let mut candidates = self.0.iter().filter(|(id, _)| header["kid"].is_null() || header["kid"] == *id);
         if !candidates.any(|(_, key)| key.has_signed(algorithm, signed.as_bytes(), &signature)) {
-            return Err(Invalid::Signature);
+            let is_known = self.0.iter().any(|(id, _)| !id.is_null() && header["kid"] == *id);
+            return Err(if is_known { Invalid::Signature } else { Invalid::UnknownKey });
         }
         json(claims)
     }

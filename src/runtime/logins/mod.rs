@@ -11,6 +11,7 @@ mod jwt;
 mod refresh;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -53,15 +54,15 @@ pub(super) struct LoginSetup {
 }
 
 impl LoginSetup {
-    /// Reads the files. That of the first user is not needed once `image` has users.
-    pub fn read(config: &Config, image: &Image, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
+    /// Reads the files. The first user is proposed at every start, because the stored image may be outdated.
+    pub fn read(config: &Config, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
         let clients = &config.security.clients;
-        let file = clients.first_user_file.as_deref().filter(|_| image.security.users.is_empty());
+        let file = clients.first_user_file.as_deref();
         Ok(Self {
             is_alone: config.cluster.mode == Mode::Standalone,
             commands,
             first_user: file
-                .map(first_user)
+                .map(|path| first_user(path, &clients.superusers))
                 .transpose()
                 .map_err(|why| format!("security.first_user_file: {why}"))?,
             #[cfg(feature = "tls")]
@@ -70,7 +71,7 @@ impl LoginSetup {
     }
 }
 
-fn first_user(path: &Path) -> Result<SecurityChange, String> {
+fn first_user(path: &Path, superusers: &BTreeSet<String>) -> Result<SecurityChange, String> {
     let line = read_password(path)?;
     let Some((name, password)) = line.split_once(':').filter(|(_, password)| !password.is_empty()) else {
         return Err(format!("{} must hold one line NAME:PASSWORD", path.display()));
@@ -81,7 +82,8 @@ fn first_user(path: &Path) -> Result<SecurityChange, String> {
         let salted = scram::salt_password(mechanism, password.as_bytes(), &salt, iterations);
         user.insert(mechanism, scram::credential(mechanism, &salted, &salt, iterations));
     }
-    let change = SecurityChange::FirstUser { name: name.to_owned(), user };
+    let superusers = if superusers.contains(name) { superusers.clone() } else { BTreeSet::new() };
+    let change = SecurityChange::FirstUser { name: name.to_owned(), user, superusers };
     change.check().map(|()| change).map_err(|refusal| refusal.message)
 }
 

@@ -2,26 +2,31 @@
 
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// An update fails if it takes longer.
 const TIME_MAX: Duration = Duration::from_secs(10);
+/// Maximum number of waiting callers. Further ones fail at once, which leaves room for logins that need no update.
+const WAITERS_MAX: usize = 256;
 
 pub(super) struct Refresh {
     /// Minimum time between the beginnings of two updates.
     gap: Duration,
+    waiters: Semaphore,
     /// When the last update began, and its result.
     last: Mutex<Option<(Instant, Result<(), String>)>>,
 }
 
 impl Refresh {
     pub fn new(gap: Duration) -> Self {
-        Self { gap, last: Mutex::default() }
+        Self { gap, waiters: Semaphore::new(WAITERS_MAX), last: Mutex::default() }
     }
 
     /// Returns the result of an update that began after this call. It runs `update` unless another caller's will do.
     pub async fn run(&self, update: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+        let _place =
+            self.waiters.try_acquire().map_err(|_| format!("{WAITERS_MAX} logins wait for it already"))?;
         let called = Instant::now();
         let mut last = self.last.lock().await;
         match &*last {
@@ -52,7 +57,8 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             Ok(())
         };
-        futures_util::future::join_all((0..20).map(|_| refresh.run(update()))).await;
+        let results = futures_util::future::join_all((0..300).map(|_| refresh.run(update()))).await;
+        assert_eq!(results.iter().flatten().count(), WAITERS_MAX);
         assert_eq!(*began.borrow(), [0, 3]);
         assert!(refresh.run(std::future::pending()).await.is_err());
     }

@@ -193,7 +193,7 @@ def check_tokens(cluster, checks):
     with checks.check("a pattern with group.protocol=consumer leaves out forbidden topics"):
         confluent(case(issuer.token()), r"^.*\.own", "consumer")
     forged = issuer.token(sub="admin").rsplit(".", 1)[0] + "." + issuer.token().rsplit(".", 1)[1]
-    for token, why in ((issuer.token(aud="other"), "`aud`"), (forged, "no key"), (issuer.token("ES256"), "no key")):
+    for token, why in ((issuer.token(aud="other"), "`aud`"), (forged, "signature"), (issuer.token("ES256"), "no key")):
         with checks.check(f"a token is refused: {why}"):
             assert why in (answer := answer_of(confluent, case(token))), answer
     issuer.publish(issuer.next_key)
