@@ -109,7 +109,7 @@ fn refused_and_validated_requests_never_reach_the_log() {
     };
     world.ask(1, validate);
     world.ask(2, delete("nope"));
-    world.ask(3, alter(ConfigResource::Node(ME), "retention.ms", ConfigOp::Delete));
+    world.ask(3, alter(ConfigResource::Node(ME), "retention.ms", ConfigOp::Set("1".into())));
     assert!(world.proposals.is_empty());
     assert_eq!(refusals(&world.reply(1).unwrap()), [None, Some(Why::InvalidTopicName)]);
     assert_eq!(refusals(&world.reply(2).unwrap()), [Some(Why::UnknownTopic)]);
