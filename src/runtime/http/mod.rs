@@ -138,6 +138,11 @@ async fn answer(
     }
     let path = request.uri().path();
     if matches!(path, "/cluster/layout" | "/cluster/moving") {
+        if request.extensions().get::<guard::Superuser>().is_none()
+            && let Err((status, why)) = page::check_host(&page.hosts, request.headers())
+        {
+            return cluster::refused(status, &why);
+        }
         return operations::layout(path == "/cluster/moving", commands).await;
     }
     if page::is_for_page(path, request.headers()) {

@@ -97,7 +97,7 @@ fn host_of(headers: &HeaderMap) -> String {
     authority.map(|at| at.host().trim_matches(['[', ']']).to_ascii_lowercase()).unwrap_or_default()
 }
 
-fn check_host(known: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
+pub(super) fn check_host(known: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
     let host = host_of(headers);
     if host == "localhost"
         || host.parse::<IpAddr>().is_ok()

@@ -30,7 +30,7 @@ impl Site {
                  seeds: {seeds:?}, raft: {{election_timeout_ms: 1500}}}}\n\
                  security: {{cluster_secret_file: secret{id}}}\n\
                  storage: {{data_dir: data{id}, journal_file_bytes: 8MiB}}\n\
-                 admin: {{addr: '{admin}'}}\n"
+                 admin: {{addr: '{admin}', access: open}}\n"
             );
             fs::write(site.path(&format!("node{id}.yaml")), config).unwrap();
             fs::write(site.path(&format!("secret{id}")), "the first secret of the day").unwrap();
