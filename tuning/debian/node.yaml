@@ -1,7 +1,7 @@
 # A standalone node for clients on this host. `highwater config show-default` prints every key, and
 # `highwater config check /etc/highwater/node.yaml` checks this file.
 storage:
-  data_dir: /var/lib/highwater
+  data_dir: /var/lib/highwater/data
 
 # For a cluster, fill this in before the first start.
 #cluster:

@@ -39,8 +39,6 @@ spec:
   replicas: 3
   # The seeds found the cluster together, so none of them is ready before all have started.
   podManagementPolicy: Parallel
-  # In a rolling update, a restarted node gets this long to rejoin the ISRs before the next one stops.
-  minReadySeconds: 60
   selector:
     matchLabels: { app.kubernetes.io/name: highwater }
   template:
@@ -49,7 +47,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: 360
       securityContext:
         runAsNonRoot: true
         fsGroup: 10001
@@ -82,6 +80,10 @@ spec:
           # A node sizes its shards and its memory by these limits.
           resources:
             limits: { cpu: "2", memory: 4Gi }
+          # A node is ready before it has rejoined the ISRs, so the next one to stop waits for that.
+          lifecycle:
+            preStop:
+              exec: { command: [highwater, cluster, wait, --timeout, "300"] }
           startupProbe:
             httpGet: { path: /healthz, port: admin }
             timeoutSeconds: 5

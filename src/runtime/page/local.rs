@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
 use super::query::{Excerpt, GroupFigures, NodeFigures, Position, Query, SCHEMA, TopicFigures};
 use super::sampler::{Sample, Sampler};
-use super::{messages, off_core};
+use super::{QUERY_TIME_MAX, messages, off_core};
 use crate::config::{Config, CoreId};
 use crate::metadata::groups::request::{FetchOffsets, GroupReply, GroupRequest, ListFilter};
 use crate::metadata::image::Image;
@@ -74,7 +74,12 @@ impl Local {
     pub async fn answer(self: Arc<Self>, query: Query) -> Result<Vec<u8>, String> {
         let _permit = self.queries.try_acquire().map_err(|_| "too many queries at once")?;
         let sample = self.sampler.lock().await.sample().await;
+        let is_partial = sample.cores.iter().any(|core| core.figures.is_silent);
         Ok(match query {
+            // The page names a node that refuses, but could not tell that its answer is incomplete.
+            Query::Topics | Query::Messages { .. } if is_partial => {
+                return Err("a core does not answer".into());
+            }
             Query::Node => seal(SCHEMA, &self.node(&sample).await),
             Query::Cores => seal(SCHEMA, &sample.cores),
             Query::Topics => off_core(move || seal(SCHEMA, &topics(&sample))).await,
@@ -86,6 +91,9 @@ impl Local {
             }
             Query::Groups(only) => seal(SCHEMA, &self.groups(only).await?),
             Query::Messages { topic, partition, position } => {
+                // Queries must not pile up behind a read from a stuck disk.
+                let turn = tokio::time::timeout(QUERY_TIME_MAX, self.reading.lock()).await;
+                let _reading = turn.map_err(|_| "an earlier read of messages has not ended")?;
                 seal(SCHEMA, &self.messages(&sample, topic, partition, position).await)
             }
         })
@@ -156,7 +164,6 @@ impl Local {
         partition: Option<PartitionIndex>,
         position: Position,
     ) -> Vec<Excerpt> {
-        let _reading = self.reading.lock().await;
         let id = |index| PartitionId { topic, index: partition.unwrap_or(PartitionIndex(index)) };
         let mut led: Vec<_> =
             sample.replicas.range(id(0)..=id(u32::MAX)).map(|(_, replica)| replica).collect();

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::problems::{Addresses, Facts, Node, State};
 use super::query::{NodeFigures, Query};
 use super::{Answers, Page, off_core};
-use crate::metadata::image::NodeInfo;
+use crate::metadata::image::{DiskId, NodeInfo};
 use crate::net::CallError;
 use crate::runtime::{Command, Snapshot};
 
@@ -70,8 +70,10 @@ fn nodes(snapshot: &Snapshot, answers: &Answers) -> Vec<Node> {
     let mut nodes = Vec::new();
     for (id, answer) in &answers.0 {
         let info = &image.nodes[id];
-        // A dead node that was removed stays in the image until other nodes have its replicas.
-        if info.fenced && raft.is_some_and(|raft| !raft.members.contains_key(id)) {
+        // A dead node that was removed stays in the image until other nodes have its replicas. One whose disk is
+        // being replaced is no member either, but is expected back.
+        if info.fenced && info.disk != DiskId::ANY && raft.is_some_and(|raft| !raft.members.contains_key(id))
+        {
             continue;
         }
         nodes.push(Node {

@@ -68,9 +68,10 @@ impl Addresses {
                 format!(" {name} {at}")
             }
         };
+        let plain = config.listeners().into_iter().find(|listener| !listener.protocol.has_tls());
         Self {
             admin: config.admin.addr.map(|at| flag("--admin", at, 9094)).unwrap_or_default(),
-            bootstrap: flag("-b", config.cluster.client_addr, 9092),
+            bootstrap: plain.map(|listener| flag("-b", listener.addr, 9092)).unwrap_or_default(),
         }
     }
 }
@@ -125,6 +126,7 @@ impl Facts<'_> {
         let mut problems: Vec<Problem> = self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
         problems.extend(self.of_controller());
         problems.extend(self.of_disks());
+        problems.extend(self.of_removed());
         for node in self.nodes {
             let Some(figures) = &node.figures else { continue };
             problems.extend(self.of_cores(node.id, figures));
@@ -200,6 +202,22 @@ impl Facts<'_> {
                     .remedy("When the maintenance is over", self.by_admin(&format!("cluster undrain {id}")))
             }
         })
+    }
+
+    fn of_removed(&self) -> Option<Problem> {
+        let is_removed = |id| !self.image.serves(id) && self.nodes.iter().all(|node| node.id != id);
+        let (id, load) = self.image.loads().find(|(id, _)| is_removed(*id))?;
+        let left = counted(load.replicas as usize, "replica");
+        let detail =
+            format!("Other nodes have yet to take {left}. If too few nodes are left for that, add one.");
+        let problem =
+            Problem::new(Warning, format!("Node {id} was removed, but is not replaced yet"), detail);
+        Some(
+            problem.remedy(
+                "On a new host, with a new node id and the same seeds",
+                "sudo systemctl start highwater",
+            ),
+        )
     }
 
     /// Disks tend to fill together, so only the fullest one is described.

@@ -376,8 +376,9 @@ function topicMessages({ topic, messages }, name) {
       column('Key', message => h('.key', preview(message.key)), '.minor'),
       column('Value', messageValue, '.wide'),
     ], { none: error ?? 'There are no messages here.' }),
-    commands([byKafka(`This is an excerpt of ${count(excerpts.length)} of ${plural(topic.partitions, 'partition')}. Read everything`,
-      `topic consume ${source} --from earliest --follow`)]),
+    h('small', `This is an excerpt of ${count(excerpts.length)} of ${plural(topic.partitions, 'partition')}. `,
+      'It includes records of open and aborted transactions.'),
+    commands([byKafka('Read all committed records', `topic consume ${source} --from earliest --follow`)]),
   ];
 }
 
