@@ -8,7 +8,8 @@ use crate::kafka::SecurityProtocol;
 /// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminAccess {
-    /// `Open` on loopback. Elsewhere `Login` if the node has TLS, SASL or ACLs for clients. Otherwise other hosts may
+    /// `Open` on loopback, where only ACLs make a password necessary.
+    /// Elsewhere `Login` if the node has TLS, SASL or ACLs for clients. Otherwise other hosts may
     /// read `/metrics`, `/cluster` and `/members`.
     Auto,
     /// Clients need TLS and the password of a superuser.

@@ -40,6 +40,8 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
+    /// Whether the port is on loopback and needs a login only because ACLs are on. Passwords need no TLS there.
+    is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,
     /// One password is hashed at a time.
@@ -57,6 +59,10 @@ impl Guard {
         certificate: impl Fn() -> Option<Arc<ListenerTls>> + Send + Sync + 'static,
     ) -> Self {
         let access = config.admin_access();
+        let is_loopback_login = access == AdminAccess::Open
+            && config.admin.access == AdminAccess::Auto
+            && config.security.clients.acls;
+        let access = if is_loopback_login { AdminAccess::Login } else { access };
         if access == AdminAccess::Auto {
             tracing::warn!(
                 "the admin port has no TLS and no login, so other hosts get only health, {}; set `admin.access` to \
@@ -67,6 +73,7 @@ impl Guard {
         let (clients, metrics_user) = (config.security.clients.clone(), config.admin.metrics_user.clone());
         Self {
             access,
+            is_loopback_login,
             clients,
             metrics_user,
             hashing: Arc::new(Semaphore::new(1)),
@@ -122,7 +129,10 @@ impl Guard {
             {
                 return None;
             }
-            AdminAccess::Login if !has_tls => "this port needs TLS: begin its address with https://\n",
+            AdminAccess::Login if self.is_loopback_login && PUBLIC.contains(&path) => return None,
+            AdminAccess::Login if !has_tls && !self.is_loopback_login => {
+                "this port needs TLS: begin its address with https://\n"
+            }
             AdminAccess::Login => match self.user(request.headers().get(AUTHORIZATION), client).await {
                 Some(user) if self.clients.is_superuser(&user) => {
                     request.extensions_mut().insert(Superuser);
@@ -175,6 +185,18 @@ impl Guard {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn with_acls_other_users_of_the_host_get_only_the_released_routes() {
+        let mut config = Config::default();
+        config.security.clients.acls = true;
+        let guard = Guard::new(&config, watch::channel(Arc::default()).1, || None);
+        for (path, status) in [("/metrics", None), ("/metadata/backup", Some(StatusCode::UNAUTHORIZED))] {
+            let mut request = Request::post(path).body(()).unwrap();
+            let refusal = guard.refuse(&mut request, ([127, 0, 0, 1], 1).into(), false).await;
+            assert_eq!(refusal.map(|refusal| refusal.status()), status);
+        }
+    }
 
     #[tokio::test]
     async fn other_hosts_get_only_the_released_routes_from_an_unprotected_port() {

@@ -11,7 +11,7 @@ mod operations;
 mod page;
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -80,6 +80,9 @@ pub(super) async fn serve(
                 continue;
             }
         };
+        // A program on this host that connects to one of the host's addresses comes from that same address.
+        let is_own = socket.local_addr().is_ok_and(|own| own.ip() == client.ip());
+        let client = if is_own { (Ipv4Addr::LOCALHOST, client.port()).into() } else { client };
         let (commands, page, guard) = (commands.clone(), Arc::clone(&page), Arc::clone(&guard));
         tokio::spawn(async move {
             let Ok(Ok((socket, has_tls))) = tokio::time::timeout(OPENING_TIMEOUT, guard.accept(socket)).await
