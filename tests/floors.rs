@@ -42,6 +42,7 @@ const PACKAGES: [Package; 2] = [
             ("ids", Pure(0)),
             ("time", Pure(0)),
             ("batch", Pure(0)),
+            ("error", Pure(0)),
             ("frame", Pure(0)),
             ("stream", Pure(0)),
             ("mail", Pure(0)),

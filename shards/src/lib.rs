@@ -9,6 +9,7 @@
 //! - 3, drivers: `reactor` (threads, mailboxes, io_uring), behind the feature `uring`
 
 pub mod batch;
+mod error;
 pub mod frame;
 pub mod front;
 pub mod ids;

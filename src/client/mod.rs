@@ -6,7 +6,6 @@ mod access;
 mod login;
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use highwater_shards::time::Instant;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
 use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsRequest};
-use access::{ADDRESSES_MAX, open, why_unreachable};
+use access::{ADDRESSES_MAX, why_unreachable};
 pub use access::{ANSWER_GRACE, Access, Login, Transport};
 
 /// Maximum size of a response in bytes, enough for the metadata of a large cluster.
@@ -34,23 +33,23 @@ pub struct Client<S> {
     renewal: Option<(Instant, Login)>,
 }
 
-impl Client<TcpStream> {
-    /// Tries the comma-separated addresses in `bootstrap` in order, and connects to the first node
-    /// that answers. `timeout` limits each single step: connecting, and every wait for bytes.
-    pub fn connect(bootstrap: &str, timeout: Duration) -> Result<Self, Failure> {
-        first_of(bootstrap, |address| Self::connect_one(address, timeout))
-    }
-
-    /// Connects to one address. `timeout` has the same meaning as for [`Self::connect`].
-    pub fn connect_one(address: &str, timeout: Duration) -> Result<Self, Failure> {
-        Self::start(open(address, timeout)?, address)
-    }
-}
-
 impl Client<Box<dyn Transport>> {
-    /// Connects like [`Client::connect`], with the TLS settings and the login of `access`.
+    /// Tries the comma-separated addresses in `bootstrap` in order, and connects to the first node that answers.
+    /// `timeout` limits each single step: connecting, and every wait for bytes.
     pub fn connect_with(bootstrap: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
-        first_of(bootstrap, |address| Self::connect_one_with(address, timeout, access))
+        let mut failure = None;
+        for address in bootstrap.split(',').map(str::trim).filter(|a| !a.is_empty()).take(ADDRESSES_MAX) {
+            match Self::connect_one_with(address, timeout, access) {
+                Ok(client) => return Ok(client),
+                Err(e) => _ = failure.get_or_insert(e),
+            }
+        }
+        let mut failure = failure
+            .unwrap_or_else(|| Failure::new(ExitStatus::Usage, "--bootstrap is empty; expected HOST:PORT"));
+        if failure.status == ExitStatus::Unreachable {
+            failure.message += "; if the node listens elsewhere, name that with --bootstrap HOST:PORT";
+        }
+        Err(failure)
     }
 
     /// Connects to one address, with the TLS settings and the login of `access`.
@@ -67,22 +66,6 @@ impl Client<Box<dyn Transport>> {
         }
         Ok(client)
     }
-}
-
-fn first_of<T>(bootstrap: &str, connect: impl Fn(&str) -> Result<T, Failure>) -> Result<T, Failure> {
-    let mut failure = None;
-    for address in bootstrap.split(',').map(str::trim).filter(|a| !a.is_empty()).take(ADDRESSES_MAX) {
-        match connect(address) {
-            Ok(client) => return Ok(client),
-            Err(e) => _ = failure.get_or_insert(e),
-        }
-    }
-    let mut failure = failure
-        .unwrap_or_else(|| Failure::new(ExitStatus::Usage, "--bootstrap is empty; expected HOST:PORT"));
-    if failure.status == ExitStatus::Unreachable {
-        failure.message += "; if the node listens elsewhere, name that with --bootstrap HOST:PORT";
-    }
-    Err(failure)
 }
 
 impl<S: Read + Write> Client<S> {

@@ -5,7 +5,7 @@ use super::{
     Attributes, BatchHeader, Batches, Compression, HEADER_BYTES, Rebuilt, UNPACKED_BYTES_MAX, codec,
     plain_records, put_rebuilt, record,
 };
-use crate::mail::PartitionError;
+use crate::error::PartitionError;
 
 /// Limits the work that a small, highly compressed batch can cause. [`UNPACKED_BYTES_MIN`] are always allowed.
 const UNPACKED_PER_BYTE_MAX: usize = 256;

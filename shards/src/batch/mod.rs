@@ -50,8 +50,8 @@ pub use rebuild::{Rebuilt, put_rebuilt};
 pub use record::{Record, Records};
 pub use writer::BatchWriter;
 
+use crate::error::PartitionError;
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
-use crate::mail::PartitionError;
 use crate::transaction::Producer;
 
 /// Size of a batch's header, in bytes. The records follow it.

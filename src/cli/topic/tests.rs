@@ -345,7 +345,7 @@ fn what_is_no_node_is_called_so() {
 fn a_closed_port_and_a_bad_address_say_what_to_do() {
     // The listener is closed immediately, so nothing listens at its address.
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let failure = Client::connect(&address, Duration::from_secs(5)).unwrap_err();
+    let failure = Client::connect_with(&address, Duration::from_secs(5), &Default::default()).unwrap_err();
     assert_eq!(failure.status, ExitStatus::Unreachable);
     assert_eq!(
         failure.message,
@@ -361,10 +361,13 @@ fn a_closed_port_and_a_bad_address_say_what_to_do() {
             .starts_with(&format!("nothing listens on {address}; node 7, the leader of the partition")),
         "{failure}"
     );
-    let failure = Client::connect("localhost", Duration::from_secs(5)).unwrap_err();
+    let failure = Client::connect_with("localhost", Duration::from_secs(5), &Default::default()).unwrap_err();
     assert_eq!(failure.status, ExitStatus::Usage);
     assert!(
-        Client::connect(" , ", Duration::from_secs(5)).unwrap_err().message.contains("--bootstrap is empty")
+        Client::connect_with(" , ", Duration::from_secs(5), &Default::default())
+            .unwrap_err()
+            .message
+            .contains("--bootstrap is empty")
     );
 }
 

@@ -1,0 +1,84 @@
+//! The errors of operations on partitions. Pure.
+
+/// Why a partition refused an operation. The client protocol maps each reason to its own code, in one place.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum PartitionError {
+    /// The shard holds no replica of the partition.
+    #[error("this shard does not own the partition")]
+    NotOwned,
+    /// This node does not lead the partition, or its leadership lease has expired.
+    #[error("this node does not lead the partition")]
+    NotLeader,
+    /// The request's leader epoch is older than the replica's.
+    #[error("the leader epoch is older than the partition's")]
+    FencedLeaderEpoch,
+    /// The request's leader epoch is newer than the replica's.
+    #[error("the leader epoch is newer than the partition's")]
+    UnknownLeaderEpoch,
+    /// The offset lies outside the log or, for a deletion, above the high watermark.
+    #[error("the offset lies outside the log")]
+    OffsetOutOfRange,
+    /// A new leader's high watermark has not reached its epoch's start yet, or a follower still lacks the offset.
+    #[error("the high watermark of this epoch is not known yet")]
+    OffsetNotAvailable,
+    /// A batch has a wrong length or CRC.
+    #[error("the batch is damaged (length or CRC)")]
+    CorruptBatch,
+    /// A batch breaks a rule of the record format or of idempotent producers.
+    #[error("the batch breaks a rule of its format or of idempotent producers")]
+    InvalidBatch,
+    /// A batch has a format version (magic byte) other than 2.
+    #[error("only record batches of format version 2 are accepted")]
+    UnsupportedFormat,
+    /// A record for a compacted topic has no key.
+    #[error("the topic is compacted, and a record of the batch has no key")]
+    KeyMissing,
+    /// A batch exceeds the topic's `max.message.bytes`.
+    #[error("the batch is larger than the topic allows")]
+    BatchTooLarge,
+    /// A record's timestamp is further ahead of the node's clock than `message.timestamp.after.max.ms` allows.
+    #[error(
+        "a record's timestamp is further ahead of the broker's clock than the topic allows \
+         (message.timestamp.after.max.ms): timestamps are milliseconds since 1970"
+    )]
+    InvalidTimestamp,
+    /// A record's timestamp is further behind the node's clock than `message.timestamp.before.max.ms` allows.
+    #[error("a record's timestamp is older than the topic allows (message.timestamp.before.max.ms)")]
+    TimestampTooOld,
+    /// A batch's sequence number does not follow its producer's last one.
+    #[error("the sequence number does not follow the producer's last one")]
+    OutOfOrderSequence,
+    /// The producer is fenced by a newer producer epoch.
+    #[error("the producer is fenced: its id is in use with a newer producer epoch")]
+    InvalidProducerEpoch,
+    /// The ISR is smaller than the topic's minimum, so nothing was appended.
+    #[error("too few replicas are in sync")]
+    NotEnoughReplicas,
+    /// The ISR fell below the topic's minimum after the records were appended.
+    #[error("too few replicas were in sync once the records were appended")]
+    NotEnoughReplicasAfterAppend,
+    /// The deadline passed before enough replicas confirmed the operation. It may still take effect.
+    #[error("the deadline passed before enough replicas had the records")]
+    TimedOut,
+    /// The disk is full. Appends are accepted again once there is space.
+    #[error(
+        "the disk is full, so the journal accepts no records; free some space, and the node continues by itself"
+    )]
+    StorageFull,
+    /// A queue of the shard is full, or its journal is not ready. The client should retry.
+    #[error("the shard's queue of unwritten records is full; try again")]
+    Overloaded,
+    /// The log could not be read from disk.
+    #[error("the log could not be read")]
+    StorageFailed,
+    /// The partition is not part of the producer's ongoing transaction, or the batch is not although it must be.
+    #[error("the batch is not part of its producer's ongoing transaction")]
+    NotInTransaction,
+    /// The transactional id has another producer id, or has expired.
+    #[error("the producer id does not belong to the transactional id")]
+    WrongProducerId,
+    /// A newer transaction coordinator has written a marker for the producer.
+    #[error("the transaction coordinator is fenced by a newer one")]
+    FencedCoordinator,
+}
