@@ -3,14 +3,13 @@
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 
-use super::asking::Asking;
+use super::asking::{Asking, counted};
 use super::configs;
 use super::errors::ErrorCode;
 use super::messages::admin::{
@@ -43,16 +42,6 @@ pub(super) fn timeout(ms: i32) -> Duration {
 
 fn invalid(why: Why, message: &str) -> Refusal {
     Refusal::new(why, message)
-}
-
-/// Counts how often each name is in a request. Kafka refuses a topic that is named more than
-/// once, because the order of topics has no meaning.
-pub(super) fn counted<K: Ord>(names: impl Iterator<Item = K>) -> BTreeMap<K, usize> {
-    let mut counts = BTreeMap::new();
-    for name in names {
-        *counts.entry(name).or_default() += 1;
-    }
-    counts
 }
 
 pub(super) fn create_topics(

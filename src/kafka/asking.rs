@@ -3,6 +3,8 @@
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
+use std::collections::BTreeMap;
+
 use super::errors::ErrorCode;
 use super::messages::admin::{CreatableTopicResult, CreatePartitionsTopicResult, DeletableTopicResult};
 use super::messages::cluster::AlterConfigsResourceResponse;
@@ -111,4 +113,14 @@ impl<E: Element> Asking<E> {
 fn refuse(kafka: &mut Kafka, header: &Header, element: &mut impl Element, refusal: Refusal) {
     let (error_code, error_message) = element.error();
     (*error_code, *error_message) = kafka.refuse(header, refusal);
+}
+
+/// Counts how often each name is in a request. Kafka refuses a topic that is named more than
+/// once, because the order of topics has no meaning.
+pub(super) fn counted<K: Ord>(names: impl Iterator<Item = K>) -> BTreeMap<K, usize> {
+    let mut counts = BTreeMap::new();
+    for name in names {
+        *counts.entry(name).or_default() += 1;
+    }
+    counts
 }

@@ -11,9 +11,8 @@ use std::collections::BTreeSet;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::NodeId;
 
-use super::admin::counted;
 use super::api::ApiKey;
-use super::asking::Asking;
+use super::asking::{Asking, counted};
 use super::errors::ErrorCode;
 use super::listener;
 use super::messages::cluster::{

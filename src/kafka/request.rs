@@ -11,11 +11,11 @@ use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
 use super::errors::refused;
-use super::fetch::Sessions;
+use super::fetch::state::Sessions;
 use super::heartbeats::Heartbeats;
 use super::listed::Listed;
 use super::listener::{self, Listener};
-use super::quotas::QuotaUsage;
+use super::quotas::usage::QuotaUsage;
 use super::security::SecurityConfig;
 use super::security::clients::Clients;
 use super::stats::Stats;

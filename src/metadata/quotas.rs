@@ -6,10 +6,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::delta::Delta;
-use crate::image::{FeatureLevel, Image};
-use crate::request::{Refusal, Why};
-
 /// Maximum number of entities with quotas in a cluster.
 pub const ENTITIES_MAX: usize = 50_000;
 /// Maximum length of a name in an entity, in bytes.
@@ -76,39 +72,5 @@ impl QuotaChange {
     /// Returns an upper bound of the encoded length, in bytes.
     pub fn weight(&self) -> usize {
         80 + self.entity.values().flatten().map(String::len).sum::<usize>()
-    }
-}
-
-impl Image {
-    pub(crate) fn change_quotas(&mut self, change: &QuotaChange, delta: &mut Delta) -> Result<(), Refusal> {
-        if self.feature_level < FeatureLevel::KAFKA_SETTINGS {
-            return Err(Refusal::new(
-                Why::InvalidRequest,
-                "the cluster's feature level is too low for quotas",
-            ));
-        }
-        if change.entity.values().flatten().any(|name| name.is_empty() || name.len() > NAME_BYTES_MAX) {
-            return Err(Refusal::new(
-                Why::InvalidRequest,
-                format!("a name in a quota has 1 to {NAME_BYTES_MAX} bytes"),
-            ));
-        }
-        let mut rates = self.quotas.remove(&change.entity).unwrap_or_default();
-        for (&quota, rate) in &change.rates {
-            match rate {
-                Some(rate) => rates.insert(quota, *rate),
-                None => rates.remove(&quota),
-            };
-        }
-        if !rates.is_empty() {
-            if self.quotas.len() >= ENTITIES_MAX {
-                let words =
-                    format!("{ENTITIES_MAX} entities have quotas, which is the limit: use a default instead");
-                return Err(Refusal::new(Why::LimitReached, words));
-            }
-            self.quotas.insert(change.entity.clone(), rates);
-        }
-        delta.cluster = true;
-        Ok(())
     }
 }

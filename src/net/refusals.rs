@@ -28,7 +28,7 @@ pub struct Refusals {
 
 struct Quiet {
     until: Duration,
-    untold: u64,
+    suppressed: u64,
 }
 
 impl Refusals {
@@ -50,15 +50,15 @@ impl Refusals {
         }
         match self.quiet.get_mut(&who) {
             Some(quiet) if quiet.until > now => {
-                quiet.untold += 1;
+                quiet.suppressed += 1;
                 None
             }
             Some(quiet) => {
                 quiet.until = now + QUIET;
-                Some(std::mem::take(&mut quiet.untold))
+                Some(std::mem::take(&mut quiet.suppressed))
             }
             None => {
-                self.quiet.insert(who, Quiet { until: now + QUIET, untold: 0 });
+                self.quiet.insert(who, Quiet { until: now + QUIET, suppressed: 0 });
                 Some(0)
             }
         }

@@ -15,6 +15,7 @@
 //! is returned whole if the response would have no records otherwise, so that a consumer always makes progress.
 
 mod sessions;
+pub(super) mod state;
 
 use std::time::Duration;
 
@@ -25,7 +26,6 @@ use highwater_shards::mail::{Answer, Op, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::Aborted;
 
-pub(super) use self::sessions::Sessions;
 use self::sessions::Terms;
 use super::api::{ApiKey, begin_response};
 use super::errors::ErrorCode;

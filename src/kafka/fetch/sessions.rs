@@ -5,13 +5,12 @@
 //!
 //! Pure. A session belongs to one connection. A client that reconnects is told that its session is gone, and opens another.
 
-use std::collections::BTreeMap;
-
 use highwater_metadata::topic_name::NAME_LEN_MAX;
 use highwater_shards::front::Cx;
-use highwater_shards::ids::{ConnId, LeaderEpoch, PartitionId, Revision, ShardId, TopicId};
+use highwater_shards::ids::{ConnId, TopicId};
 use highwater_shards::mail::{Op, Token};
 
+use super::state::{Entry, Key, Session, Sessions};
 use super::{Fetch, Partition, State};
 use crate::errors::ErrorCode;
 use crate::messages::fetch::ForgottenTopic;
@@ -24,8 +23,6 @@ const PARTITIONS_MIN: usize = 16;
 /// Maximum number of partitions in all sessions of a shard. Clients beyond it fetch without sessions.
 const PARTITIONS_MAX: usize = 1 << 16;
 
-type Key = (TopicKey, i32);
-
 /// The fields of a request that concern its session.
 pub(super) struct Terms<'a> {
     pub id: i32,
@@ -33,41 +30,6 @@ pub(super) struct Terms<'a> {
     pub epoch: i32,
     pub forgotten: Vec<ForgottenTopic>,
     pub rack: &'a str,
-}
-
-/// The fetch sessions of one shard.
-#[derive(Debug, Default)]
-pub(crate) struct Sessions {
-    by_conn: BTreeMap<ConnId, Session>,
-    partitions: usize,
-    last_id: i32,
-}
-
-/// Between requests, each entry is either in `due` or in `parked`.
-#[derive(Debug, Default)]
-struct Session {
-    id: i32,
-    next_epoch: i32,
-    version: i16,
-    read_committed: bool,
-    rack: String,
-    /// The metadata with which the parked partitions were routed and authorized.
-    revision: Revision,
-    entries: BTreeMap<Key, Entry>,
-    /// The partitions to read next, in order.
-    due: Vec<Key>,
-    parked: BTreeMap<Token, (Key, (ShardId, PartitionId))>,
-}
-
-#[derive(Debug, Default)]
-struct Entry {
-    offset: i64,
-    current_epoch: Option<LeaderEpoch>,
-    bytes_max: usize,
-    /// The high watermark, last stable offset and log start that the client knows.
-    told: Option<[i64; 3]>,
-    /// The token of the latest watch, which may have ended.
-    watch: Option<Token>,
 }
 
 fn following(number: i32) -> i32 {

@@ -4,7 +4,7 @@
 //! Pure. Runs on the shard core that has the client's connection.
 
 mod meter;
-mod usage;
+pub(super) mod usage;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,8 +16,7 @@ use highwater_shards::front::Cx;
 
 pub(super) use self::meter::{Client, Meter};
 pub use self::usage::QuotaUsage;
-use super::admin::counted;
-use super::asking::Asking;
+use super::asking::{Asking, counted};
 use super::errors::ErrorCode;
 use super::messages::quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredEntryData, ComponentData,
@@ -62,10 +61,10 @@ fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), R
     Ok(())
 }
 
-/// Returns the entity types that a filter requires, each with the required name, or with `None` if any name matches.
-fn filter(
-    components: &[ComponentData],
-) -> Result<BTreeMap<EntityType, Option<&Option<String>>>, (ErrorCode, Refusal)> {
+/// The entity types that a filter requires, each with the required name, or with `None` if any name matches.
+type Filter<'a> = BTreeMap<EntityType, Option<&'a Option<String>>>;
+
+fn filter(components: &[ComponentData]) -> Result<Filter<'_>, (ErrorCode, Refusal)> {
     let mut parts = BTreeMap::new();
     for ComponentData { entity_type: kind, match_type, r#match: name } in components {
         let kind = entity_type(kind).map_err(|refusal| (ErrorCode::UnsupportedVersion, refusal))?;

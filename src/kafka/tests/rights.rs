@@ -71,7 +71,7 @@ impl Client {
     }
 
     /// Whether the request has no effect but a response with an authorization error.
-    fn is_denied<C: Call<Response: Debug>>(mut self, version: i16, body: &C) -> bool {
+    fn gets_denied<C: Call<Response: Debug>>(mut self, version: i16, body: &C) -> bool {
         self.request(version, 1, body);
         if !(self.ops.is_empty() && self.asks.is_empty()) {
             return false;
@@ -84,12 +84,12 @@ impl Client {
 /// Checks that `rights` are enough for the request, and that no other operation replaces one of them.
 fn needs<C: Call<Response: Debug>>(version: i16, rights: &[Right], body: C) -> ApiKey {
     let api = C::API;
-    assert!(!Client::with_rights(rights).is_denied(version, &body), "{api:?} {version} with {rights:?}");
-    assert_eq!(Client::with_rights(&[]).is_denied(version, &body), !rights.is_empty(), "{api:?} {version}");
+    assert!(!Client::with_rights(rights).gets_denied(version, &body), "{api:?} {version} with {rights:?}");
+    assert_eq!(Client::with_rights(&[]).gets_denied(version, &body), !rights.is_empty(), "{api:?} {version}");
     for &right in rights {
         let mut client = Client::with_rights(&[rights, &[(All, right.1)]].concat());
         client.add(acl(Permission::Deny, right));
-        assert!(client.is_denied(version, &body), "{api:?} {version} without {right:?}");
+        assert!(client.gets_denied(version, &body), "{api:?} {version} without {right:?}");
     }
     api
 }
@@ -179,7 +179,7 @@ fn check(api: ApiKey, v: i16) -> ApiKey {
                 m!(txn::WriteTxnMarkersRequest, markers = [m!(txn::WritableTxnMarker, topics = [topic])]);
             for (operation, is_denied) in [(Alter, false), (ClusterAction, false), (Describe, true)] {
                 assert_eq!(
-                    Client::with_rights(&[(operation, CLUSTER), (All, EVENTS)]).is_denied(v, &request),
+                    Client::with_rights(&[(operation, CLUSTER), (All, EVENTS)]).gets_denied(v, &request),
                     is_denied
                 );
             }
@@ -368,7 +368,7 @@ fn a_topic_prefix_opens_no_group() {
     let mut client = Client::with_rights(&[]);
     client.add(Acl { pattern: Pattern::Prefixed, ..acl(Permission::Allow, (All, Resource::Topic("ev"))) });
     assert_eq!(client.ask(&metadata_of("events")).topics[0].error_code, 0);
-    assert!(client.is_denied(9, &m!(groups::JoinGroupRequest, group_id = "events")));
+    assert!(client.gets_denied(9, &m!(groups::JoinGroupRequest, group_id = "events")));
 }
 
 /// Users' problem 14.
@@ -444,7 +444,7 @@ fn without_acls_their_apis_are_disabled_and_superusers_keep_their_passwords() {
         54
     );
     let deletion = m!(security::ScramCredentialDeletion, name = "root", mechanism = 1i8);
-    assert!(client.is_denied(0, &m!(security::AlterUserScramCredentialsRequest, deletions = [deletion])));
+    assert!(client.gets_denied(0, &m!(security::AlterUserScramCredentialsRequest, deletions = [deletion])));
 }
 
 #[test]

@@ -6,6 +6,7 @@
 mod isr;
 mod nodes;
 mod partitions;
+mod quotas;
 mod reassign;
 mod security;
 

@@ -46,7 +46,9 @@ pub enum HandshakeError {
     )]
     WrongSecret,
     /// The acceptor closed the connection instead of answering the proof, usually because the secrets differ.
-    #[error("it closed the connection during authentication: compare the secrets of both nodes")]
+    #[error(
+        "it closed the connection during authentication: if this repeats, compare the secrets of both nodes"
+    )]
     NoVerdict,
     /// The other end did not complete the handshake.
     #[error("it did not finish the handshake")]

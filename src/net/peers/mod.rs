@@ -363,8 +363,8 @@ impl Inner {
     }
 
     fn note_refusal(&self, who: Who, reason: &'static str, why: &str) {
-        if let Some(untold) = self.refusals.borrow_mut().note(self.started.elapsed(), who, reason) {
-            tracing::warn!(untold, "peer connection refused: {why}");
+        if let Some(suppressed) = self.refusals.borrow_mut().note(self.started.elapsed(), who, reason) {
+            tracing::warn!(suppressed, "peer connection refused: {why}");
         }
     }
 

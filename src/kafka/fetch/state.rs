@@ -1,0 +1,45 @@
+//! What a shard remembers of its fetch sessions between requests. Pure.
+
+use std::collections::BTreeMap;
+
+use highwater_shards::ids::{ConnId, LeaderEpoch, PartitionId, Revision, ShardId};
+use highwater_shards::mail::Token;
+
+use crate::route::TopicKey;
+
+pub(super) type Key = (TopicKey, i32);
+
+/// The fetch sessions of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    pub(super) by_conn: BTreeMap<ConnId, Session>,
+    pub(super) partitions: usize,
+    pub(super) last_id: i32,
+}
+
+/// Between requests, each entry is either in `due` or in `parked`.
+#[derive(Debug, Default)]
+pub(super) struct Session {
+    pub(super) id: i32,
+    pub(super) next_epoch: i32,
+    pub(super) version: i16,
+    pub(super) read_committed: bool,
+    pub(super) rack: String,
+    /// The metadata with which the parked partitions were routed and authorized.
+    pub(super) revision: Revision,
+    pub(super) entries: BTreeMap<Key, Entry>,
+    /// The partitions to read next, in order.
+    pub(super) due: Vec<Key>,
+    pub(super) parked: BTreeMap<Token, (Key, (ShardId, PartitionId))>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    pub(super) offset: i64,
+    pub(super) current_epoch: Option<LeaderEpoch>,
+    pub(super) bytes_max: usize,
+    /// The high watermark, last stable offset and log start that the client knows.
+    pub(super) told: Option<[i64; 3]>,
+    /// The token of the latest watch, which may have ended.
+    pub(super) watch: Option<Token>,
+}
