@@ -32,6 +32,10 @@ impl Listed {
             return;
         }
         let known = std::mem::replace(&mut self.known, image.nodes.clone());
+        if known.is_empty() {
+            // This node starts fenced, and does not know how long other nodes have been away.
+            self.gone.extend(image.nodes.keys().map(|id| (*id, now)));
+        }
         for id in known.values().filter(|info| !info.fenced).map(|info| info.id) {
             self.gone.insert(id, now);
         }
@@ -40,5 +44,20 @@ impl Listed {
 
     pub fn names(&self, node: &NodeInfo, now: Instant) -> bool {
         !node.fenced || self.gone.get(&node.id).is_some_and(|&since| now < since + NAMED_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_restarts_lists_itself_while_it_is_fenced() {
+        let (mut listed, mut image) = (Listed::default(), Image::default());
+        let node = NodeInfo { fenced: true, ..NodeInfo::default() };
+        image.nodes.insert(node.id, Arc::new(node.clone()));
+        listed.on_view(Instant::ZERO, &image);
+        assert!(listed.names(&node, Instant::ZERO));
+        assert!(!listed.names(&node, Instant::ZERO + NAMED_AFTER));
     }
 }
