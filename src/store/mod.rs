@@ -21,6 +21,7 @@
 //! | snapshot of the metadata | 3 | 4281d30 |
 //! | the same with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | the same with the key-value space, and entries with `Store`, from feature level 4 on | 5, 2 | 9c36dd8 |
+//! | the same with listeners, users, ACLs, quotas and drained nodes, from feature level 5 on | 6, 2 | b4a94f8 to 102a49e |
 //!
 //! [`FeatureLevel::GROUPS`]: crate::metadata::image::FeatureLevel::GROUPS
 

@@ -13,7 +13,7 @@
 //! | journal | 2 | 4281d30 |
 //! | checkpoint | 2 | 4281d30 |
 //! | checkpoint that names an adopted segment | 3 | 100c05a |
-//! | checkpoint of a shard with transactions | 4 | the first with feature level 5 |
+//! | checkpoint of a shard with transactions | 4 | 756eed4 |
 //! | segment | 1 | 4281d30 |
 //! | adopted segment and its layout | 1 | 100c05a |
 

@@ -5,8 +5,9 @@ use super::model::Model;
 use super::*;
 use crate::messages::tests::{Arbitrary, Random};
 use crate::messages::{
-    admin, api_versions, cluster, configs, controller, coordinator, fetch, groups, log_dirs, metadata,
-    offsets, produce, quotas, security, topic_partitions,
+    admin, api_versions, cluster, configs, consumer_describe, consumer_heartbeat, controller, coordinator,
+    fetch, groups, log_dirs, metadata, offsets, produce, quotas, replicas, security, topic_partitions,
+    transactions,
 };
 
 /// Returns a complete frame for every API in every version.
@@ -60,6 +61,20 @@ fn every_request(random: &mut Random) -> Vec<(ApiKey, i16, Bytes)> {
     of::<admin::CreatePartitionsRequest>(random, &mut all);
     of::<cluster::IncrementalAlterConfigsRequest>(random, &mut all);
     of::<cluster::DescribeClusterRequest>(random, &mut all);
+    of::<transactions::AddPartitionsToTxnRequest>(random, &mut all);
+    of::<transactions::AddOffsetsToTxnRequest>(random, &mut all);
+    of::<transactions::EndTxnRequest>(random, &mut all);
+    of::<transactions::WriteTxnMarkersRequest>(random, &mut all);
+    of::<transactions::TxnOffsetCommitRequest>(random, &mut all);
+    of::<replicas::ElectLeadersRequest>(random, &mut all);
+    of::<replicas::AlterPartitionReassignmentsRequest>(random, &mut all);
+    of::<replicas::ListPartitionReassignmentsRequest>(random, &mut all);
+    of::<transactions::DescribeProducersRequest>(random, &mut all);
+    of::<transactions::DescribeTransactionsRequest>(random, &mut all);
+    of::<transactions::ListTransactionsRequest>(random, &mut all);
+    of::<consumer_heartbeat::ConsumerGroupHeartbeatRequest>(random, &mut all);
+    of::<consumer_describe::ConsumerGroupDescribeRequest>(random, &mut all);
+    assert!(ApiKey::ALL.iter().all(|api| all.iter().any(|(listed, ..)| listed == api)), "an API is missing");
     // Requests that name existing topics run through more code.
     for version in 0..=13 {
         let body = super::produce::request(version, -1, &[0, 1, 2]);
