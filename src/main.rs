@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use highwater::Wiping;
 use highwater::api::Engine;
 use highwater::cli::{Cli, Command, DevCommand, ServeArgs, Stop, Supervisor};
-use highwater::config::{Loaded, LogFormat};
+use highwater::config::{AdminAccess, Config, Loaded, LogFormat};
 use highwater::error::{ExitStatus, Failure};
 use highwater::logging;
 use highwater::runtime::boot::Addresses;
@@ -100,7 +100,7 @@ fn serve(args: &ServeArgs, loaded: &Loaded) -> Result<(), Failure> {
         if ready.await {
             // The greeting is for people only: the node serves even if standard output is closed.
             let _ = print(&match loaded.config.log.format {
-                LogFormat::Human => greeting(engine.addresses()),
+                LogFormat::Human => greeting(&loaded.config, engine.addresses()),
                 LogFormat::Json => json_greeting(engine.addresses()),
             });
         }
@@ -143,10 +143,22 @@ fn json_greeting(addresses: &Addresses) -> String {
 }
 
 /// Returns what is printed when the node is ready: a line for each listener, and a first command to try.
-fn greeting(addresses: &Addresses) -> String {
+fn greeting(config: &Config, addresses: &Addresses) -> String {
     let mut text = String::new();
-    if let Some(clients) = addresses.clients {
-        text += &format!("Kafka clients on {clients}\n");
+    let mut listeners = addresses.clients.map(|_| config.listeners()).unwrap_or_default();
+    // `addresses` has the bound port of the listener PLAINTEXT, or else of the first one.
+    listeners.sort_by_key(|listener| listener.name != "PLAINTEXT");
+    if let Some((first, bound)) = listeners.first_mut().zip(addresses.clients) {
+        first.addr = bound;
+    }
+    for listener in &listeners {
+        text += &format!("Kafka clients on {}", listener.addr);
+        if !config.kafka.listeners.is_empty() {
+            let sasl = if listener.protocol.has_sasl() { "SASL_" } else { "" };
+            let transport = if listener.protocol.has_tls() { "SSL" } else { "PLAINTEXT" };
+            text += &format!(" (listener {}, {sasl}{transport})", listener.name);
+        }
+        text += "\n";
     }
     for (shard, address) in addresses.shards.iter().enumerate() {
         text += &format!("Kafka clients of shard {shard} on {address}\n");
@@ -155,13 +167,20 @@ fn greeting(addresses: &Addresses) -> String {
         text += &format!("other nodes on {peers}\n");
     }
     if let Some(admin) = addresses.admin {
-        text += &format!("metrics and health on http://{admin}/metrics, /healthz, /readyz\n");
-        text += &format!("the cluster in a browser on http://{admin}/\n");
+        let scheme = if config.admin_access() == AdminAccess::Login { "https" } else { "http" };
+        text += &format!("metrics and health on {scheme}://{admin}/metrics, /healthz, /readyz\n");
+        text += &format!("the cluster in a browser on {scheme}://{admin}/\n");
     }
-    if let Some(clients) = addresses.clients {
+    let plain = listeners.iter().find(|it| !it.protocol.has_tls() && !it.protocol.has_sasl());
+    if let Some(clients) = plain.map(|listener| listener.addr) {
         text += &format!(
             "ready; try:  echo hello | kcat -b {clients} -t greetings -P  &&  kcat -b {clients} -t greetings -C -e\n"
         );
+    } else if let Some(first) = listeners.first() {
+        let tls = if first.protocol.has_tls() { " --tls-ca FILE" } else { "" };
+        let login = if first.protocol.has_sasl() { " --user NAME --password-file FILE" } else { "" };
+        let at = first.advertised.as_ref().map_or_else(|| first.addr.to_string(), ToString::to_string);
+        text += &format!("ready; try:  highwater topic list -b {at}{tls}{login}\n");
     }
     text
 }

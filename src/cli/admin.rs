@@ -14,6 +14,8 @@ use zeroize::Zeroizing;
 
 use super::AdminArgs;
 use super::output::{printable, refused, show};
+use super::patience::first_to_answer;
+use super::progress::step;
 use crate::client::{Access, Login, Transport};
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
@@ -85,10 +87,15 @@ pub(super) fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<S
 }
 
 fn insist(node: &mut dyn Admin, path: &str, body: &Value) -> Result<Answer, Failure> {
+    let mut is_announced = false;
     loop {
         let answer = node.post(path, body)?;
         if answer.body["try_again"] != true || !node.pause(LOOK_AGAIN) {
             return Ok(answer);
+        }
+        if !std::mem::replace(&mut is_announced, true) {
+            let why = answer.body["error"].as_str().unwrap_or("the node is not ready");
+            step(&format!("retrying until --timeout: {why}"));
         }
     }
 }
@@ -101,6 +108,7 @@ fn unreachable(why: String) -> Failure {
     Failure::new(ExitStatus::Unreachable, why)
 }
 
+#[derive(Clone)]
 pub(super) struct Client {
     /// The addresses to try, each with the access to it. There is at least one.
     ports: Vec<(String, Access)>,
@@ -117,21 +125,27 @@ impl Client {
         Ok(Self { ports, timeout: args.timeout(), until: Instant::now() + args.timeout() })
     }
 
-    fn exchange(&self, method: &str, path: &str, body: &str) -> Result<Answer, Failure> {
-        let mut failures = Vec::new();
-        for (at, access) in &self.ports {
-            match access.open(at, self.timeout) {
-                Ok(mut stream) => match self.talk(&mut *stream, at, &request(method, path, at, access, body))
-                {
-                    // A change may have taken effect, so only reads go on to the next node.
-                    Err(failure) if method == "GET" => failures.push(failure.message),
-                    answer => return answer,
-                },
-                Err(failure) if failure.status == ExitStatus::Unreachable => failures.push(failure.message),
-                Err(failure) => return Err(failure),
+    /// Runs `attempt` on the first port that answers.
+    fn on_any<T: Send + 'static>(
+        &self,
+        attempt: impl Fn(&Self, &str, &Access) -> Result<T, Failure> + Clone + Send + 'static,
+    ) -> Result<T, Failure> {
+        let client = self.clone();
+        let attempt = move |at: &str| {
+            let (_, access) = client.ports.iter().find(|port| port.0 == at).expect("it is one of the ports");
+            attempt(&client, at, access)
+        };
+        first_to_answer(self.ports.iter().map(|port| port.0.clone()).collect(), attempt).map_err(|failures| {
+            if let Some(failure) = failures.iter().find(|failure| failure.status != ExitStatus::Unreachable) {
+                return failure.clone();
             }
-        }
-        Err(unreachable(failures.join("; ") + "; set `--admin` to the `admin.addr` of a running node"))
+            let all: Vec<_> = failures.into_iter().map(|failure| failure.message).collect();
+            unreachable(all.join("; ") + "; set `--admin` to the `admin.addr` of a running node")
+        })
+    }
+
+    fn get_from(&self, at: &str, access: &Access, path: &str) -> Result<Answer, Failure> {
+        self.talk(&mut *access.open(at, self.timeout)?, at, &request("GET", path, at, access, ""))
     }
 
     fn talk(&self, stream: &mut dyn Transport, at: &str, request: &str) -> Result<Answer, Failure> {
@@ -192,11 +206,19 @@ fn request(method: &str, path: &str, at: &str, access: &Access, body: &str) -> Z
 
 impl Admin for Client {
     fn get(&mut self, path: &str) -> Result<Answer, Failure> {
-        self.exchange("GET", path, "")
+        let path = path.to_owned();
+        self.on_any(move |client, at, access| client.get_from(at, access, &path))
     }
 
     fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure> {
-        self.exchange("POST", path, &body.to_string())
+        // A change goes to one node only. A frozen node still accepts connections, so a read chooses the node.
+        let (mut stream, at, access) = self.on_any(|client, at, access| {
+            if client.ports.len() > 1 {
+                client.get_from(at, access, "/healthz")?;
+            }
+            Ok((access.open(at, client.timeout)?, at.to_owned(), access.clone()))
+        })?;
+        self.talk(&mut *stream, &at, &request("POST", path, &at, &access, &body.to_string()))
     }
 
     fn pause(&mut self, time: Duration) -> bool {

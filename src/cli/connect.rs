@@ -1,11 +1,13 @@
 //! The flags that say which node a command talks to and as whom, and the connections that follow from them.
 
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
 use zeroize::Zeroizing;
 
+use super::patience::first_to_answer;
 use super::serve::read_file;
 use crate::client::{Access, Client, Login, Transport};
 use crate::config::ENV_PASSWORD;
@@ -52,8 +54,8 @@ pub struct AdminArgs {
 /// How a command gets access to a node.
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
-    /// Take addresses, TLS and login from ~/.config/highwater/NAME.yaml, or from this file. Without this flag they come
-    /// from variables such as HIGHWATER_BOOTSTRAP and HIGHWATER_ADMIN, then from default.yaml
+    /// Take addresses, TLS and login from ~/.config/highwater/NAME.yaml, or from this file. Without this flag or
+    /// HIGHWATER_CONTEXT they come from variables such as HIGHWATER_BOOTSTRAP and HIGHWATER_ADMIN, then from default.yaml
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
     /// Use TLS; --tls-ca and --tls-cert imply it
@@ -83,7 +85,7 @@ pub struct AccessArgs {
 
 /// The password once it was read. Its file may be a pipe, which can be read only once.
 #[derive(Clone, Default)]
-struct Password(std::sync::OnceLock<Result<Zeroizing<String>, Failure>>);
+struct Password(Arc<OnceLock<Result<Zeroizing<String>, Failure>>>);
 
 impl std::fmt::Debug for Password {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -129,7 +131,20 @@ impl NodeArgs {
 
     /// Connects to the first of the bootstrap addresses that answers.
     pub(super) fn connect(&self) -> Result<Connection, Failure> {
-        Client::connect_with(&self.bootstrap, self.timeout(), &self.access.resolve()?)
+        let (timeout, access) = (self.timeout(), self.access.resolve()?);
+        let connect = move |at: &str| Client::connect_one_with(at, timeout, &access);
+        first_to_answer(self.addresses().collect(), connect).map_err(|failures| {
+            let empty = || Failure::new(ExitStatus::Usage, "--bootstrap is empty; expected HOST:PORT");
+            let mut failure = failures.into_iter().next().unwrap_or_else(empty);
+            if failure.status == ExitStatus::Unreachable {
+                failure.message += "; if the node listens elsewhere, name that with --bootstrap HOST:PORT";
+            }
+            failure
+        })
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = String> {
+        self.bootstrap.split(',').map(str::trim).filter(|at| !at.is_empty()).map(String::from)
     }
 
     /// Connects to an address that the cluster advertises.

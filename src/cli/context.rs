@@ -1,5 +1,5 @@
 //! Fills in the flags for addresses and credentials that a command line leaves out: first from `HIGHWATER_*` variables,
-//! then from a context file. An explicit `--context` turns the variables off, because they may be for another cluster.
+//! then from a context file. A named context turns the variables off, because they may be for another cluster.
 //! Commands see only flags, so they all follow the same rules.
 
 use std::collections::BTreeMap;
@@ -35,10 +35,12 @@ pub(super) fn complete(
         return Ok(line);
     }
     let name = matches.get_one::<String>("context").map(OsString::from).or_else(|| variable(ENV_CONTEXT));
+    let name = name.filter(|name| !name.is_empty());
+    let is_named = name.is_some();
     let file = locate(name, variable).map(|path| read(&path)).transpose();
     let mut file =
         file.map_err(|why| clap::Error::raw(ErrorKind::InvalidValue, why + "\n"))?.unwrap_or_default();
-    let variable = |name: &str| variable(name).filter(|_| !matches.contains_id("context"));
+    let variable = |name: &str| variable(name).filter(|_| !is_named);
     if variable(ENV_PASSWORD).is_some() {
         file.remove("password_file");
     }

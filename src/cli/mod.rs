@@ -18,6 +18,7 @@ mod moves;
 mod orders;
 mod output;
 mod partition;
+mod patience;
 mod progress;
 mod rotation;
 mod serve;

@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 use super::AdminArgs;
 use super::moves::summary;
 use super::output::{printable, refused};
+use super::patience::watch;
 use super::rotation::Step;
-use crate::error::Failure;
+use crate::error::{ExitStatus, Failure};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -47,15 +48,26 @@ pub(super) struct Follower {
 }
 
 impl Order {
-    pub fn give<T: DeserializeOwned>(&self, admin: &AdminArgs, node: NodeId) -> Result<T, Failure> {
-        let answer = admin.post::<Result<T, String>>("/nodes/order", &json!({ "node": node, "order": self }));
-        answer
+    pub fn give<T: DeserializeOwned + Send + 'static>(
+        &self,
+        admin: &AdminArgs,
+        node: NodeId,
+    ) -> Result<T, Failure> {
+        let (own, body) = (admin.clone(), json!({ "node": node, "order": self }));
+        let post = move || own.post::<Result<T, String>>("/nodes/order", &body);
+        let check = || match summary(admin) {
+            Ok(now) if now.nodes.get(&node).is_some_and(|it| !it.is_up) => {
+                Err(Failure::new(ExitStatus::Unreachable, "it does not answer, and is down"))
+            }
+            _ => Ok(()),
+        };
+        watch(&format!("waiting for node {node}"), post, check)
             .and_then(|answer| answer.map_err(|why| refused(printable(&why.replace('\n', "; ")))))
             .map_err(|failure| Failure::new(failure.status, format!("node {node}: {failure}")))
     }
 
     /// Gives the order to one node after the other. It fails for a node that is down.
-    pub fn give_all<T: DeserializeOwned>(
+    pub fn give_all<T: DeserializeOwned + Send + 'static>(
         &self,
         admin: &AdminArgs,
     ) -> Result<BTreeMap<NodeId, Result<T, Failure>>, Failure> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, stderr};
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
@@ -182,6 +183,10 @@ impl<'a> Supervisor<'a> {
         for Difference { key, old, new, needs_restart } in &differences {
             match needs_restart {
                 true => tracing::warn!("`{key}` stays {old}: the change to {new} needs a restart"),
+                // The new level would hide its own announcement.
+                false if key == "log.level" && !tracing::enabled!(tracing::Level::INFO) => {
+                    tracing::warn!("`{key}` changed from {old} to {new}")
+                }
                 false => tracing::info!("`{key}` changed from {old} to {new}"),
             }
         }
@@ -189,7 +194,7 @@ impl<'a> Supervisor<'a> {
     }
 
     async fn check_program(&self) -> Result<String, String> {
-        let name = program().display().to_string();
+        let name = program_path().display().to_string();
         let (image, _) = self.ask(|reply| Command::Metadata { reply }).await?;
         let level = image.feature_level.0;
         let checked = run_program(self.args.check_line()).await?;
@@ -251,6 +256,14 @@ async fn unreported_level() -> Result<FeatureLevel, String> {
 /// Returns the name by which the program was started. Unlike /proc/self/exe, it leads to a file or link that was replaced.
 fn program() -> OsString {
     std::env::args_os().next().unwrap_or_default()
+}
+
+/// Returns the full path of [`program`], for messages.
+fn program_path() -> PathBuf {
+    let name = PathBuf::from(program());
+    let folders = std::env::var_os("PATH").filter(|_| name.components().count() == 1).unwrap_or_default();
+    let found = std::env::split_paths(&folders).map(|folder| folder.join(&name)).find(|path| path.is_file());
+    found.and_then(|path| std::path::absolute(path).ok()).unwrap_or(name)
 }
 
 async fn run_program(args: Vec<OsString>) -> Result<Output, String> {

@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
-use super::output::{Table, printable, show, size, write};
+use super::output::{Table, count, printable, show, size, write};
 use crate::error::Failure;
 
 /// The arguments of `highwater top`.
@@ -68,10 +68,14 @@ fn render(sample: &Value, rows: usize) -> String {
         ["cluster_id", "topics", "partitions"].map(|key| cell(&overview[key]));
     let [offline, short, under, moving] =
         ["offline", "under_min_isr", "under_replicated", "moving"].map(|key| cell(&overview["health"][key]));
-    let mut text = format!("cluster {cluster}: {topics} topics, {partitions} partitions\n");
+    let mut text =
+        format!("cluster {cluster}: {}, {}\n", count(topics, "topic"), count(partitions, "partition"));
     text += &format!("{offline} offline, {short} under min ISR, {under} under-replicated, {moving} moving\n");
     for problem in items(&overview["problems"]).iter().take(rows) {
         text += &format!("{}: {}\n", cell(&problem["severity"]), cell(&problem["title"]));
+        if let Some(remedy) = items(&problem["remedies"]).first() {
+            text += &format!("  {}: {}\n", cell(&remedy["when"]), cell(&remedy["command"]));
+        }
     }
     let mut nodes =
         Table::figures(&["NODE", "STATE", "LEADS", "CLIENTS", "RECORDS/S", "IN/S", "OUT/S", "BUSIEST CORE"]);

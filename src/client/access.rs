@@ -10,8 +10,8 @@ use zeroize::Zeroizing;
 
 use crate::error::{ExitStatus, Failure};
 
-/// At most this many addresses of `--bootstrap` are tried, and at most this many IP addresses of each host name.
-pub(super) const ADDRESSES_MAX: usize = 16;
+/// At most this many IP addresses of a host name are tried.
+const ADDRESSES_MAX: usize = 16;
 /// Extra time to wait for a response, beyond the timeout in the request.
 pub const ANSWER_GRACE: Duration = Duration::from_secs(5);
 
@@ -73,6 +73,12 @@ impl Access {
                     Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
                         "its certificate is from an unknown CA; name that with --tls-ca FILE".into()
                     }
+                    // rustls does not export the type of this error.
+                    Some(error) if format!("{error:?}").contains("CaUsedAsEndEntity") => {
+                        "its certificate is marked as a CA, so a node cannot use it; make it again, and add \
+                         `-addext basicConstraints=CA:FALSE` to `openssl req`"
+                            .into()
+                    }
                     Some(rustls::Error::InvalidMessage(_)) | None => {
                         format!("is it a port without TLS? ({e})")
                     }
@@ -102,8 +108,8 @@ impl Access {
     }
 }
 
-pub(super) fn open(address: &str, timeout: Duration) -> Result<TcpStream, Failure> {
-    let unreachable = |e: &io::Error| Failure::new(ExitStatus::Unreachable, why_unreachable(address, e));
+fn open(address: &str, timeout: Duration) -> Result<TcpStream, Failure> {
+    let unreachable = |e: &io::Error| Failure::new(ExitStatus::Unreachable, why_unreachable(address, e, ""));
     let resolved = address.to_socket_addrs().map_err(|e| match e.kind() {
         ErrorKind::InvalidInput => Failure::new(
             ExitStatus::Usage,
@@ -127,7 +133,7 @@ pub(super) fn open(address: &str, timeout: Duration) -> Result<TcpStream, Failur
     Err(unreachable(&last))
 }
 
-pub(super) fn why_unreachable(address: &str, e: &io::Error) -> String {
+pub(super) fn why_unreachable(address: &str, e: &io::Error, advice: &str) -> String {
     match e.kind() {
         ErrorKind::ConnectionRefused => format!("nothing listens on {address}"),
         ErrorKind::TimedOut | ErrorKind::WouldBlock => {
@@ -136,9 +142,7 @@ pub(super) fn why_unreachable(address: &str, e: &io::Error) -> String {
             )
         }
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-            format!(
-                "{address} closed the connection; is it a port for Kafka clients? It may need --tls or --user"
-            )
+            format!("{address} closed the connection; is it a port for Kafka clients?{advice}")
         }
         _ => format!("{address}: {e}"),
     }

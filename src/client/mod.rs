@@ -14,7 +14,7 @@ use highwater_shards::time::Instant;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
 use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsRequest};
-use access::{ADDRESSES_MAX, why_unreachable};
+use access::why_unreachable;
 pub use access::{ANSWER_GRACE, Access, Login, Transport};
 
 /// Maximum size of a response in bytes, enough for the metadata of a large cluster.
@@ -27,6 +27,8 @@ pub struct Client<S> {
     stream: S,
     /// The address of the node, for messages.
     address: String,
+    /// Names the flags that may be missing if the node closes the connection.
+    advice: &'static str,
     versions: Vec<ApiVersion>,
     correlation: i32,
     /// When to log in again, and as whom.
@@ -34,27 +36,16 @@ pub struct Client<S> {
 }
 
 impl Client<Box<dyn Transport>> {
-    /// Tries the comma-separated addresses in `bootstrap` in order, and connects to the first node that answers.
-    /// `timeout` limits each single step: connecting, and every wait for bytes.
-    pub fn connect_with(bootstrap: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
-        let mut failure = None;
-        for address in bootstrap.split(',').map(str::trim).filter(|a| !a.is_empty()).take(ADDRESSES_MAX) {
-            match Self::connect_one_with(address, timeout, access) {
-                Ok(client) => return Ok(client),
-                Err(e) => _ = failure.get_or_insert(e),
-            }
-        }
-        let mut failure = failure
-            .unwrap_or_else(|| Failure::new(ExitStatus::Usage, "--bootstrap is empty; expected HOST:PORT"));
-        if failure.status == ExitStatus::Unreachable {
-            failure.message += "; if the node listens elsewhere, name that with --bootstrap HOST:PORT";
-        }
-        Err(failure)
-    }
-
-    /// Connects to one address, with the TLS settings and the login of `access`.
+    /// Connects with the TLS settings and the login of `access`. `timeout` limits connecting, and every wait for bytes.
     pub fn connect_one_with(address: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
-        let mut client = Self::start(access.open(address, timeout)?, address)?;
+        let mut client = Self::new(access.open(address, timeout)?, address);
+        client.advice = match (access.tls, access.login.is_some()) {
+            (false, false) => " It may need --tls or --user",
+            (false, true) => " It may need --tls",
+            (true, false) => " It may need --user",
+            (true, true) => "",
+        };
+        let mut client = client.ask_versions()?;
         if let Some(login) = &access.login {
             if login.mechanism == "PLAIN" && !access.tls {
                 return Err(Failure::new(
@@ -71,17 +62,30 @@ impl Client<Box<dyn Transport>> {
 impl<S: Read + Write> Client<S> {
     /// Creates a client on an open connection, and requests the node's API versions.
     pub fn start(stream: S, address: &str) -> Result<Self, Failure> {
-        let mut client =
-            Self { stream, address: address.into(), versions: Vec::new(), correlation: 0, renewal: None };
+        Self::new(stream, address).ask_versions()
+    }
+
+    fn new(stream: S, address: &str) -> Self {
+        Self {
+            stream,
+            address: address.into(),
+            advice: "",
+            versions: Vec::new(),
+            correlation: 0,
+            renewal: None,
+        }
+    }
+
+    fn ask_versions(mut self) -> Result<Self, Failure> {
         // Every node supports version 0.
-        let answer = client.call_version(0, &ApiVersionsRequest::default())?;
+        let answer = self.call_version(0, &ApiVersionsRequest::default())?;
         if answer.error_code != 0 {
             return Err(
-                client.not_kafka(&format!("it does not list its API versions (error {})", answer.error_code))
+                self.not_kafka(&format!("it does not list its API versions (error {})", answer.error_code))
             );
         }
-        client.versions = answer.api_keys;
-        Ok(client)
+        self.versions = answer.api_keys;
+        Ok(self)
     }
 
     #[cfg(test)]
@@ -138,8 +142,9 @@ impl<S: Read + Write> Client<S> {
     }
 
     fn exchange(&mut self, request: &[u8]) -> Result<Bytes, Failure> {
-        let unreachable =
-            |e: io::Error| Failure::new(ExitStatus::Unreachable, why_unreachable(&self.address, &e));
+        let unreachable = |e: io::Error| {
+            Failure::new(ExitStatus::Unreachable, why_unreachable(&self.address, &e, self.advice))
+        };
         self.stream.write_all(request).and_then(|()| self.stream.flush()).map_err(unreachable)?;
         let mut len = [0; 4];
         self.stream.read_exact(&mut len).map_err(unreachable)?;
@@ -150,8 +155,9 @@ impl<S: Read + Write> Client<S> {
             .ok_or_else(|| self.not_kafka(&format!("an answer of {announced} bytes was announced")))?;
         // The buffer grows with the bytes that arrive, not with the announced length.
         let mut frame = Vec::new();
-        let unreachable =
-            |e: io::Error| Failure::new(ExitStatus::Unreachable, why_unreachable(&self.address, &e));
+        let unreachable = |e: io::Error| {
+            Failure::new(ExitStatus::Unreachable, why_unreachable(&self.address, &e, self.advice))
+        };
         (&mut self.stream).take(len as u64).read_to_end(&mut frame).map_err(unreachable)?;
         if frame.len() < len {
             return Err(unreachable(ErrorKind::UnexpectedEof.into()));

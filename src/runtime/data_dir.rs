@@ -62,7 +62,8 @@ impl DataDir {
         Self::hold_within(path, WAIT_MAX)
     }
 
-    fn hold_within(path: &Path, wait_max: Duration) -> Result<Self, DataDirError> {
+    /// Like [`Self::hold`], but waits at most `wait_max`.
+    pub(crate) fn hold_within(path: &Path, wait_max: Duration) -> Result<Self, DataDirError> {
         let unusable = |error| DataDirError::Unusable { path: path.to_owned(), error };
         std::fs::create_dir_all(path).map_err(unusable)?;
         let name = path.join(LOCK);

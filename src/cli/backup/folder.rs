@@ -9,15 +9,19 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
 use crc_fast::{CrcAlgorithm, Digest};
+use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::cli::output::{count, file_error, refused, show, size};
-use crate::cli::progress::Progress;
+use crate::cli::progress::{Progress, step};
 use crate::error::{ExitStatus, Failure};
+use crate::metadata::image::Incarnation;
 use crate::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY};
+use crate::store::{self, FILE_NAME, StoreConfig, StoreError};
 
 const MANIFEST: &str = "manifest.json";
 const DATA: &str = "data";
@@ -40,6 +44,9 @@ pub(super) struct Manifest {
 /// Paths are relative to the data directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Content {
+    /// The owner of the directory; `None` if its store could not be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<NodeId>,
     folders: Vec<PathBuf>,
     files: Vec<Entry>,
 }
@@ -55,7 +62,7 @@ struct Entry {
 }
 
 pub(super) fn back_up(data_dir: &Path, backup: &Path) -> Result<Manifest, Failure> {
-    if !data_dir.join(crate::store::FILE_NAME).exists() {
+    if !data_dir.join(FILE_NAME).exists() {
         let why = "is not the data directory of a node; name that with --data-dir or --config";
         return Err(refused(format!("{} {why}", data_dir.display())));
     }
@@ -67,6 +74,8 @@ pub(super) fn back_up(data_dir: &Path, backup: &Path) -> Result<Manifest, Failur
     let mut content = Content::default();
     content.scan(data_dir, Path::new(""), &mut BTreeMap::new()).map_err(file_error(data_dir))?;
     content.copy(data_dir, Some(&backup.join(DATA)))?;
+    let scratch = backup.join("scratch");
+    content.node = owner(data_dir, &scratch).map_err(file_error(&scratch))?;
     let manifest = Manifest { format: FORMAT, crc: content.crc(), content };
     write_new(
         &backup.join(MANIFEST),
@@ -75,14 +84,52 @@ pub(super) fn back_up(data_dir: &Path, backup: &Path) -> Result<Manifest, Failur
     Ok(manifest)
 }
 
+/// Reads the node's id from a copy of its store in `scratch`, because opening a store writes to it.
+fn owner(data_dir: &Path, scratch: &Path) -> io::Result<Option<NodeId>> {
+    fs::create_dir(scratch)?;
+    for name in names(data_dir)?.iter().filter(|name| name.to_string_lossy().starts_with(FILE_NAME)) {
+        io::copy(&mut File::open(data_dir.join(name))?, &mut create(&scratch.join(name))?)?;
+    }
+    let any = StoreConfig {
+        data_dir: scratch.into(),
+        node: NodeId(0),
+        cluster_id: None,
+        entropy: [0; 16],
+        forms: false,
+        first_life: Incarnation(0),
+    };
+    let node = match store::open(&any) {
+        Ok(found) => found.identity.as_ref().map(|identity| identity.node),
+        Err(StoreError::OtherNode { found, .. }) => Some(found),
+        Err(error) => {
+            step(&format!("warning: the backup does not name its node: {error}"));
+            None
+        }
+    };
+    fs::remove_dir_all(scratch).map(|()| node)
+}
+
 pub(super) fn verify(backup: &Path) -> Result<Manifest, Failure> {
     let mut manifest = Manifest::read(backup)?;
     manifest.content.copy(&backup.join(DATA), None)?;
     Ok(manifest)
 }
 
-pub(super) fn restore(backup: &Path, data_dir: &Path) -> Result<Manifest, Failure> {
+/// Restores a backup, unless it belongs to another node than the `configured` one.
+pub(super) fn restore(
+    backup: &Path,
+    data_dir: &Path,
+    configured: Option<NodeId>,
+) -> Result<Manifest, Failure> {
     let mut manifest = Manifest::read(backup)?;
+    if let Some((owner, node)) = manifest.content.node.zip(configured)
+        && owner != node
+    {
+        return Err(refused(format!(
+            "{} is a backup of node {owner}, but the configuration is for node {node}: use that node's own backup",
+            backup.display()
+        )));
+    }
     check_empty(data_dir)?;
     let _held = hold(data_dir)?;
     // No node starts from a directory with this file.
@@ -102,7 +149,7 @@ impl Manifest {
         if manifest.format != FORMAT {
             return Err(refused(format!("{} was written by a newer release: use that one", path.display())));
         }
-        let Content { folders, files } = &manifest.content;
+        let Content { folders, files, .. } = &manifest.content;
         let paths = files.iter().flat_map(|file| file.links.iter().chain([&file.path])).chain(folders);
         let stays_inside =
             paths.flat_map(|path| path.components()).all(|part| matches!(part, Component::Normal(_)));
@@ -114,11 +161,12 @@ impl Manifest {
 
     pub fn report(&self, done: &str, json: bool, out: &mut dyn Write) -> Result<(), Failure> {
         let (files, bytes) = (self.content.files.len(), self.content.bytes());
+        let node = self.content.node.map(|node| format!("node {node}, ")).unwrap_or_default();
         show(
             out,
             json,
-            &format!("{done}: {}, {}", count(files, "file"), size(bytes)),
-            &json!({"files": files, "bytes": bytes}),
+            &format!("{done}: {node}{}, {}", count(files, "file"), size(bytes)),
+            &json!({"node": self.content.node, "files": files, "bytes": bytes}),
         )
     }
 }
@@ -191,7 +239,12 @@ impl Content {
 }
 
 fn hold(data_dir: &Path) -> Result<DataDir, Failure> {
-    DataDir::hold(data_dir).map_err(|error| match error {
+    let mut held = DataDir::hold_within(data_dir, Duration::ZERO);
+    if let Err(DataDirError::InUse { path, pid }) = &held {
+        step(&format!("waiting for the node in {} (process {pid}) to stop", path.display()));
+        held = DataDir::hold(data_dir);
+    }
+    held.map_err(|error| match error {
         DataDirError::InUse { path, pid } => {
             refused(format!("a node (process {pid}) runs in {}: stop it first", path.display()))
         }
@@ -241,7 +294,6 @@ pub(super) fn damaged(path: &Path, why: impl Display) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::FILE_NAME;
 
     #[test]
     fn links_survive_and_damage_never_becomes_a_data_directory() {
@@ -252,8 +304,8 @@ mod tests {
         fs::hard_link(node.join(FILE_NAME), node.join("partitions/link")).unwrap();
         back_up(&node, &backup).unwrap();
         assert!(back_up(&node, &backup).unwrap_err().message.contains("not empty"));
-        assert!(restore(&backup, &node).unwrap_err().message.contains("not empty"));
-        let mut manifest = restore(&backup, &good).unwrap();
+        assert!(restore(&backup, &node, None).unwrap_err().message.contains("not empty"));
+        let mut manifest = restore(&backup, &good, None).unwrap();
         assert_eq!(fs::metadata(good.join("partitions/link")).unwrap().nlink(), 2);
         assert!(good.join("partitions/empty").is_dir() && hold(&good).unwrap().refusal().is_none());
 
@@ -261,7 +313,7 @@ mod tests {
             fs::write(backup.join(DATA).join(FILE_NAME), content).unwrap();
             assert_eq!(verify(&backup).unwrap_err().status, ExitStatus::Damaged);
         }
-        assert_eq!(restore(&backup, &bad).unwrap_err().status, ExitStatus::Damaged);
+        assert_eq!(restore(&backup, &bad, None).unwrap_err().status, ExitStatus::Damaged);
         assert!(hold(&bad).unwrap().refusal().unwrap().contains("did not finish"));
 
         manifest.content.files[0].links.push("../outside".into());

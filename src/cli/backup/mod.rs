@@ -7,6 +7,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use highwater_shards::ids::NodeId;
 
 use super::{AdminArgs, ServeArgs};
 use crate::error::Failure;
@@ -75,9 +76,13 @@ pub struct FileArgs {
 }
 
 impl FolderArgs {
-    fn data_dir(&self) -> Result<PathBuf, Failure> {
-        let serve = ServeArgs { config: self.config.clone(), ..ServeArgs::default() };
-        self.data_dir.clone().map_or_else(|| Ok(serve.load().1?.config.storage.data_dir), Ok)
+    /// Returns the data directory, and the configured node unless only `--data-dir` is given.
+    fn locate(&self) -> Result<(PathBuf, Option<NodeId>), Failure> {
+        if let (Some(data_dir), None) = (&self.data_dir, &self.config) {
+            return Ok((data_dir.clone(), None));
+        }
+        let config = ServeArgs { config: self.config.clone(), ..ServeArgs::default() }.load().1?.config;
+        Ok((self.data_dir.clone().unwrap_or(config.storage.data_dir), Some(config.cluster.node_id)))
     }
 }
 
@@ -87,7 +92,7 @@ impl BackupCommand {
         match self {
             Self::Node(args) => {
                 let done = format!("backed up to {}", args.backup.display());
-                folder::back_up(&args.data_dir()?, &args.backup)?.report(&done, args.json, out)
+                folder::back_up(&args.locate()?.0, &args.backup)?.report(&done, args.json, out)
             }
             Self::Metadata(args) => metadata::back_up(args, out),
             Self::Verify { backup, json } if backup.is_dir() => {
@@ -103,9 +108,9 @@ impl RestoreCommand {
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
             Self::Node(args) => {
-                let data_dir = args.data_dir()?;
+                let (data_dir, node) = args.locate()?;
                 let done = format!("restored to {}", data_dir.display());
-                folder::restore(&args.backup, &data_dir)?.report(&done, args.json, out)?;
+                folder::restore(&args.backup, &data_dir, node)?.report(&done, args.json, out)?;
                 super::progress::step("in a cluster, restore every node before you start any of them");
                 Ok(())
             }

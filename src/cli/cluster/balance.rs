@@ -1,18 +1,21 @@
 //! `highwater cluster drain|undrain|rebalance`: shifts leaderships and replicas between nodes.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 
 use clap::Args;
 use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
+use super::status::Status;
 use crate::cli::AdminArgs;
 use crate::cli::moves::{self, Move, Pace, layout, summary};
 use crate::cli::output::{Align, Table, count, list, print, printable, refused, show};
 use crate::cli::progress::{Progress, step};
 use crate::error::Failure;
+use crate::metadata::image::FeatureLevel;
 use crate::metadata::placement::{Change, MovePlan};
-use crate::runtime::layout::{Layout, Node};
+use crate::runtime::layout::{Layout, Node, Partition};
 
 /// Maximum number of partitions in the text of a plan. Its JSON has all of them.
 const SHOWN_MAX: usize = 20;
@@ -60,7 +63,13 @@ impl DrainArgs {
             // A plan that is impossible is refused before anything changes.
             evacuation(&layout(admin)?, id)?;
         }
+        let (level, needed) = (admin.get::<Status>("/cluster")?.feature_level, FeatureLevel::DRAINING.0);
         admin.post::<Value>("/cluster/drain", &json!({ "node": id }))?;
+        if level < needed {
+            step(&format!(
+                "the feature level rose from {level} to {needed}, which rules out a downgrade to releases without it"
+            ));
+        }
         step(&format!("draining node {id}: handing over the lead of {}", count(leaders, "partition")));
         if self.replicas {
             let layout = layout(admin)?;
@@ -177,34 +186,75 @@ impl RebalanceArgs {
         if !admin.json {
             print(out, &render(&layout, &plan, &moves))?;
         }
+        let moved: BTreeSet<_> = moves.iter().map(|(partition, _)| partition.id()).collect();
+        let handovers = |layout: &Layout| {
+            layout
+                .partitions
+                .iter()
+                .filter(|p| !moved.contains(&p.id()) && awaits_handover(layout, p))
+                .count()
+        };
+        let mut leaderships = handovers(&layout);
         if self.execute {
             self.pace.carry_out(admin, &moves)?;
             moves::prefer(admin, moves::layout(admin)?.partitions.iter());
+            let left = handovers(&moves::layout(admin)?);
+            if left > 0 {
+                step(&format!("the cluster has yet to hand over {}", count(left, "leadership")));
+            }
+            leaderships = leaderships.saturating_sub(left);
         }
         let (changed, copied) = (count(moves.len(), "partition"), count(plan.moves(), "replica"));
-        let text = match self.execute {
-            _ if moves.is_empty() => "the cluster is balanced: nothing has to move".into(),
-            true => format!("changed {changed} and copied {copied}"),
-            false => format!("this plan changes {changed} and copies {copied}; `--execute` carries it out"),
+        let led = format!("{} to the preferred leaders", count(leaderships, "leadership"));
+        let text = match (self.execute, moves.is_empty(), handovers(&layout)) {
+            (_, true, 0) if layout.partitions.iter().any(|p| p.leader != p.replicas.first().copied()) => {
+                "nothing can move now: some preferred leaders are down, drained or catching up".into()
+            }
+            (_, true, 0) => "the cluster is balanced: nothing has to move".into(),
+            (true, true, _) => format!("returned {led}"),
+            (true, false, 0) => format!("changed {changed} and copied {copied}"),
+            (true, false, _) => format!("changed {changed}, copied {copied} and returned {led}"),
+            (false, true, _) => {
+                format!("the replicas are balanced, the leaders are not; `--execute` returns {led}")
+            }
+            (false, false, 0) => {
+                format!("this plan changes {changed} and copies {copied}; `--execute` carries it out")
+            }
+            (false, false, _) => format!(
+                "this plan changes {changed}, copies {copied} and returns {led}; `--execute` carries it out"
+            ),
         };
         show(
             out,
             admin.json,
             &text,
-            &json!({"executed": self.execute, "nodes": plan.nodes, "moves": moves::to_json(&moves)}),
+            &json!({
+                "executed": self.execute, "nodes": plan.nodes, "moves": moves::to_json(&moves), "leaderships": leaderships,
+            }),
         )
     }
 }
 
+/// Whether the preferred replica could lead the partition, but does not.
+fn awaits_handover(layout: &Layout, partition: &Partition) -> bool {
+    partition.replicas.first().is_some_and(|id| {
+        partition.leader != Some(*id)
+            && partition.in_sync.contains(id)
+            && layout.nodes.get(id).is_some_and(|node| node.takes_replicas)
+    })
+}
+
 fn render(layout: &Layout, plan: &MovePlan, moves: &[Move<'_>]) -> String {
-    let mut table =
-        Table::new(&["NODE", "REPLICAS", "PREFERRED LEADERS", ""].map(|name| (name, Align::Left)));
+    let mut table = Table::new(
+        &["NODE", "REPLICAS", "PREFERRED LEADERS", "LEADS NOW", ""].map(|name| (name, Align::Left)),
+    );
     for node in &plan.nodes {
         let takes_part = layout.nodes.get(&node.node).is_some_and(|node| node.takes_replicas);
         table.row([
             node.node.to_string(),
             format!("{} -> {}", node.replicas_before, node.replicas_after),
             format!("{} -> {}", node.leaders_before, node.leaders_after),
+            layout.nodes.get(&node.node).map_or(0, |node| node.leaders).to_string(),
             if takes_part { "" } else { "down or drained: left as it is" }.into(),
         ]);
     }

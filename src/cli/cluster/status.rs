@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
-use crate::cli::output::{Align, Table, printable};
+use crate::cli::output::{Align, Table, count, printable};
 
 /// A member is shown as silent after this many ms without a response to the leader.
 const SILENT_MS: u64 = 3_000;
@@ -75,11 +75,11 @@ impl Status {
         };
         let term = self.term.map_or_else(String::new, |term| format!(" in term {term}"));
         let mut out = format!(
-            "cluster {}: {leader}{term}, revision {}; {} topics, {} partitions{}\n",
+            "cluster {}: {leader}{term}, revision {}; {}, {}{}\n",
             printable(&self.cluster_id),
             self.revision,
-            self.topics,
-            self.partitions,
+            count(self.topics, "topic"),
+            count(self.partitions, "partition"),
             if self.ready { "" } else { "; the node that was asked is not ready" }
         );
         let mut table = Table::new(&[

@@ -8,7 +8,7 @@ use clap::Args;
 use highwater_shards::ids::Offset;
 
 use super::format::{Line, Template};
-use super::router::{BY_NAME, Router};
+use super::router::Router;
 use super::{EARLIEST, LATEST};
 use crate::api::{Records, fetched};
 use crate::cli::NodeArgs;
@@ -73,7 +73,7 @@ impl ConsumeArgs {
                 let wait_ms = if is_idle { ROUND_WAIT_MS.div_ceil(groups.len()) as i32 } else { 0 };
                 for group in groups {
                     let request = self.request(&group, &unread, wait_ms);
-                    let answer = router.leader(group[0])?.call_up_to(5, BY_NAME, &request)?;
+                    let answer = router.call(group[0], 5, request)?;
                     router.check(group[0], answer.error_code, None)?;
                     for data in answer.responses.iter().flat_map(|topic| &topic.partitions) {
                         let index = data.partition_index;
@@ -132,7 +132,7 @@ impl ConsumeArgs {
                 topics: vec![topic],
                 ..Default::default()
             };
-            let answer = router.leader(group[0])?.call(1, &request)?;
+            let answer = router.call(group[0], 1, request)?;
             for partition in answer.topics.iter().flat_map(|topic| &topic.partitions) {
                 router.check(partition.partition_index, partition.error_code, None)?;
                 found.insert(partition.partition_index, partition.offset);

@@ -13,7 +13,7 @@ use highwater_shards::reactor::clock::wall_ms;
 use serde_json::json;
 
 use super::format::{Blob, Line};
-use super::router::{BY_NAME, Router};
+use super::router::Router;
 use crate::api::partition_of_key;
 use crate::cli::NodeArgs;
 use crate::cli::connect::Connection;
@@ -206,7 +206,7 @@ impl Producer<'_> {
                     topic_data: vec![topic],
                     transactional_id: None,
                 };
-                let answer = router.leader(group[0])?.call_up_to(3, BY_NAME, &request)?;
+                let answer = router.call(group[0], 3, request)?;
                 let mut results = answer.responses.iter().flat_map(|topic| &topic.partition_responses);
                 for result in results.clone().filter(|result| result.error_code == 0) {
                     self.written += unsent.remove(&result.index).map_or(0, |(_, records)| u64::from(records));

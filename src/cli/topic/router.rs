@@ -1,18 +1,20 @@
 //! Connections to the leaders of one topic, for commands that go on while leaders change.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use super::{Leader, leaders, metadata};
 use crate::cli::connect::Connection;
 use crate::cli::output::{count, printable, refused, words_of};
+use crate::cli::patience::{first_to_answer, watch};
 use crate::cli::progress::Progress;
 use crate::cli::{NodeArgs, Target};
 use crate::error::{ExitStatus, Failure};
+use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::metadata::MetadataResponse;
 
 /// The last version of Produce and Fetch that identifies topics by name.
-pub(super) const BY_NAME: i16 = 12;
+const BY_NAME: i16 = 12;
 
 /// The errors that an election or a returning replica ends.
 const RETRIABLE: [ErrorCode; 7] = [
@@ -37,10 +39,10 @@ pub(super) struct Router<'a> {
 impl<'a> Router<'a> {
     /// Fails unless the target has at least one partition.
     pub fn new(client: &mut Connection, node: &'a NodeArgs, target: &'a Target) -> Result<Self, Failure> {
-        let answer = metadata(client, Some(std::slice::from_ref(&target.topic)))?;
-        if let Some(topic) = answer.topics.iter().find(|topic| topic.error_code != 0) {
-            return Err(refused(format!("{target}: {}", words_of(topic.error_code))));
-        }
+        Self::of(&describe(client, &target.topic)?, node, target)
+    }
+
+    fn of(answer: &MetadataResponse, node: &'a NodeArgs, target: &'a Target) -> Result<Self, Failure> {
         let all = answer.topics.iter().flat_map(|topic| &topic.partitions);
         let chosen = all.clone().filter(|p| target.partition.is_none_or(|index| index == p.partition_index));
         let partitions: BTreeMap<_, _> = chosen.map(|p| (p.partition_index, p.leader_id)).collect();
@@ -53,7 +55,7 @@ impl<'a> Router<'a> {
         Ok(Self {
             node,
             target,
-            brokers: leaders(&answer).collect(),
+            brokers: leaders(answer).collect(),
             partitions,
             connections: BTreeMap::new(),
         })
@@ -66,17 +68,51 @@ impl<'a> Router<'a> {
         groups.into_values().collect()
     }
 
-    /// Returns the connection to the leader of a partition.
-    pub fn leader(&mut self, partition: i32) -> Result<&mut Connection, Failure> {
+    /// Reads the leaders again, from any node but the one at `except`.
+    fn refreshed(&self, except: Option<&str>) -> Option<Self> {
+        let mut addresses: Vec<_> = self.node.addresses().collect();
+        for broker in &self.brokers {
+            if !addresses.contains(&broker.address) {
+                addresses.push(broker.address.clone());
+            }
+        }
+        addresses.retain(|at| Some(at.as_str()) != except);
+        let (node, topic) = (self.node.clone(), self.target.topic.clone());
+        let ask = move |at: &str| {
+            // A node that has just started may not know the topic or the user yet, so no refusal is final.
+            let answer = node.connect_to(at).and_then(|mut client| describe(&mut client, &topic));
+            answer.map_err(|failure| Failure::new(ExitStatus::Unreachable, failure.message))
+        };
+        Self::of(&first_to_answer(addresses, ask).ok()?, self.node, self.target).ok()
+    }
+
+    /// Sends a request to the leader of a partition. Stops waiting when another node reports a new leader.
+    pub fn call<C>(&mut self, partition: i32, version_min: i16, request: C) -> Result<C::Response, Failure>
+    where
+        C: Call + Send + 'static,
+        C::Response: Send,
+    {
         let Some(leader) = self.brokers.iter().find(|at| Some(&at.id) == self.partitions.get(&partition))
         else {
             let why = format!("{}:{partition} has no leader", self.target.topic);
             return Err(Failure::new(ExitStatus::Unreachable, why));
         };
-        Ok(match self.connections.entry(leader.id) {
-            Entry::Occupied(open) => open.into_mut(),
-            Entry::Vacant(place) => place.insert(leader.connect(self.node)?),
-        })
+        let (id, name) = (leader.id, format!("{}:{partition}", self.target.topic));
+        let (open, node, to) = (self.connections.remove(&id), self.node.clone(), leader.clone());
+        let call = move || {
+            let mut client = open.map_or_else(|| to.connect(&node), Ok)?;
+            Ok((client.call_up_to(version_min, BY_NAME, &request)?, client))
+        };
+        let check = || match self.refreshed(Some(&leader.address)) {
+            Some(new) if new.partitions.get(&partition) != Some(&id) => {
+                Err(Failure::new(ExitStatus::Unreachable, format!("node {id} no longer leads {name}")))
+            }
+            _ => Ok(()),
+        };
+        let waiting = format!("waiting for node {id}, the leader of {name}, or for a new leader");
+        let (answer, client) = watch(&waiting, call, check)?;
+        self.connections.insert(id, client);
+        Ok(answer)
     }
 
     /// Turns the error code of a partition into a failure, which [`Self::retry`] retries if that can help.
@@ -107,14 +143,21 @@ impl<'a> Router<'a> {
             }
             progress.wait(&format!("retrying: {failure}"));
             self.connections.clear();
-            let others = self.brokers.iter().map(|broker| broker.connect(self.node));
-            let mut clients = std::iter::once(self.node.connect()).chain(others).flatten();
-            if let Some(new) =
-                clients.find_map(|mut client| Self::new(&mut client, self.node, self.target).ok())
-            {
-                drop(clients);
+            if let Some(new) = self.refreshed(None) {
                 *self = new;
             }
         }
+    }
+}
+
+fn describe(client: &mut Connection, topic: &str) -> Result<MetadataResponse, Failure> {
+    let answer = metadata(client, Some(&[topic.to_owned()]))?;
+    match answer.topics.iter().map(|topic| topic.error_code).find(|code| *code != 0) {
+        None => Ok(answer),
+        Some(code) if code == ErrorCode::UnknownTopicOrPartition.wire() => Err(refused(format!(
+            "{topic}: {}, and `highwater topic create {topic}` creates it",
+            words_of(code)
+        ))),
+        Some(code) => Err(refused(format!("{topic}: {}", words_of(code)))),
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -345,7 +344,8 @@ fn what_is_no_node_is_called_so() {
 fn a_closed_port_and_a_bad_address_say_what_to_do() {
     // The listener is closed immediately, so nothing listens at its address.
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let failure = Client::connect_with(&address, Duration::from_secs(5), &Default::default()).unwrap_err();
+    let connect = |at: &str| NodeArgs { bootstrap: at.into(), ..node_args(false) }.connect();
+    let failure = connect(&address).unwrap_err();
     assert_eq!(failure.status, ExitStatus::Unreachable);
     assert_eq!(
         failure.message,
@@ -361,14 +361,9 @@ fn a_closed_port_and_a_bad_address_say_what_to_do() {
             .starts_with(&format!("nothing listens on {address}; node 7, the leader of the partition")),
         "{failure}"
     );
-    let failure = Client::connect_with("localhost", Duration::from_secs(5), &Default::default()).unwrap_err();
+    let failure = connect("localhost").unwrap_err();
     assert_eq!(failure.status, ExitStatus::Usage);
-    assert!(
-        Client::connect_with(" , ", Duration::from_secs(5), &Default::default())
-            .unwrap_err()
-            .message
-            .contains("--bootstrap is empty")
-    );
+    assert!(connect(" , ").unwrap_err().message.contains("--bootstrap is empty"));
 }
 
 fn delete_records_args(targets: &[(&str, Option<i32>)], before: Before, json: bool) -> DeleteRecordsArgs {

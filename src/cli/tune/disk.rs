@@ -154,6 +154,19 @@ pub fn with_settings(text: &str, settings: &Settings) -> String {
     let code = |line: &str| line.split('#').next().unwrap_or_default().trim_end().to_owned();
     let indent_of = |line: &str| line.len() - line.trim_start().len();
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    for line in &mut lines {
+        let old = code(line);
+        let inline =
+            old.strip_prefix("storage:").and_then(|it| it.trim().strip_prefix('{')?.strip_suffix('}'));
+        let Some(inline) = inline else { continue };
+        let stays =
+            |entry: &&str| settings.iter().all(|(key, _)| !entry.trim().starts_with(&format!("{key}:")));
+        let kept = inline.trim().split_terminator(',').filter(stays).map(String::from);
+        let entries: Vec<_> =
+            kept.chain(settings.iter().map(|(key, mib)| format!(" {key}: {mib}MiB"))).collect();
+        *line = format!("storage: {{{}}}{}", entries.join(",").trim(), &line[old.len()..]);
+        return lines.join("\n") + "\n";
+    }
     let head = lines.iter().position(|line| code(line) == "storage:").unwrap_or_else(|| {
         lines.push("storage:".into());
         lines.len() - 1

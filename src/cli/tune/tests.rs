@@ -132,5 +132,8 @@ fn a_configuration_keeps_its_comments_and_mode_or_stays_unchanged() {
     let new = "storage: # ours\n# why\n    journal_bytes_max: 512MiB  # large\n    checkpoint_bytes: 128MiB\n    \
                compaction_bytes_per_second: 9MiB\n\nlog:\n  level: warn\n";
     assert_eq!(write(old), (true, new.into()));
-    assert_eq!(write("storage: {data_dir: d}"), (false, "storage: {data_dir: d}".into()));
+    let new = "storage: {data_dir: d, checkpoint_bytes: 128MiB, journal_bytes_max: 512MiB, \
+               compaction_bytes_per_second: 9MiB} # ours\n";
+    assert_eq!(write("storage: {journal_bytes_max: 8GiB, data_dir: d} # ours"), (true, new.into()));
+    assert_eq!(write("{storage: {data_dir: d}}"), (false, "{storage: {data_dir: d}}".into()));
 }

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
+use rustix::process::Signal;
 use serde_json::json;
 
 use super::Site;
@@ -27,6 +28,7 @@ fn each_task_of_the_day_is_one_command_and_no_record_is_lost() {
     });
 
     drain(site);
+    freeze(site, &first);
     move_and_find_the_slow_follower(site);
     let third = replace(site, third);
     rotate(site);
@@ -52,6 +54,25 @@ fn drain(site: &Site) {
     site.says("hw cluster rebalance", "copies 4 replicas");
     site.says("hw cluster rebalance --execute --parallel 3", "copied 4 replicas");
     site.says("hw cluster rebalance", "nothing has to move");
+}
+
+fn freeze(site: &Site, first: &Node) {
+    first.signal(Signal::STOP);
+    site.says(
+        "seq 9 | sed 's/$/:v/' | hw topic produce pairs -K : & hw cluster lag 2>&1; wait $!",
+        "has not answered; using",
+    );
+    site.says("hw topic list 2>&1", "has not answered; using");
+    let leads = || site.json("hw partition list").as_array().unwrap().iter().any(|it| it["leader"] == 1);
+    wait_for("new leaders", || (!leads()).then_some(()));
+    first.signal(Signal::CONT);
+    let plan =
+        site.run(&format!("HIGHWATER_ADMIN={}; hw cluster wait; hw cluster rebalance", site.homes[1].admin));
+    // The controller also returns leaderships by itself, now and then.
+    assert!(plan.contains("the leaders are not") || leads());
+    site.run("hw cluster wait; hw cluster rebalance --execute");
+    wait_for("the old leaders", || leads().then_some(()));
+    assert_eq!(site.run("hw topic consume pairs | wc -l"), "9\n");
 }
 
 fn move_and_find_the_slow_follower(site: &Site) {
@@ -121,6 +142,8 @@ fn restore(site: &Site, nodes: [Node; 3]) -> [Node; 3] {
         nodes
     };
     let nodes = while_stopped(nodes, "./highwater backup");
+    site.says("./highwater backup verify backup1", "intact: node 1,");
+    site.refuses("./highwater restore node backup1 --config node2.yaml", "is a backup of node 1");
     site.run("hw topic delete orders");
     site.says("hw cluster drain 1 --replicas", "holds 0 replicas");
     while_stopped(nodes, "rm -r data$n; ./highwater restore")

@@ -26,7 +26,9 @@ fn records_keep_their_keys_headers_times_and_bytes() {
     site.refuses(r"printf 'k:v\nplain\n' | hw topic produce a -K :", "stopped at line 2");
     site.says("hw topic alter b --set max.message.bytes=2000; seq 1000 | hw topic produce b", "wrote 1000");
     site.refuses("hw topic consume a:7", "counted from 0");
-    site.refuses("hw topic produce none", "no such topic");
+    site.refuses("hw topic produce none", "`highwater topic create none`");
+    site.run("echo bootstrap: $HIGHWATER_BOOTSTRAP > here.yaml");
+    site.says("export HIGHWATER_CONTEXT=here.yaml HIGHWATER_BOOTSTRAP=wrong; hw topic consume a", "late");
     site.refuses("hw cluster drain 1", "has no other replica");
 }
 
@@ -43,6 +45,7 @@ fn a_reload_applies_what_it_can_and_names_the_rest() {
         site.run("hw config reload"),
         "node 1: kafka.connections_max: 10000 -> 77 (needs a restart)\n"
     );
+    wait_for("the notice", || node.log_text().contains("changed from info to warn").then_some(()));
     site.run("hw config set log.level=info");
     wait_for("the new level", || node.log_text().contains("changed from warn to info").then_some(()));
     assert!(!node.log_text().contains("reloaded the configuration"), "the level was `warn` then");

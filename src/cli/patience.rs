@@ -1,0 +1,82 @@
+//! Keeps a frozen node from holding up a command, without failing on a node that is only slow.
+//!
+//! A request runs on its own thread with its whole timeout, while the command looks for another way. A request that is
+//! no longer needed ends with that timeout, or with the process.
+
+#![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "driver: threads of a command")]
+
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use super::progress::{Progress, step};
+use crate::error::{ExitStatus, Failure};
+
+/// How long a node may be silent before the command looks elsewhere too.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// The same for an address in use. It is longer, because another node may not have seen the command's changes yet.
+const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
+
+/// The addresses that have answered this process, the latest first.
+static IN_USE: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+/// Returns the first success of `attempt`, which must be safe to repeat. The next address is tried when one fails or is
+/// silent. A refusal ends the search, and is then the only failure returned.
+pub(super) fn first_to_answer<T: Send + 'static>(
+    mut addresses: Vec<String>,
+    attempt: impl Fn(&str) -> Result<T, Failure> + Clone + Send + 'static,
+) -> Result<T, Vec<Failure>> {
+    let in_use = || IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+    let known = in_use().clone();
+    addresses.sort_by_key(|at| known.iter().position(|used| used == at).unwrap_or(usize::MAX));
+    let (sender, results) = channel();
+    let (mut untried, mut progress) = (addresses.iter().enumerate(), Progress::new());
+    let (mut silent, mut failures) = (Vec::new(), Vec::new());
+    while failures.len() < addresses.len() {
+        let mut patience = PATIENCE;
+        if let Some((index, at)) = untried.next() {
+            if index == 0 && known.contains(at) {
+                patience = PATIENCE_IN_USE;
+            }
+            silent.push(at.clone());
+            let (at, attempt, sender) = (at.clone(), attempt.clone(), sender.clone());
+            std::thread::spawn(move || drop(sender.send((attempt(&at), at))));
+        }
+        match results.recv_timeout(patience) {
+            Ok((Ok(answer), at)) => {
+                drop(progress);
+                if let Some(first) = silent.first().filter(|first| **first != at) {
+                    step(&format!("{first} has not answered; using {at}"));
+                }
+                let mut in_use = in_use();
+                in_use.retain(|used| !silent.contains(used));
+                in_use.insert(0, at);
+                return Ok(answer);
+            }
+            Ok((Err(failure), _)) if failure.status == ExitStatus::Refused => return Err(vec![failure]),
+            Ok((Err(failure), at)) => {
+                silent.retain(|other| *other != at);
+                failures.push(failure);
+            }
+            Err(_) => progress.show(&format!("waiting for {}", silent.join(" or "))),
+        }
+    }
+    Err(failures)
+}
+
+/// Waits for `request`, and shows `waiting` meanwhile. Calls `check` every second, and gives up if that fails.
+pub(super) fn watch<T: Send + 'static>(
+    waiting: &str,
+    request: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    check: impl Fn() -> Result<(), Failure>,
+) -> Result<T, Failure> {
+    let ((sender, result), mut progress) = (channel(), Progress::new());
+    std::thread::spawn(move || drop(sender.send(request())));
+    loop {
+        match result.recv_timeout(PATIENCE) {
+            Err(RecvTimeoutError::Timeout) => progress.show(waiting),
+            ended => return ended.expect("a request does not panic"),
+        }
+        check()?;
+    }
+}
