@@ -150,6 +150,9 @@ fn every_key_sets_its_own_field_and_no_other() {
         "glommio",
         "quic",
         "bbr",
+        "true",
+        "[PLAIN]",
+        "RULE:^CN=(.*)$/$1/",
         "3",
     ];
     let defaults = Config::default();

@@ -506,13 +506,13 @@ fn who_takes_the_port_for_another_is_named_once() {
     for _ in 0..20 {
         victim.send_and_hang_up(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03");
         victim.send_and_hang_up(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n");
-        victim.send_and_hang_up(&frame(75, 0, true, &[0; 16]));
+        victim.send_and_hang_up(&frame(71, 0, true, &[0; 16]));
         victim.send_and_hang_up(&frame(1, 99, true, &[0; 16]));
     }
     for words in [
         "speaks TLS; this port is plain Kafka",
         "speaks HTTP; this port is plain Kafka",
-        "version 0 of DescribeTopicPartitions (API 75)",
+        "version 0 of GetTelemetrySubscriptions (API 71)",
         "version 99 of Fetch (API 1); this node has versions 4 to 18",
     ] {
         wait_for(words, || victim.node.log_text().contains(words).then_some(()));
