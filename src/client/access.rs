@@ -22,6 +22,7 @@ impl<T: Read + Write + Send + Debug> Transport for T {}
 
 /// A client's TLS settings and login.
 #[derive(Clone, Default)]
+#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only TLS reads the files"))]
 pub struct Access {
     pub tls: bool,
     /// The CAs of the nodes' certificates; `None` means those that the host trusts.
