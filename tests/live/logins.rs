@@ -76,7 +76,7 @@ fn users_and_acls_are_edited_by_the_command_line_and_survive_a_crash() {
     run(&home, ("admin", "second"), "user list").unwrap();
 }
 
-/// Users' problems 10 and 12.
+/// redpanda-data/redpanda#9567 and apache/kafka#23430.
 #[test]
 fn a_new_user_of_any_name_logs_in_at_every_node_at_once() {
     let homes: Vec<Home> = Fleet::new("new-user", 3).homes.into_iter().map(secured).collect();

@@ -123,7 +123,7 @@ fn a_capture_shows_nothing_unless_encryption_is_off_and_its_replay_gets_nothing(
     }
 }
 
-/// Users' problem 6 (redpanda-data/helm-charts#442), and the other changes that need no downtime.
+/// redpanda-data/helm-charts#442, and the other changes that need no downtime.
 #[test]
 fn rolling_restarts_under_load_turn_on_tls_replace_the_secret_and_switch_to_quic_and_back() {
     const KEYS: [&str; 3] = ["security.peer_encryption", "cluster.transport", "security.cluster_secret"];

@@ -35,7 +35,7 @@ JAVA = [
     *"-Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=off -cp".split(),
     f"{TOOLS}/java/target/classes:{TOOLS}/java/target/lib/*",
 ]
-# Users' problems 10 and 11.
+# redpanda-data/redpanda#9567 and tulios/kafkajs#505.
 USER, PASSWORD = "ann+1@example.org", "a,b=c d"
 
 # `secret` is a password or a token. The group has the name of the topic. Files are in the working directory.
@@ -183,7 +183,7 @@ def count(cluster, series):
 
 
 def check_tokens(cluster, checks):
-    """Users' problem 15, re-authentication, and a subscription by pattern."""
+    """An unknown key id (strimzi/strimzi-kafka-oauth#120), re-authentication, and a subscription by pattern."""
     issuer = cluster.issuer
     cluster.run("topic create --partitions 1 bearer.own hidden.own")
 

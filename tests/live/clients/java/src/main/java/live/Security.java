@@ -67,7 +67,7 @@ record Security(String bootstrap, String protocol, String mechanism, String user
         return all;
     }
 
-    /** The producer is idempotent, and no ACL allows it anything on the cluster (users' problem 14). */
+    /** The producer is idempotent, and no ACL allows it anything on the cluster (redpanda-data/redpanda#3366). */
     private void writeAndRead() throws Exception {
         var settings = settings();
         try (var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer())) {
