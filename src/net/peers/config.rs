@@ -26,7 +26,7 @@ pub struct Limits {
     pub unproven_max: usize,
     /// Maximum number of unauthenticated connections from one IP address. At the limit, the oldest is evicted.
     pub unproven_per_address_max: usize,
-    /// Maximum number of concurrent [`Peers::probe`] and [`Peers::call_endpoint`] calls.
+    /// Maximum number of concurrent [`super::Peers::probe`] and [`super::Peers::call_endpoint`] calls.
     pub one_off_max: usize,
 }
 
