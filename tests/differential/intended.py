@@ -38,6 +38,8 @@ DIFFERENCES = [
     (r".*Configs\[(retention|segment|segment\.jitter|flush|log\.retention|log\.roll\.jitter)\.ms\]\.Synonyms",
      lambda d: [each for each in d.kafka if each["Source"] != 5] == d.ours[:-1],
      "Synonyms end with the default also where Kafka has its own in hours."),
+    (r"CreateTopics\.Topics\[c[._]d\]\.ErrorCode", codes([0], [17]),
+     "Two names that collide in '.' and '_' are refused also when one request has both."),
     (r"CreateTopics\..*\.Value", lambda d: d.kafka.strip().lower() == d.ours, "Values are shown as DescribeConfigs shows them."),
     (r".*AlterConfigs\.Responses\[4 1?\]\.ErrorCode", codes([-1, 42], [40]),
      "A bad value is INVALID_CONFIG for brokers as it is for topics."),
