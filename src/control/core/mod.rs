@@ -146,6 +146,8 @@ pub struct Control {
     stop: Option<Duration>,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
+    /// For requests below this number, the image has all that was committed before they arrived.
+    barrier: RequestNo,
     /// Requests queued for the next entry.
     queue: VecDeque<RequestNo>,
     /// Requests that wait for a producer id.
@@ -269,6 +271,7 @@ impl Control {
             stop: None,
             requests: BTreeMap::new(),
             request_next: RequestNo(0),
+            barrier: RequestNo(0),
             queue: VecDeque::new(),
             id_queue: VecDeque::new(),
             ids: ProducerIds::default(),

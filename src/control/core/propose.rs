@@ -3,6 +3,9 @@
 //! Control core, pure. Commands are first applied to a copy of the image, the draft. So a request sees the changes of
 //! earlier ones in the same entry, and a request that changes nothing is answered without the log. Results from the
 //! draft are valid only if the entry is committed with the outcomes that the draft predicted.
+//!
+//! In a cluster the image may lack a change that another node has already acknowledged. So the image alone decides a
+//! request only after a barrier: any entry, even an empty one, that this node proposed after the request arrived.
 
 use std::collections::BTreeSet;
 
@@ -33,6 +36,8 @@ pub(super) struct Proposed {
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
+    /// The entry is a barrier for all requests below this number.
+    request_next: RequestNo,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,6 +64,8 @@ struct InEntry {
     no: RequestNo,
     /// Whether earlier entries held other parts of the request.
     goes_on: bool,
+    /// Whether the request needs this entry as a barrier.
+    needs_barrier: bool,
     /// `(index in the entry, indexes of the request items covered)` for each of the request's commands.
     steps: Vec<(usize, Vec<usize>)>,
     /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
@@ -141,8 +148,14 @@ impl Control {
             bytes: 0,
             partitions: 0,
         };
-        let mut proposed =
-            Proposed { id, in_doubt: false, drafted: Vec::new(), own: Vec::new(), requests: Vec::new() };
+        let mut proposed = Proposed {
+            id,
+            in_doubt: false,
+            drafted: Vec::new(),
+            own: Vec::new(),
+            requests: Vec::new(),
+            request_next: self.request_next,
+        };
         for (own, command) in own {
             if own == Own::ReserveIds {
                 self.ids.on_reserving();
@@ -171,7 +184,7 @@ impl Control {
                 proposed.own.push((Own::Refill, draft.add(command)));
             }
         }
-        if draft.is_empty() {
+        if draft.is_empty() && !proposed.requests.iter().any(|part| part.needs_barrier) {
             // All waiting requests were answered without the log, and no partition needed a change.
             assert!(proposed.requests.is_empty(), "nothing relies on an entry that is empty");
             return;
@@ -284,11 +297,11 @@ impl Control {
     fn take_requests(&mut self, draft: &mut Draft, proposed: &mut Proposed) {
         while let Some(&no) = self.queue.front() {
             let goes_on = self.requests[&no].plan.is_some();
-            let mut part = InEntry { no, goes_on, steps: Vec::new(), held: Vec::new() };
+            let mut part = InEntry { no, goes_on, needs_barrier: false, steps: Vec::new(), held: Vec::new() };
             let taken_whole = self.take_request(draft, &mut part);
             let asked = &self.requests[&no];
             let is_complete = asked.plan.as_ref().is_some_and(Plan::is_complete);
-            let relies_on_entry = !draft.is_empty();
+            let relies_on_entry = !draft.is_empty() || part.needs_barrier;
             if taken_whole {
                 self.queue.pop_front();
             }
@@ -303,9 +316,11 @@ impl Control {
         }
     }
 
-    /// Adds a request's commands to the entry being built. Returns `false` if they do not all fit.
+    /// Adds a request's commands to the entry being built. Returns `false` if some have to wait for the next entry.
     fn take_request(&mut self, draft: &mut Draft, part: &mut InEntry) -> bool {
         let node = self.node();
+        let is_alone = self.leads() && self.image.nodes.len() <= 1;
+        let may_be_stale = !is_alone && part.no >= self.barrier;
         let asked = self.requests.get_mut(&part.no).expect("what is queued was not answered");
         let mut basis = Basis {
             image: &draft.image,
@@ -321,6 +336,10 @@ impl Control {
             }
             plan
         });
+        if may_be_stale && (plan.terms.validate_only || plan.has_results()) {
+            (asked.plan, part.needs_barrier) = (None, true);
+            return false;
+        }
         if plan.terms.validate_only {
             let mut image = draft.image.clone();
             while let Some(step) = plan.take_step() {
@@ -334,6 +353,13 @@ impl Control {
                 return false;
             }
             let (changes, outcome) = draft.image.try_out(&step.command);
+            if changes.is_empty() && may_be_stale {
+                part.needs_barrier = true;
+                if part.steps.is_empty() {
+                    asked.plan = None;
+                }
+                return false;
+            }
             let step = plan.take_step().expect("it was just seen");
             if changes.is_empty() {
                 if draft.is_empty() {
@@ -365,12 +391,13 @@ impl Control {
         let revision = self.image.revision;
         let as_drafted = outcomes == proposed.drafted;
         self.retry = Retry::default();
+        self.barrier = proposed.request_next;
         self.fencing.clear();
         let mut outcomes: Vec<Option<Outcome>> = outcomes.into_iter().map(Some).collect();
         let mut take = |at: usize| outcomes[at].take().expect("each command has one outcome");
         let mut again = Vec::new();
         self.gather.on_answered(proposed.requests.len(), self.queue.len());
-        for InEntry { no, goes_on, steps, held } in proposed.requests {
+        for InEntry { no, goes_on, steps, held, .. } in proposed.requests {
             let Some(asked) = self.requests.get_mut(&no) else { continue };
             let Some(plan) = &mut asked.plan else { continue };
             let is_begun = goes_on || !steps.is_empty();
@@ -451,8 +478,8 @@ impl Control {
             Refusal { message: reason, ..no_leader() }
         };
         let mut again = Vec::new();
-        for InEntry { no, goes_on, steps, held } in proposed.requests {
-            if !steps.is_empty() {
+        for InEntry { no, goes_on, needs_barrier, steps, held } in proposed.requests {
+            if !steps.is_empty() || needs_barrier {
                 self.queue.retain(|waiting| *waiting != no);
                 self.give_up(no, &refusal);
             } else if let Some(asked) = self.requests.get_mut(&no) {

@@ -353,6 +353,11 @@ impl Plan {
         }
     }
 
+    /// Whether any item has a result, or the request has no items.
+    pub fn has_results(&self) -> bool {
+        self.slots.is_empty() || self.slots.iter().any(Option::is_some)
+    }
+
     pub fn is_complete(&self) -> bool {
         self.slots.iter().all(Option::is_some)
     }

@@ -5,6 +5,7 @@ mod lives;
 mod load;
 mod replication;
 mod requests;
+mod staleness;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,0 +1,81 @@
+//! Tests of requests to a node whose image lacks entries that are already committed.
+
+use super::*;
+
+const OTHER: NodeId = NodeId(2);
+
+/// Starts a follower in a cluster of two nodes that has the topic `a`.
+fn follower() -> World {
+    let mut world = World::serving(1);
+    world.ask(0, create(&["a"], 1));
+    world.run();
+    let other = RegisterNode { node: OTHER, incarnation: Incarnation(1), ..RegisterNode::default() };
+    world.commit_of_another(vec![Command::RegisterNode(other)]);
+    world.input(Input::Leadership { term: 2, leader: Some(OTHER) });
+    world.run();
+    world
+}
+
+fn deletion_of_a(world: &World) -> Vec<Command> {
+    vec![Command::DeleteTopics(vec![world.control.image().topic("a").unwrap().id])]
+}
+
+#[test]
+fn a_stale_image_refuses_nothing() {
+    for names in [&["a"][..], &["b", "a"]] {
+        let mut world = follower();
+        world.ask(1, create(names, 1));
+        world.commit_of_another(deletion_of_a(&world));
+        world.run();
+        assert_eq!(refusals(&world.reply(1).unwrap()), vec![None; names.len()]);
+        world.check_shards();
+    }
+}
+
+#[test]
+fn a_stale_image_validates_nothing() {
+    let mut world = follower();
+    let topics = vec![NewTopic { name: "b".into(), ..NewTopic::default() }];
+    world.ask(1, Request::CreateTopics { topics, validate_only: true, timeout: SECOND });
+    let b =
+        CreateTopic { id: TopicId(9), name: "b".into(), replicas: vec![vec![ME]], ..CreateTopic::default() };
+    world.commit_of_another(vec![Command::CreateTopics(vec![b])]);
+    world.run();
+    assert_eq!(refusals(&world.reply(1).unwrap()), [Some(Why::TopicExists)]);
+}
+
+#[test]
+fn a_change_is_not_skipped_because_a_stale_image_has_it_already() {
+    let mut world = follower();
+    let set = |value: &str| ConfigOp::Set(value.into());
+    world.ask(1, alter(ConfigResource::Cluster, "retention.ms", set("1")));
+    world.run();
+    let before = world.control.image().cluster_config.clone();
+    world.ask(2, alter(ConfigResource::Cluster, "retention.ms", set("1")));
+    let change = ConfigChange { key: "retention.ms".into(), op: set("2") };
+    world.commit_of_another(vec![Command::SetClusterConfig(vec![change])]);
+    assert_ne!(world.control.image().cluster_config, before);
+    world.run();
+    assert_eq!(refusals(&world.reply(2).unwrap()), [None]);
+    assert_eq!(world.control.image().cluster_config, before);
+}
+
+#[test]
+fn one_barrier_serves_all_requests_that_came_before_it() {
+    let mut world = follower();
+    let before = world.control.stats().proposals;
+    (1..=10).for_each(|id| world.ask(id, create(&["a"], 1)));
+    world.run();
+    assert!((1..=10).all(|id| refusals(&world.reply(id).unwrap()) == [Some(Why::TopicExists)]));
+    assert_eq!(world.control.stats().proposals - before, 2, "one for the first, and one for the other nine");
+}
+
+#[test]
+fn a_failed_barrier_refuses_its_request_and_is_not_repeated() {
+    let mut world = follower();
+    world.ask(1, create(&["a"], 1));
+    let (proposal, _) = world.proposals.pop_front().expect("a barrier");
+    world.input(Input::ProposalFailed { proposal, reason: "the leader is gone".into() });
+    assert_eq!(refusals(&world.reply(1).unwrap()), [Some(Why::NoController)]);
+    assert!(world.proposals.is_empty());
+}
