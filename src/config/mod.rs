@@ -194,6 +194,8 @@ pub struct Replication {
 pub struct Groups {
     /// How long the first rebalance of a group waits for further members. Each new member restarts the wait.
     pub first_rebalance_delay: Duration,
+    /// The shortest session timeout that a member of a classic group may ask for.
+    pub session_timeout_min: Duration,
 }
 
 /// Settings of SWIM, with which the nodes detect which of them are alive.
@@ -450,7 +452,10 @@ impl Default for Config {
                     stream_credit_bytes: 16 << 20,
                     catch_up_bytes_per_second: None,
                 },
-                groups: Groups { first_rebalance_delay: Duration::from_secs(3) },
+                groups: Groups {
+                    first_rebalance_delay: Duration::from_secs(3),
+                    session_timeout_min: Duration::from_secs(6),
+                },
                 swim: Swim {
                     port: None,
                     addr_advertised: None,

@@ -16,8 +16,8 @@ use highwater_metadata::groups::request::{
 };
 use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 
-/// The allowed range of session timeouts.
-const SESSION_MIN: Duration = Duration::from_secs(6);
+/// The default range of allowed session timeouts.
+pub const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
 /// Minimum rebalance timeout. It must be nonzero, because the timer restarts repeatedly while a group has only
 /// absent static members.
@@ -113,8 +113,8 @@ fn ms_of(time: Duration) -> u32 {
 }
 
 /// Whether the requested session timeout is in the allowed range.
-pub fn has_valid_session(join: &Join) -> bool {
-    (SESSION_MIN..=SESSION_MAX).contains(&ms(join.session_timeout_ms))
+pub fn has_valid_session(join: &Join, min: Duration) -> bool {
+    (min..=SESSION_MAX).contains(&ms(join.session_timeout_ms))
 }
 
 impl Group {

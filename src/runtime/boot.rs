@@ -197,7 +197,8 @@ pub fn boot_with(
         },
         image,
     )
-    .with_listeners(listeners::named(&bound));
+    .with_listeners(listeners::named(&bound))
+    .with_session_min(config.cluster.groups.session_timeout_min);
     let (ready_sender, ready) = watch::channel(false);
     let core = ControlCore {
         control,

@@ -194,6 +194,14 @@ pub(super) const KEYS: &[Key] = &[
         ]
     ),
     key!(
+        "cluster.groups.session_timeout_min_ms",
+        ms(100, 1_800_000),
+        |c| c.cluster.groups.session_timeout_min,
+        [
+            "The shortest `session.timeout.ms` that a member may ask for (Kafka: `group.min.session.timeout.ms`)."
+        ]
+    ),
+    key!(
         "cluster.swim.port",
         Or("auto", count("a port", 1, 65_535)),
         |c| c.cluster.swim.port,

@@ -296,6 +296,13 @@ impl Control {
         Self { listeners, ..self }
     }
 
+    /// Sets the shortest session timeout that a member of a classic consumer group may ask for.
+    #[must_use]
+    pub fn with_session_min(mut self, timeout: Duration) -> Self {
+        self.groups.session_min = timeout;
+        self
+    }
+
     /// Handles one input. Inputs are ignored once the control core has stopped or failed.
     pub fn handle(&mut self, now: Instant, input: Input) {
         if self.phase == Phase::Over {

@@ -17,7 +17,7 @@ use highwater_shards::mail::{Answer, Op};
 use highwater_shards::stats::Latencies;
 use highwater_shards::time::{Instant, TimerTable};
 
-use super::classic::{has_valid_session, new_id};
+use super::classic::{SESSION_MIN, has_valid_session, new_id};
 use super::consumer::is_pattern;
 use super::group::Group;
 use super::known::Known;
@@ -117,6 +117,8 @@ pub struct Coordinator {
     /// Leadership lease expiry; `None` means no limit.
     lease_until: Option<Instant>,
     first_delay: Duration,
+    /// The shortest session timeout that a classic member may ask for.
+    pub session_min: Duration,
     now: Instant,
     wall_ms: i64,
     slots: BTreeMap<PartitionIndex, Slot<Waiter>>,
@@ -152,6 +154,7 @@ impl Coordinator {
             lease,
             lease_until: None,
             first_delay,
+            session_min: SESSION_MIN,
             now: Instant::ZERO,
             wall_ms: 0,
             slots: BTreeMap::new(),
@@ -344,7 +347,9 @@ impl Coordinator {
         let requires_stable = matches!(request, GroupRequest::FetchStableOffsets(_));
         let reply = match request {
             // As in Kafka, any node can tell that a session timeout is out of range.
-            GroupRequest::Join(join) if !join.group.is_empty() && !has_valid_session(&join) => {
+            GroupRequest::Join(join)
+                if !join.group.is_empty() && !has_valid_session(&join, self.session_min) =>
+            {
                 let refused = JoinRefused { error: GroupError::InvalidSessionTimeout, member: join.member };
                 GroupReply::Join(Err(refused))
             }
@@ -617,6 +622,13 @@ impl Coordinator {
     /// Restores the groups of an offsets-topic partition once it is loaded. Members keep their assignments;
     /// session timeouts restart.
     fn take_over(&mut self, index: PartitionIndex) {
+        // Replaying the commits and tombstones of a deleted group leaves it without offsets.
+        let is_deleted = |(name, known): &(&String, &Known)| {
+            slot_of(name, self.slot_count) == index && known.group.is_empty() && known.offsets.is_empty()
+        };
+        let deleted: Vec<String> =
+            self.groups.iter().filter(is_deleted).map(|(name, _)| name.clone()).collect();
+        deleted.iter().for_each(|name| self.forget(name));
         let stored: Vec<(String, StoredGroup)> = self
             .image
             .groups()

@@ -213,3 +213,14 @@ fn metrics_have_the_committed_offsets_and_the_time_of_commits() {
     assert_eq!(world.groups.offsets().collect::<Vec<_>>(), [offset]);
     assert_eq!((world.groups.stats().offsets, world.groups.stats().commit_times.sum), (1, SECOND));
 }
+
+#[test]
+fn g28_a_deleted_group_does_not_come_back_with_a_takeover() {
+    let mut world = World::new();
+    assert_eq!(world.commit(-1, "", 5), Ok(()));
+    let ask = world.ask(GroupRequest::Delete { groups: vec!["g".into()] });
+    assert_eq!(world.reply(ask), Some(GroupReply::Delete(vec![Ok(())])));
+    world.elect(ME, 9);
+    world.work();
+    assert_eq!(world.state(), "Dead");
+}

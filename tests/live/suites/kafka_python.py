@@ -14,6 +14,7 @@ from harness import HERE, KAFKA_VERSION, TOOLS, Result, call, fill_once, in_para
 NAME = "kafka-python"
 VERSION = importlib.metadata.version(NAME)
 PYTEST = "pytest==9.2.0"
+SETTINGS = ("cluster.groups.session_timeout_min_ms=1000",)
 HOME = TOOLS / f"{NAME}-{VERSION}"
 
 
@@ -50,7 +51,7 @@ def run(tests, options):
 
 def run_file(file, names, options):
     """Each file expects a broker of its own."""
-    with running(f"{NAME}.{file}", options.binary, options.nodes) as cluster:
+    with running(f"{NAME}.{file}", options.binary, options.nodes, SETTINGS) as cluster:
         report = cluster.home / "report.xml"
         command = [sys.executable, "-m", "pytest", "--tb=short", "-p", "no:cacheprovider", f"--junit-xml={report}"]
         command += [f"test/integration/test_{file}_integration.py::{name}" for name in names]
