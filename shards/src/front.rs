@@ -15,9 +15,27 @@ use crate::mail::{Answer, Op, Token};
 use crate::stats::{FrontStats, LoginStats};
 use crate::time::Instant;
 
-/// Replication throttles: for a partition and a follower outside its ISR, the bytes per second at which the leader's
-/// shard sends records. All such followers of one shard share that rate.
-pub type Throttles = BTreeMap<(PartitionId, NodeId), u64>;
+/// Replication throttles, by partition and follower outside its ISR.
+pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
+
+/// The bytes per second at which a leader's shard sends records to a throttled follower. Both limits apply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Throttle {
+    /// The limit for all followers together.
+    pub leader: Option<u64>,
+    /// The limit for this follower's node alone.
+    pub follower: Option<u64>,
+}
+
+impl Throttle {
+    /// Returns each limit with the node that it is counted for; `None` stands for all followers.
+    pub(crate) fn limits(self, follower: NodeId) -> impl Iterator<Item = (Option<NodeId>, u64)> {
+        self.leader
+            .map(|rate| (None, rate))
+            .into_iter()
+            .chain(self.follower.map(|rate| (Some(follower), rate)))
+    }
+}
 
 /// A protocol that clients speak with a shard.
 pub trait Front: Sized + 'static {
@@ -64,6 +82,11 @@ pub trait Front: Sized + 'static {
 
     /// Handles the expiry of a timer that the session set with [`Act::SetTimer`].
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token);
+
+    /// Handles a frame that was still held back when the client closed its connection. It can get no answer, and
+    /// [`Self::on_closed`] follows the last such frame. The default drops it.
+    #[expect(unused_variables, reason = "named for those who implement it")]
+    fn on_leftover(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frame: Bytes) {}
 
     /// Handles the end of the connection. The session must cancel its long-polling reads with [`Op::Unwatch`], and can
     /// no longer send anything to the client.

@@ -209,7 +209,8 @@ fn no_settings(resource_type: i8) -> Refusal {
 
 fn node(kafka: &Kafka, image: &Image, broker: &str) -> Result<NodeId, Refusal> {
     let brokers = Brokers { image, this: kafka.config.node };
-    let id = broker.parse().ok().and_then(|id| brokers.node(id));
+    // Other spellings, such as `01`, would let one request ask for the same description without limit.
+    let id = broker.parse().ok().filter(|id: &i32| id.to_string() == broker).and_then(|id| brokers.node(id));
     id.ok_or_else(|| Refusal::new(Why::InvalidRequest, format!("'{broker}' is not the id of a broker")))
 }
 
@@ -324,10 +325,11 @@ fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
         ConfigResource::Topic(name) if image.topic(name).is_none() => Vec::new(),
         ConfigResource::Node(node) if !image.nodes.contains_key(node) => Vec::new(),
         ConfigResource::Node(_) => node_config::names().collect(),
-        // These hold the values of the config file, which would not apply again after a deletion.
-        ConfigResource::Cluster => {
-            topic_config::names().filter(|name| !topic_config::CLUSTER_WIDE.contains(name)).collect()
-        }
+        // The cluster-wide ones hold the values of the config file, which would not apply again after a deletion.
+        // The flush settings are Kafka's names for one of them.
+        ConfigResource::Cluster => topic_config::names()
+            .filter(|name| !topic_config::CLUSTER_WIDE.contains(name) && !name.starts_with("flush."))
+            .collect(),
         ConfigResource::Topic(_) => topic_config::names().collect(),
     };
     others.retain(|name| alter.changes.iter().all(|change| change.key != *name));

@@ -169,6 +169,10 @@ impl Produce {
         self.waiting -= 1;
     }
 
+    pub fn is_silent(&self) -> bool {
+        self.silent
+    }
+
     pub fn is_done(&self) -> bool {
         self.waiting == 0
     }

@@ -278,7 +278,7 @@ pub(super) fn list(
         let partitions: Vec<_> = indexes
             .filter_map(|index| Some((index, topic.partition(index)?)))
             .filter(|(_, state)| state.is_reassigned())
-            .map(|(index, state)| ongoing(brokers, topic, index, state))
+            .map(|(index, state)| ongoing(brokers, index, state))
             .collect();
         if !partitions.is_empty() {
             topics.push(OngoingTopicReassignment { name: topic.name.to_string(), partitions });
@@ -307,12 +307,10 @@ pub(super) fn list(
 
 fn ongoing(
     brokers: Brokers<'_>,
-    topic: &Topic,
     index: PartitionIndex,
     state: &PartitionState,
 ) -> OngoingPartitionReassignment {
-    let id = topic.partition_id(index);
-    let of = |nodes: &[_]| nodes.iter().map(|&node| brokers.replica(node, id)).collect();
+    let of = |nodes: &[_]| nodes.iter().map(|&node| brokers.id(node)).collect();
     OngoingPartitionReassignment {
         partition_index: i32::try_from(index.0).unwrap_or(i32::MAX),
         replicas: of(&state.replicas),

@@ -57,6 +57,8 @@ pub struct Session {
     /// Produce requests that are not answered yet, the oldest first. Only
     /// one of `produces`, `changes` and `other` can have requests at a time.
     produces: VecDeque<Produce>,
+    /// Whether the last Produce request had `acks=0`.
+    is_silent: bool,
     changes: Changes,
     other: Option<(Header, Other)>,
     /// Frames of the requests that have not started yet, the oldest first.
@@ -165,6 +167,7 @@ impl Front for Kafka {
             login: Login::open(self, cx, peer),
             next: 0,
             produces: VecDeque::new(),
+            is_silent: false,
             changes: Changes::default(),
             other: None,
             waiting: VecDeque::new(),
@@ -301,6 +304,11 @@ impl Front for Kafka {
         }
     }
 
+    fn on_leftover(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: Bytes) {
+        session.waiting.push_back(frame);
+        self.take_up_silent(cx, session);
+    }
+
     fn on_closed(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
         session.closed = true;
         if session.paused_until.take().is_some() {
@@ -371,6 +379,18 @@ impl Kafka {
             session.waiting_bytes -= frame.len();
             self.take_up(cx, session, &frame);
             session.release_heartbeat(cx);
+        }
+    }
+
+    /// Starts the queued Produce requests of a client that has left, if it produces with `acks=0`. Such a client
+    /// closes as soon as it has written its last request. Other clients repeat their requests on a new connection.
+    fn take_up_silent(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
+        while let Some(frame) = session.waiting.pop_front() {
+            let may_start =
+                session.is_silent && session.login.is_ready() && !(session.closed || session.ends);
+            if may_start && api_of(&frame) == Some(ApiKey::Produce) {
+                self.take_up(cx, session, &frame);
+            }
         }
     }
 
@@ -459,6 +479,7 @@ impl Kafka {
         }
         if api == ApiKey::Produce {
             let produce = Produce::start(self, cx, header, r)?;
+            session.is_silent = produce.is_silent();
             session.produces.push_back(produce);
             session.count();
             return Ok(());
@@ -475,7 +496,7 @@ impl Kafka {
             ApiKey::Produce => unreachable!("taken up above"),
             ApiKey::Fetch => {
                 let bytes_max = session.meter.as_deref().map_or(usize::MAX, Meter::fetch_bytes_max);
-                Fetch::start(self, cx, &header, r, bytes_max)?
+                Fetch::start(self, cx, &header, r, bytes_max, session.login.expiry())?
                     .map(|fetch| Other::Fetch(Box::new(fetch)).into())
             }
             ApiKey::ListOffsets => Gathering::start(self, cx, &header, r)?
@@ -618,13 +639,10 @@ impl Session {
         if self.produces.is_empty() && self.changes.is_empty() {
             return true;
         }
-        let Some(api) = frame.first_chunk().and_then(|key| ApiKey::from_wire(i16::from_be_bytes(*key)))
-        else {
-            return false;
-        };
-        match api {
-            ApiKey::Produce => self.changes.is_empty(),
-            api => is_change(api) && self.produces.is_empty() && !self.changes.is_full(),
+        match api_of(frame) {
+            Some(ApiKey::Produce) => self.changes.is_empty(),
+            Some(api) => is_change(api) && self.produces.is_empty() && !self.changes.is_full(),
+            None => false,
         }
     }
 
@@ -675,4 +693,8 @@ impl Session {
         self.closed = true;
         cx.close(reason);
     }
+}
+
+fn api_of(frame: &[u8]) -> Option<ApiKey> {
+    ApiKey::from_wire(i16::from_be_bytes(*frame.first_chunk()?))
 }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use highwater_metadata::image::Topic;
 use highwater_metadata::node_config::{FOLLOWER_RATE, LEADER_RATE};
 use highwater_metadata::topic_config::{FOLLOWER_THROTTLED, LEADER_THROTTLED, replica_list};
-use highwater_shards::front::Throttles;
+use highwater_shards::front::{Throttle, Throttles};
 use highwater_shards::ids::{NodeId, PartitionIndex};
 
 use super::route::Brokers;
@@ -49,8 +49,9 @@ pub(super) fn of(brokers: Brokers<'_>) -> Throttles {
     }
     own.into_iter()
         .map(|(id, follower, sent, received)| {
-            let received = received.map_or(u64::MAX, |rate| rate / senders[&follower].len() as u64);
-            ((id, follower), (sent.unwrap_or(u64::MAX).min(received) / shards.len() as u64).max(1))
+            let part = |rate: u64| (rate / shards.len() as u64).max(1);
+            let received = received.map(|rate| rate / senders[&follower].len() as u64);
+            ((id, follower), Throttle { leader: sent.map(part), follower: received.map(part) })
         })
         .collect()
 }

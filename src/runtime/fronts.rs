@@ -60,6 +60,7 @@ trait Own {
     fn on_answer(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, answer: Answer);
     fn on_reply(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, reply: Reply);
     fn on_timeout(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token);
+    fn on_leftover(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes);
     fn on_closed(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any);
     fn in_flight(&self, session: &dyn Any) -> usize;
 }
@@ -114,6 +115,10 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
 
     fn on_timeout(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token) {
         call(cx, &mut self.acts, |cx| self.front.on_timeout(cx, session_of::<F>(session), token));
+    }
+
+    fn on_leftover(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes) {
+        call(cx, &mut self.acts, |cx| self.front.on_leftover(cx, session_of::<F>(session), frame));
     }
 
     fn on_closed(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any) {
@@ -232,6 +237,15 @@ impl Front for Fronts {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_timeout(cx, session, token));
             }
             Session::Own(own, session) => self.own[*own].on_timeout(cx, &mut **session, token),
+        }
+    }
+
+    fn on_leftover(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: Bytes) {
+        match session {
+            Session::Kafka(session) => {
+                call(cx, &mut self.kafka_acts, |cx| self.kafka.on_leftover(cx, session, frame));
+            }
+            Session::Own(own, session) => self.own[*own].on_leftover(cx, &mut **session, frame),
         }
     }
 

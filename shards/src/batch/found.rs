@@ -3,7 +3,7 @@
 //! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. If that fails, or if no record has the timestamp
 //! given in the header, each function returns its documented fallback.
 
-use super::{BatchHeader, UNPACKED_BYTES_MAX, plain_records, record};
+use super::{BatchHeader, Excess, UNPACKED_BYTES_MAX, plain_records, record};
 use crate::ids::Offset;
 
 /// The record that a search has found.
@@ -27,6 +27,10 @@ const TIMED_BYTES_MIN: usize = 1024 * 1024;
 /// In these cases it is computed from the records, as in Kafka. If
 /// compressed records are damaged or too large, only the part that was decompressed counts.
 pub fn max_timestamp_ms(header: &BatchHeader, batch: &[u8]) -> i64 {
+    max_timestamp_counted(header, batch, &mut Excess::default())
+}
+
+pub(super) fn max_timestamp_counted(header: &BatchHeader, batch: &[u8], excess: &mut Excess) -> i64 {
     if header.max_timestamp_ms > 0 || header.records == 0 {
         return header.max_timestamp_ms;
     }
@@ -37,6 +41,7 @@ pub fn max_timestamp_ms(header: &BatchHeader, batch: &[u8]) -> i64 {
         Err(_) => &unpacked,
     };
     let first_ms = if header.is_as_produced() { header.base_timestamp_ms } else { -1 };
+    excess.add(batch, records);
     record::timestamps(records, header).fold(first_ms.max(-1), |max_ms, (_, ms)| max_ms.max(ms))
 }
 

@@ -1,15 +1,16 @@
 //! Topic settings that make the leader look into produced batches or rewrite them: the codec, the timestamp type and the
 //! age of records. Pure. Topics with the default settings never get here.
 
+use super::excess::UNPACKED_PER_BYTE_MAX;
 use super::{
-    Attributes, BatchHeader, Batches, Compression, HEADER_BYTES, Rebuilt, UNPACKED_BYTES_MAX, codec,
+    Attributes, BatchHeader, Batches, Compression, Excess, HEADER_BYTES, Rebuilt, UNPACKED_BYTES_MAX, codec,
     plain_records, put_rebuilt, record,
 };
 use crate::error::PartitionError;
 
-/// Limits the work that a small, highly compressed batch can cause. [`UNPACKED_BYTES_MIN`] are always allowed.
-const UNPACKED_PER_BYTE_MAX: usize = 256;
+/// Up to this size, a batch may unpack at any ratio.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
+const HAS_CODECS: bool = cfg!(feature = "compression");
 
 /// What the leader does with produced batches before it appends them. The default does nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -23,15 +24,17 @@ pub struct Intake {
 }
 
 impl Intake {
-    /// Returns `batches` as the topic stores them at the time `wall_ms`. The result's bytes are in `out`.
+    /// Returns `batches` as the topic stores them at the time `wall_ms`. The result's bytes are in `out`. A build
+    /// without codecs keeps the producer's codec, and does not check the age of compressed records.
     ///
     /// # Errors
     /// When records are too old or cannot be decompressed, or a rewritten batch is larger than `batch_bytes_max`.
-    pub fn apply<'a>(
+    pub(crate) fn apply<'a>(
         self,
         batches: &Batches<'_>,
         wall_ms: i64,
         batch_bytes_max: u32,
+        excess: &mut Excess,
         out: &'a mut Vec<u8>,
     ) -> Result<Batches<'a>, PartitionError> {
         out.clear();
@@ -47,9 +50,17 @@ impl Intake {
                 *header;
             let mut body = &batch[HEADER_BYTES..];
             let other_codec = self.compression.filter(|&codec| attributes.compression() != Some(codec));
-            if other_codec.is_some() || oldest_ms.is_some() {
-                let plain =
-                    plain_records(header, batch, unpacked_bytes_max, &mut unpacked).map_err(refusal)?;
+            let other_codec = other_codec.filter(|_| HAS_CODECS);
+            let is_readable = HAS_CODECS || attributes.compression() == Some(Compression::None);
+            if other_codec.is_some() || (oldest_ms.is_some() && is_readable) {
+                let plain = match plain_records(header, batch, unpacked_bytes_max, &mut unpacked) {
+                    Ok(plain) => plain,
+                    Err(error) => {
+                        excess.add(batch, &unpacked);
+                        return Err(refusal(error));
+                    }
+                };
+                excess.add(batch, plain);
                 unpacked_bytes_max = unpacked_bytes_max.saturating_sub(plain.len());
                 record::check_all(plain, records, false)?;
                 if let Some(oldest_ms) = oldest_ms
@@ -85,5 +96,23 @@ fn refusal(error: codec::CodecError) -> PartitionError {
     match error {
         codec::CodecError::TooLarge { .. } => PartitionError::BatchTooLarge,
         _ => PartitionError::InvalidBatch,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::{BatchBuilder, Limits, validate_produced};
+
+    #[test]
+    fn a_named_codec_is_used_if_the_build_has_it_and_refuses_nothing_otherwise() {
+        let records = BatchBuilder::new().record(1, None, Some(b"value")).build();
+        let batches =
+            validate_produced(&records, Limits { batch_bytes_max: 999, keys_required: false }).unwrap();
+        let (intake, mut out) =
+            (Intake { compression: Some(Compression::Lz4), ..Intake::default() }, Vec::new());
+        let stored = intake.apply(&batches, 1, 999, &mut Excess::default(), &mut out).unwrap();
+        let expected = if HAS_CODECS { Compression::Lz4 } else { Compression::None };
+        assert_eq!(stored.first().attributes.compression(), Some(expected));
     }
 }

@@ -30,6 +30,7 @@
 
 mod builder;
 pub mod codec;
+mod excess;
 mod filler;
 mod found;
 mod intake;
@@ -43,6 +44,7 @@ use bytes::{BufMut, BytesMut};
 
 pub use builder::BatchBuilder;
 use codec::CodecError;
+pub(crate) use excess::Excess;
 pub use filler::{FILLER_OFFSETS_MAX, filler};
 pub use found::{Found, first_at_or_after, largest_timestamp, max_timestamp_ms};
 pub use intake::Intake;
@@ -430,18 +432,30 @@ impl<'a> Batches<'a> {
 ///
 /// Control batches are refused. A batch of an idempotent producer must come alone and with base offset 0.
 pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, BatchError> {
+    validate_counted(records, limits, &mut Excess::default())
+}
+
+/// Works like [`validate_produced`], and adds what it unpacks to `excess`.
+pub(crate) fn validate_counted<'a>(
+    records: &'a [u8],
+    limits: Limits,
+    excess: &mut Excess,
+) -> Result<Batches<'a>, BatchError> {
     if records.is_empty() {
         return Err(BatchError::Invalid("the record set is empty"));
     }
-    let mut unpacked_bytes_max = UNPACKED_BYTES_MAX;
-    let first = validate_one(records, limits, &mut unpacked_bytes_max)?;
+    let (mut unpacked_bytes_max, earlier) = (UNPACKED_BYTES_MAX, *excess);
+    let first = validate_one(records, limits, &mut unpacked_bytes_max, excess)?;
     let mut left = &records[first.len as usize..];
     let mut batches = Batches { records, first, rest: Vec::new() };
     while !left.is_empty() {
         if batches.len() == RECORD_SET_BATCHES_MAX {
             return Err(BatchError::Invalid("too many batches in one record set"));
         }
-        let header = validate_one(left, limits, &mut unpacked_bytes_max)?;
+        if excess.is_too_large(earlier) {
+            return Err(BatchError::Invalid("the batches of one record set unpack to too many bytes"));
+        }
+        let header = validate_one(left, limits, &mut unpacked_bytes_max, excess)?;
         if header.producer.is_some() || batches.first.producer.is_some() {
             return Err(BatchError::Invalid("an idempotent producer may send only one batch per record set"));
         }
@@ -457,6 +471,7 @@ fn validate_one(
     bytes: &[u8],
     limits: Limits,
     unpacked_bytes_max: &mut usize,
+    excess: &mut Excess,
 ) -> Result<BatchHeader, BatchError> {
     let header = parse_header(bytes)?;
     let batch = bytes.get(..header.len as usize).ok_or(BatchError::Corrupt)?;
@@ -498,7 +513,9 @@ fn validate_one(
         record::check_all(records, header.records, limits.keys_required)?;
     } else if limits.keys_required {
         let mut unpacked = Vec::new();
-        match codec::decompress(compression, records, *unpacked_bytes_max, &mut unpacked) {
+        let result = codec::decompress(compression, records, *unpacked_bytes_max, &mut unpacked);
+        excess.add(batch, &unpacked);
+        match result {
             Ok(()) => {}
             Err(CodecError::TooLarge { .. }) => {
                 return invalid("the decompressed records are larger than a compacted topic accepts");
@@ -513,7 +530,7 @@ fn validate_one(
         *unpacked_bytes_max -= unpacked.len();
         record::check_all(&unpacked, header.records, true)?;
     }
-    Ok(BatchHeader { max_timestamp_ms: max_timestamp_ms(&header, batch), ..header })
+    Ok(BatchHeader { max_timestamp_ms: found::max_timestamp_counted(&header, batch, excess), ..header })
 }
 
 /// Appends `batch` to `out`, with `base` as its base offset and `epoch` as

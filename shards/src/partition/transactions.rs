@@ -78,10 +78,11 @@ impl Partition {
     }
 
     /// Registers a batch that waits for verification. An unknown producer may begin at any sequence number, so if its
-    /// first batch fails, the next one must not take its place.
-    pub fn on_unverified(&mut self, batch: BatchProducer) {
+    /// first batch fails, the next one must not take its place. With KIP-890 every transaction `begins_at_zero`, also
+    /// if this leader has not seen its first batch.
+    pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
         if let Role::Leader(leader) = &mut self.role
-            && batch.base_sequence.0 == 0
+            && (begins_at_zero || batch.base_sequence.0 == 0)
             && !self.producers.knows(batch.id)
         {
             if leader.starting.len() >= FENCES_MAX {

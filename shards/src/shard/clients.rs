@@ -216,8 +216,13 @@ impl<F: Front> Shard<F> {
     }
 
     fn on_closed(&mut self, conn: ConnId, reason: CloseReason) {
-        if !self.clients.by_id.contains_key(&conn) {
-            return;
+        let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
+        if reason == CloseReason::Peer && self.stop == Stop::No {
+            // The driver has forgotten the connection, so nothing more may be sent to it.
+            client.closing = true;
+            for frame in std::mem::take(&mut client.waiting) {
+                self.with_session(conn, |front, cx, session| front.on_leftover(cx, session, frame));
+            }
         }
         *self.clients.closed.entry(reason).or_default() += 1;
         self.with_session(conn, |front, cx, session| front.on_closed(cx, session));

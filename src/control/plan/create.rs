@@ -10,6 +10,7 @@ use super::*;
 use crate::limits::PARTITIONS_PER_REQUEST_MAX;
 use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
 use highwater_metadata::command::{CreatePartitions, CreateTopic};
+use highwater_metadata::groups::slots::new_internal_topic;
 use highwater_metadata::placement::{Load, NewPartitions, NodeView, PlacementError};
 use highwater_metadata::request::{MorePartitions, NewTopic};
 use highwater_metadata::topic_config::shorten;
@@ -71,6 +72,14 @@ fn new_topic(
             return Err(Refusal::new(Why::InvalidRequest, twice.to_string()));
         }
         config.push((name.clone(), value.clone()));
+    }
+    if is_internal(&topic.name) {
+        // An operator may create the topic first. Its coordinators still rely on these settings.
+        for (name, value) in new_internal_topic(&topic.name, basis.image).config {
+            if config.iter().all(|(own, _)| *own != name) {
+                config.extend(value.map(|value| (name, value)));
+            }
+        }
     }
     let replicas = new_replicas(topic, id, room, basis, site)?;
     Ok(CreateTopic { id, name: topic.name.clone(), replicas, config, automatic: topic.automatic })

@@ -108,6 +108,7 @@ impl Fetch {
         header: &Header,
         r: &mut Reader<'_>,
         quota_bytes_max: usize,
+        login_expiry: Instant,
     ) -> Result<Step<Self>, DecodeError> {
         let (mut fetch, terms) = Self::read(kafka, cx, header, r).map_err(|e| e.within("FetchRequest"))?;
         if let Err(code) = kafka.fetch_sessions.enter(cx, header, terms, &mut fetch) {
@@ -118,6 +119,7 @@ impl Fetch {
             return Ok(Step::Answer(vec![without_partitions(header, ErrorCode::None, fetch.session)]));
         }
         fetch.budget = fetch.budget.min(quota_bytes_max);
+        fetch.deadline = fetch.deadline.map(|at| at.min(login_expiry));
         Ok(match fetch.proceed(kafka, cx, header) {
             Some(answer) => Step::Answer(answer),
             None => Step::Wait(fetch),

@@ -46,6 +46,8 @@ pub(crate) struct Meter {
     client_id: String,
     /// Indexed by [`Quota`].
     allowances: [Option<Allowance>; QUOTAS.len()],
+    /// Whether the last Fetch was throttled. The next one is served, or others that share the quota could starve it.
+    has_waited: bool,
 }
 
 impl Meter {
@@ -85,7 +87,7 @@ impl Meter {
 
     /// Charges a request whose body `r` reads, and sets its throttle time. Returns how long the connection pauses.
     pub fn on_request(
-        &self,
+        &mut self,
         config: &KafkaConfig,
         image: &Image,
         header: &mut Header,
@@ -95,6 +97,7 @@ impl Meter {
         let charge = |quota, amount| self.charge(config, now, quota, amount);
         let announced = match header.api {
             ApiKey::Produce => charge(Quota::Produce, header.bytes as f64),
+            ApiKey::Fetch if self.has_waited => Duration::ZERO,
             ApiKey::Fetch => charge(Quota::Fetch, 0.0),
             _ if self.allowances[Quota::Mutations as usize].is_none() => Duration::ZERO,
             _ => match mutations(config, image, header, &mut r)? {
@@ -117,6 +120,9 @@ impl Meter {
         let mut other = charge(Quota::Requests, REQUEST_PERCENT);
         if header.number == 0 {
             other = other.max(charge(Quota::Connections, 1.0));
+        }
+        if header.api == ApiKey::Fetch {
+            self.has_waited = header.throttle_ms > 0;
         }
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))
     }

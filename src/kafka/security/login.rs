@@ -94,6 +94,11 @@ impl Login {
         }
     }
 
+    /// Returns the time from which the client must log in again.
+    pub fn expiry(&self) -> Instant {
+        self.authenticated_until
+    }
+
     /// Whether the next request can start.
     pub fn is_ready(&self) -> bool {
         self.phase == Phase::Ready

@@ -186,7 +186,7 @@ fn all_is_answered_in_order_whatever_comes_when() {
 }
 
 #[test]
-fn replacing_the_clusters_defaults_keeps_its_minimum_isr() {
+fn replacing_the_clusters_defaults_keeps_its_minimum_isr_and_durability() {
     use crate::messages::configs::{AlterConfigsRequest, AlterConfigsResource};
 
     let mut client = Client::new();
@@ -194,5 +194,8 @@ fn replacing_the_clusters_defaults_keeps_its_minimum_isr() {
     client.request(0, 1, &AlterConfigsRequest { resources, validate_only: false });
     let Request::AlterConfigs { resources, .. } = client.asks.remove(0).1 else { panic!() };
     let is_deleted = |name| resources[0].changes.iter().any(|change| change.key == name);
-    assert_eq!(["retention.ms", "min.insync.replicas"].map(is_deleted), [true, false]);
+    assert_eq!(
+        ["retention.ms", "min.insync.replicas", "flush.messages"].map(is_deleted),
+        [true, false, false]
+    );
 }

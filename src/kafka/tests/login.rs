@@ -209,6 +209,23 @@ fn a_login_lasts_until_it_expires_and_only_its_user_can_renew_it() {
 }
 
 #[test]
+fn a_waiting_fetch_ends_with_the_login() {
+    let mut client = Client::at(SecurityProtocol::SaslSsl);
+    client.show_token("ann", MINUTE);
+    let wait = crate::messages::fetch::FetchRequest {
+        max_wait_ms: i32::MAX,
+        min_bytes: 1,
+        ..fetch::request(11, &[(0, 0)])
+    };
+    client.request(11, 1, &wait);
+    let token = client.op().token;
+    client.answer(token, read_out(0, &[], true));
+    assert!(client.sent.is_empty());
+    client.advance(MINUTE);
+    assert_eq!(client.frames().len(), 1);
+}
+
+#[test]
 fn a_certificate_names_the_user_unless_the_listener_has_sasl() {
     for (protocol, subject, user, closed) in [
         (SecurityProtocol::Ssl, "CN=ann", "ann", None),

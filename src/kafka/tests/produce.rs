@@ -28,6 +28,22 @@ fn codes(response: &ProduceResponse) -> Vec<i16> {
 }
 
 #[test]
+fn zstd_is_refused_before_version_7() {
+    use highwater_shards::batch::{BatchBuilder, Compression};
+
+    for (version, is_refused) in [(6, true), (7, false)] {
+        let (mut client, mut body) = (Client::new(), request(version, 1, &[0]));
+        let batch = BatchBuilder::new().compressed(Compression::Zstd, 1, 1, b"packed").build();
+        body.topic_data[0].partition_data[0].records = Some(batch);
+        client.request(version, 1, &body);
+        assert_eq!(client.take_ops().is_empty(), is_refused);
+        if is_refused {
+            assert_eq!(codes(&client.response::<ProduceRequest>(version).1), [76]);
+        }
+    }
+}
+
+#[test]
 fn records_go_to_the_owning_shards_as_slices_and_are_answered_in_every_version() {
     for version in 3..=13 {
         let mut client = Client::new();

@@ -58,6 +58,21 @@ fn the_most_specific_quota_applies() {
 }
 
 #[test]
+fn a_throttled_producer_that_wants_no_answers_loses_nothing_by_closing() {
+    for (acks, appends) in [(0, 3), (1, 1)] {
+        let mut client = Client::new();
+        limit(&mut client, &[(User, None)], Quota::Produce, 1.0);
+        let frame = request_frame(7, 1, "app", &produce::request(7, acks, &[0])).slice(4..);
+        client.frame(frame.clone());
+        for _ in 0..2 {
+            client.call(|kafka, cx, session| kafka.on_leftover(cx, session, frame.clone()));
+        }
+        client.hang_up();
+        assert_eq!((client.ops.len(), client.timers.len()), (appends, 0));
+    }
+}
+
+#[test]
 fn shards_share_a_quota_and_a_default_counts_for_each_name() {
     let config = KafkaConfig::default();
     let throttles = ["a", "a", "b", "a"].map(|id| {
@@ -89,6 +104,27 @@ fn a_consumer_gets_its_rate_in_every_version() {
         let rate = bytes as f64 / (client.now - Instant::ZERO).as_secs_f64();
         assert!((500.0..520.0).contains(&rate), "{rate}");
     }
+}
+
+#[test]
+fn consumers_that_share_a_quota_all_get_their_turn() {
+    let config = KafkaConfig::default();
+    let mut clients = [(); 2].map(|()| (Client::with(config.clone()), 0));
+    clients.iter_mut().for_each(|(client, _)| limit(client, &[(User, None)], Quota::Fetch, 500.0));
+    let round_trips = [0, 2].map(Duration::from_millis);
+    for _ in 0..200 {
+        let next = usize::from(clients[1].0.now < clients[0].0.now);
+        let (client, bytes) = &mut clients[next];
+        client.request(11, 1, &fetch::request(11, &[(0, 0)]));
+        for read in client.take_ops() {
+            client.answer(read.token, read_out(9, &[&[0; 500]], false));
+            *bytes += client.sent[0].concat().len();
+        }
+        client.frames();
+        client.advance(pause(client) + round_trips[next]);
+    }
+    let rates = clients.map(|(client, bytes)| bytes as f64 / (client.now - Instant::ZERO).as_secs_f64());
+    assert!(rates.iter().all(|rate| (230.0..270.0).contains(rate)), "{rates:?}");
 }
 
 #[test]
@@ -147,11 +183,14 @@ fn replication_rates_are_divided_among_those_who_send() {
         topic.config = Arc::new(lists.map(|(name, list)| (name.to_owned(), list.to_owned())).into());
         image.put_topic(topic);
         let throttles = Client::new().kafka.throttles(&Arc::new(image));
-        throttles.into_iter().map(|((id, _), rate)| (id.index.0, rate)).collect::<Vec<_>>()
+        throttles
+            .into_iter()
+            .map(|((id, _), rate)| (id.index.0, rate.leader, rate.follower))
+            .collect::<Vec<_>>()
     };
     assert_eq!(rates("0:2,3:1", ""), []);
-    assert_eq!(rates("0:1,2:1", ""), [(0, 1000), (2, 1000)], "one shard sends");
-    assert_eq!(rates("*", ""), [(0, 500), (1, 500), (2, 500)], "two shards send");
-    assert_eq!(rates("0:1", "0:3"), [(0, 600)]);
-    assert_eq!(rates("", "0:3,4:3"), [(0, 300)], "two nodes send");
+    assert_eq!(rates("0:1,2:1", ""), [0, 2].map(|index| (index, Some(1000), None)), "one shard sends");
+    assert_eq!(rates("*", ""), [0, 1, 2].map(|index| (index, Some(500), None)), "two shards send");
+    assert_eq!(rates("0:1", "0:3"), [(0, Some(1000), Some(600))]);
+    assert_eq!(rates("", "0:3,4:3"), [(0, None, Some(300))], "two nodes send");
 }

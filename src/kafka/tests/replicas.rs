@@ -105,6 +105,21 @@ fn reassignments_under_way_are_listed_with_who_comes_and_who_goes() {
 }
 
 #[test]
+fn a_reassignment_names_a_node_that_routes_by_core_by_its_first_broker() {
+    let mut client = Client::new();
+    let image = Arc::make_mut(&mut client.view);
+    Arc::make_mut(&mut image.nodes[&NodeId(2)]).shard_clients = vec![Endpoint::default(); 2];
+    let replicas = [2, 1].map(NodeId).to_vec();
+    image.put_partitions(
+        TOPIC,
+        vec![(3, PartitionState { replicas, adding: vec![NodeId(2)], ..Default::default() })],
+    );
+    client.request(0, 1, &ListPartitionReassignmentsRequest { topics: None, ..Default::default() });
+    let (_, response) = client.response::<ListPartitionReassignmentsRequest>(0);
+    assert_eq!(response.topics[0].partitions[0].replicas, [2048, 1]);
+}
+
+#[test]
 fn elections_are_asked_for_by_kind_and_of_all_partitions_the_answer_says_which() {
     for version in versions(ApiKey::ElectLeaders) {
         let mut client = Client::new();

@@ -71,10 +71,17 @@ impl Replicas {
         let batch_bytes_max = partition.config().batch_bytes_max.min(self.batch_bytes_max);
         let limits = Limits { batch_bytes_max, keys_required: partition.config().log.compact };
         let mut rewritten = Vec::new();
-        let mut batches = batch::validate_produced(records, limits)?;
+        if self.excess_before.0 != self.now {
+            self.excess_before = (self.now, self.excess);
+        }
+        if self.excess.is_too_large(self.excess_before.1) {
+            return Err(PartitionError::Overloaded);
+        }
+        let mut batches = batch::validate_counted(records, limits, &mut self.excess)?;
         let intake = partition.config().intake;
         if intake != Intake::default() {
-            batches = intake.apply(&batches, self.wall_ms(), batch_bytes_max, &mut rewritten)?;
+            batches =
+                intake.apply(&batches, self.wall_ms(), batch_bytes_max, &mut self.excess, &mut rewritten)?;
         }
         // Few records are ahead of this node's clock, so the topic's limit is rarely looked up.
         let ahead_ms = batches.max_timestamp_ms().saturating_sub(self.wall_ms());

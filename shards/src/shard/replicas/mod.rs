@@ -23,7 +23,7 @@ pub use self::names::Topics;
 pub use self::reads::Reads;
 pub use self::table::Partitions;
 use super::ShardConfig;
-use crate::batch::BatchHeader;
+use crate::batch::{BatchHeader, Excess};
 use crate::ids::{ConnId, Map, Offset, PartitionId, ShardId};
 use crate::log::checkpoint::LogState;
 use crate::log::disk::{DiskEvent, DiskOp, FileName, OpNo};
@@ -72,6 +72,9 @@ pub struct Replicas {
     /// records of partitions with `Durability::Replicated` a crash can destroy.
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
+    excess: Excess,
+    /// `excess` as it was before the first append at this time. One turn of the loop may add only so much.
+    excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,
     /// The journal flushes in progress, each with the time at which it began.
@@ -105,6 +108,8 @@ impl Replicas {
             lease: None,
             held: VecDeque::new(),
             queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
+            excess: Excess::default(),
+            excess_before: (Instant::ZERO, Excess::default()),
             unverified: transactions::Unverified::default(),
             deletions: VecDeque::new(),
             flushes: Map::default(),

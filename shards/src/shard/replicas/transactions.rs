@@ -67,7 +67,7 @@ impl Replicas {
         if !replica.needs_verification(producer) && !all.numbers.contains_key(&(partition, producer)) {
             return Some(*op);
         }
-        replica.on_unverified(batch);
+        replica.on_unverified(batch, claim.adds);
         if all.bytes >= BYTES_MAX {
             self.refuse_as_overloaded(to);
             return None;

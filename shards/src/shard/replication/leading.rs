@@ -422,16 +422,19 @@ impl Replication {
                 // If a rate is configured, it decides alone how much these
                 // followers are sent, so none of them gets priority.
                 let throttle = self.throttles.get(&(partition.id, stream.node));
-                if throttle.is_some() && self.now < self.throttled_until {
+                let limits = || throttle.into_iter().flat_map(|throttle| throttle.limits(stream.node));
+                let until = limits().filter_map(|(node, _)| self.throttled_until.get(&node)).max();
+                if let Some(&until) = until.filter(|&&until| self.now < until) {
                     sub.is_busy = true;
                     self.throttled.push((conn, handle));
-                    self.timers.set(Timer::Throttle, self.throttled_until);
+                    self.timers.set_at_latest(Timer::Throttle, until);
                     continue;
                 }
                 if config.catch_up_bytes_per_second.is_none() && throttle.is_none() {
                     sub.urgency.look(self.now, sub.next, end);
                 }
-                let per_second = throttle.and_then(|&rate| usize::try_from(rate).ok()).unwrap_or(usize::MAX);
+                let per_second =
+                    limits().filter_map(|(_, rate)| usize::try_from(rate).ok()).fold(usize::MAX, usize::min);
                 (sub.urgency.scale(config.catch_up_in_flight_max).min(per_second) / 4).max(1)
             } else {
                 sub.urgency = CatchUpUrgency::default();
@@ -495,8 +498,10 @@ impl Replication {
             out.catching_up += bytes;
             stats.bytes_out_catch_up += bytes as u64;
             stats.bytes_out_urgent += if sub.urgency.is_urgent() { bytes as u64 } else { 0 };
-            if let Some(&rate) = self.throttles.get(&(partition.id, stream.node)) {
-                self.throttled_until = after(self.now.max(self.throttled_until), bytes as u64, rate);
+            let throttle = self.throttles.get(&(partition.id, stream.node)).copied().unwrap_or_default();
+            for (node, rate) in throttle.limits(stream.node) {
+                let until = self.throttled_until.entry(node).or_insert(self.now);
+                *until = after(self.now.max(*until), bytes as u64, rate);
             }
             if let Some(rate) = self.config.catch_up_bytes_per_second {
                 *catch_up_from = after(self.now.max(*catch_up_from), bytes as u64, rate);

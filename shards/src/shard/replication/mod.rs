@@ -78,9 +78,9 @@ pub(super) struct Replication {
     /// Followers outside the ISR are sent no records before this time.
     catch_up_from: Instant,
     throttles: Throttles,
-    /// The followers in `throttles` are sent no records before this time.
-    throttled_until: Instant,
-    /// The subscriptions that wait for that time.
+    /// When each limit of `throttles` allows records again, by the node that it is counted for.
+    throttled_until: BTreeMap<Option<NodeId>, Instant>,
+    /// The subscriptions that wait for one of those times.
     throttled: Vec<(ConnId, crate::stream::Handle)>,
     random: u64,
     counters: ReplicationStats,
@@ -127,7 +127,7 @@ impl Replication {
             isr_proposals: Vec::new(),
             catch_up_from: Instant::ZERO,
             throttles: Throttles::new(),
-            throttled_until: Instant::ZERO,
+            throttled_until: BTreeMap::new(),
             throttled: Vec::new(),
             random: config.seed,
             counters: ReplicationStats::default(),

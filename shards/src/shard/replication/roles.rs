@@ -14,7 +14,7 @@ impl Replication {
     pub fn set_throttles(&mut self, throttles: Throttles) {
         if throttles != self.throttles {
             self.throttles = throttles;
-            self.throttled_until = self.now;
+            self.throttled_until.clear();
             self.release_throttled();
         }
     }

@@ -61,6 +61,31 @@ fn catch_up_traffic_keeps_its_rate_and_does_not_hold_up_who_is_in_sync() {
     assert_eq!(cluster.ends(C, 0).2, 201);
 }
 
+#[test]
+fn a_followers_throttle_limits_only_that_follower_and_the_leaders_limits_all() {
+    use crate::front::Throttle;
+
+    let records_in_5_s = |throttles: [Throttle; 2]| {
+        let mut cluster = Cluster::with(ReplicationConfig::default(), u64::MAX);
+        [B, C].into_iter().for_each(|node| cluster.cut_off(node));
+        cluster.assign(0, A, 1, &[A], quorum(1));
+        cluster.append_each(A, 0, 0..200, |_| "x".repeat(1000));
+        let throttles = [B, C].map(|node| (partition(0), node)).into_iter().zip(throttles).collect();
+        cluster.rig(A).shard.replication.set_throttles(throttles);
+        cluster.cut_off.clear();
+        for _ in 0..250 {
+            let now = cluster.now() + Duration::from_millis(20);
+            cluster.at(now);
+        }
+        [B, C].map(|node| cluster.ends(node, 0).2)
+    };
+    let [slow, fast] =
+        records_in_5_s([2000, 20_000].map(|rate| Throttle { leader: None, follower: Some(rate) }));
+    assert!((8..12).contains(&slow) && (80..110).contains(&fast), "{slow} and {fast}");
+    let [b, c] = records_in_5_s([Throttle { leader: Some(20_000), follower: None }; 2]);
+    assert!((80..110).contains(&(b + c)), "{b} and {c}");
+}
+
 /// Returns a cluster in which A leads two partitions, and C is in the ISR of the second one only.
 fn c_is_in_sync_with_one_of_two(replication: ReplicationConfig) -> Cluster {
     let mut cluster = Cluster::with(replication, u64::MAX);

@@ -45,3 +45,29 @@ fn a_queued_append_does_not_outlive_its_leader_epoch() {
     rig.run_disk();
     assert_eq!(rig.error(queued), Some(PartitionError::NotLeader));
 }
+
+#[test]
+#[cfg(feature = "compression")]
+fn one_turn_of_the_loop_unpacks_a_bounded_amount_of_extremely_compressed_records() {
+    use crate::batch::{Compression, Intake};
+
+    let zeros = BatchBuilder::new().record(1, Some(b"key"), Some(&[0; 1 << 20])).packed(Compression::Zstd);
+    let (mut compacted, mut aging) = (replicated(), replicated());
+    compacted.log.compact = true;
+    aging.intake = Intake { behind_ms_max: Some(i64::MAX), ..Intake::default() };
+    for (config, records) in [
+        (compacted, zeros.build()),
+        (aging, zeros.build()),
+        (replicated(), zeros.build_without_max_timestamp()),
+    ] {
+        let mut rig = led(config);
+        let append = |rig: &mut Rig| {
+            let token = rig.append(0, Acks::Leader, records.clone());
+            rig.error(token)
+        };
+        let errors: Vec<_> = (0..40).map(|_| append(&mut rig)).collect();
+        assert_eq!((errors[30], errors[39]), (None, Some(PartitionError::Overloaded)));
+        rig.after(Duration::from_micros(1));
+        assert_eq!(append(&mut rig), None);
+    }
+}

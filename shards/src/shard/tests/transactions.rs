@@ -347,3 +347,15 @@ fn compaction_lets_no_open_or_aborted_record_replace_a_committed_one() {
         assert_eq!(rig.committed(), left);
     }
 }
+
+#[test]
+fn with_an_epoch_for_each_transaction_a_new_producer_begins_at_zero() {
+    let mut rig = led(PartitionConfig::default());
+    let (deadline, records) = (rig.now + Duration::from_secs(1), of(P, 1, "b").build());
+    let append = Box::new(Op::Append { acks: Acks::Leader, deadline, records });
+    let second = rig.op(0, Op::InTransaction(Claim { id: "t".into(), adds: true }, append));
+    rig.verify(Ok(stamp(1, 1)));
+    assert_eq!(rig.error(second), Some(PartitionError::OutOfOrderSequence));
+    rig.send(P, 0, "a");
+    rig.send(P, 1, "b");
+}

@@ -453,3 +453,12 @@ fn setting_that_a_node_does_not_know_is_refused_until_the_node_is_upgraded() {
         assert_eq!(world.control.image().feature_level, FeatureLevel::KAFKA_SETTINGS);
     }
 }
+
+#[test]
+fn an_internal_topic_that_an_operator_creates_gets_its_settings() {
+    let mut world = World::serving(1);
+    world.ask(1, create(&["__transaction_state"], 1));
+    world.run();
+    let config = &world.control.image().topic("__transaction_state").unwrap().config;
+    assert_eq!([&config["highwater.durability"], &config["cleanup.policy"]], ["fsync", "compact"]);
+}
