@@ -31,7 +31,7 @@ const TOPIC: &str = "lines";
 const WINDOW: usize = 1000;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: highwater::Wiping<mimalloc::MiMalloc> = highwater::Wiping(mimalloc::MiMalloc);
 
 fn main() -> Done {
     let words: Vec<String> = std::env::args().skip(1).collect();

@@ -13,7 +13,7 @@ use highwater::{
 };
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: highwater::Wiping<mimalloc::MiMalloc> = highwater::Wiping(mimalloc::MiMalloc);
 
 const DURATION: Duration = Duration::from_secs(3);
 

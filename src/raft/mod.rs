@@ -34,6 +34,8 @@ pub mod wire;
 mod tests;
 
 use std::cell::Cell;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -253,6 +255,13 @@ pub fn open(folder: &Path, disk: DiskId) -> Result<Opened, StoreError> {
     let failed =
         |error: std::io::Error| StoreError::Io { file: folder.to_owned(), reason: error.to_string() };
     let directory = Arc::new(Directory::make(folder).map_err(failed)?);
+    // The log holds password hashes.
+    let mode = std::fs::metadata(folder).map_err(failed)?.permissions().mode();
+    if mode & 0o007 != 0
+        && let Err(error) = std::fs::set_permissions(folder, Permissions::from_mode(mode & !0o007))
+    {
+        tracing::warn!(%error, "other users of this host can read the password hashes in {}", folder.display());
+    }
     let opened = open_in(Arc::clone(&directory) as Arc<dyn Folder>, disk)?;
     directory.sync_parent().map_err(failed)?;
     Ok(opened)

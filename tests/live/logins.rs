@@ -1,6 +1,7 @@
 //! Users and ACLs on real nodes, through the command line. `clients/security.py` covers other clients.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 
 use serde_json::{Value, json};
 
@@ -49,6 +50,9 @@ fn users_and_acls_are_edited_by_the_command_line_and_survive_a_crash() {
     );
     admin("acl create --principal ann --operation all --topic ann. --group ann. --prefixed").unwrap();
 
+    let mode = fs::metadata(home.data.join("raft")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o007, 0, "other users cannot read the password hashes");
+
     node.kill();
     fs::write(home.root.join("first-user"), "admin:second").unwrap();
     let node = home.start();
@@ -79,7 +83,8 @@ fn users_and_acls_are_edited_by_the_command_line_and_survive_a_crash() {
 /// redpanda-data/redpanda#9567 and apache/kafka#23430.
 #[test]
 fn a_new_user_of_any_name_logs_in_at_every_node_at_once() {
-    let homes: Vec<Home> = Fleet::new("new-user", 3).homes.into_iter().map(secured).collect();
+    let patient = |home| secured(home).set("cluster.raft.election_timeout_ms", "2000");
+    let homes: Vec<Home> = Fleet::new("new-user", 3).homes.into_iter().map(patient).collect();
     let _nodes: Vec<_> = homes.iter().map(Home::spawn).collect();
     wait_for_leader(&homes.iter().collect::<Vec<_>>());
     for (at, name) in ["CN=a,O=b", "jörg@例.example", "a+b/c=2C"].into_iter().enumerate() {

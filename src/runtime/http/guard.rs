@@ -40,7 +40,7 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether the port is on loopback and needs a login only because ACLs are on. Passwords need no TLS there.
+    /// Whether the port is on loopback and needs a login only because clients have rights. Passwords need no TLS there.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,
@@ -59,9 +59,11 @@ impl Guard {
         certificate: impl Fn() -> Option<Arc<ListenerTls>> + Send + Sync + 'static,
     ) -> Self {
         let access = config.admin_access();
+        let has_logins = !config.security.clients.superusers.is_empty()
+            && config.listeners().iter().any(|listener| listener.protocol.has_sasl());
         let is_loopback_login = access == AdminAccess::Open
             && config.admin.access == AdminAccess::Auto
-            && config.security.clients.acls;
+            && (config.security.clients.acls || has_logins);
         let access = if is_loopback_login { AdminAccess::Login } else { access };
         if access == AdminAccess::Auto {
             tracing::warn!(
@@ -187,14 +189,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn with_acls_other_users_of_the_host_get_only_the_released_routes() {
-        let mut config = Config::default();
-        config.security.clients.acls = true;
-        let guard = Guard::new(&config, watch::channel(Arc::default()).1, || None);
-        for (path, status) in [("/metrics", None), ("/metadata/backup", Some(StatusCode::UNAUTHORIZED))] {
-            let mut request = Request::post(path).body(()).unwrap();
-            let refusal = guard.refuse(&mut request, ([127, 0, 0, 1], 1).into(), false).await;
-            assert_eq!(refusal.map(|refusal| refusal.status()), status);
+    async fn with_acls_or_logins_other_users_of_the_host_get_only_the_released_routes() {
+        let mut with_acls = Config::default();
+        with_acls.security.clients.acls = true;
+        let sasl =
+            "kafka: {listeners: {SASL_PLAINTEXT: {addr: '127.0.0.1:9092'}}}\nsecurity: {superusers: [admin]}";
+        for config in [with_acls, Config::from_yaml(sasl).unwrap()] {
+            let guard = Guard::new(&config, watch::channel(Arc::default()).1, || None);
+            for (path, status) in [("/metrics", None), ("/metadata/backup", Some(StatusCode::UNAUTHORIZED))] {
+                let mut request = Request::post(path).body(()).unwrap();
+                let refusal = guard.refuse(&mut request, ([127, 0, 0, 1], 1).into(), false).await;
+                assert_eq!(refusal.map(|refusal| refusal.status()), status);
+            }
         }
     }
 

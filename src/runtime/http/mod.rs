@@ -13,6 +13,7 @@ mod page;
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,17 +26,20 @@ use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::metrics;
 use super::page::Page;
 use super::{Command, Snapshot, ask};
+use crate::metadata::image::DiskId;
 use crate::raft::Status;
 use guard::Guard;
 
 /// Maximum number of open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 32;
+/// While all connections are in use, those that were idle for this long are closed, so that health probes get through.
+const CROWDED_IDLE_MAX: Duration = Duration::from_secs(1);
 /// Maximum size of a request's line and headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 64;
@@ -85,27 +89,58 @@ pub(super) async fn serve(
         let client = if is_own { (Ipv4Addr::LOCALHOST, client.port()).into() } else { client };
         let (commands, page, guard) = (commands.clone(), Arc::clone(&page), Arc::clone(&guard));
         tokio::spawn(async move {
-            let Ok(Ok((socket, has_tls))) = tokio::time::timeout(OPENING_TIMEOUT, guard.accept(socket)).await
-            else {
-                return;
-            };
-            let (commands, page, guard) = (&commands, &page, &guard);
-            let service = service_fn(move |mut request| async move {
-                Ok::<_, Infallible>(match guard.refuse(&mut request, client, has_tls).await {
-                    Some(refusal) => refusal,
-                    None => answer(request, client, commands, page).await,
-                })
-            });
-            let connection = hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(HEADER_TIMEOUT)
-                .max_buf_size(HEADER_BYTES_MAX)
-                .max_headers(HEADERS_MAX)
-                .serve_connection(TokioIo::new(socket), service);
+            let steps = AtomicU32::new(0);
+            let connection = converse(socket, client, &commands, &page, &guard, &steps);
             // An error or a timeout of this connection concerns only its client.
-            let _ = tokio::time::timeout(CONNECTION_TIME_MAX, connection).await;
-            drop(slot);
+            tokio::select! {
+                _ = tokio::time::timeout(CONNECTION_TIME_MAX, connection) => {}
+                () = crowded_out(slot.semaphore(), &steps) => {}
+            }
         });
+    }
+}
+
+/// Answers the requests of one connection. `steps` grows when a request arrives and when its answer is ready.
+async fn converse(
+    socket: TcpStream,
+    client: SocketAddr,
+    commands: &mpsc::Sender<Command>,
+    page: &Page,
+    guard: &Guard,
+    steps: &AtomicU32,
+) {
+    let Ok(Ok((socket, has_tls))) = tokio::time::timeout(OPENING_TIMEOUT, guard.accept(socket)).await else {
+        return;
+    };
+    let service = service_fn(move |mut request| async move {
+        steps.fetch_add(1, Ordering::Relaxed);
+        let response = match guard.refuse(&mut request, client, has_tls).await {
+            Some(refusal) => refusal,
+            None => answer(request, client, commands, page).await,
+        };
+        steps.fetch_add(1, Ordering::Relaxed);
+        Ok::<_, Infallible>(response)
+    });
+    let _ = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(HEADER_BYTES_MAX)
+        .max_headers(HEADERS_MAX)
+        .serve_connection(TokioIo::new(socket), service)
+        .await;
+}
+
+/// Resolves when an idle connection has to make room for others.
+async fn crowded_out(slots: &Semaphore, steps: &AtomicU32) {
+    loop {
+        let before = steps.load(Ordering::Relaxed);
+        tokio::time::sleep(CROWDED_IDLE_MAX).await;
+        if before.is_multiple_of(2)
+            && steps.load(Ordering::Relaxed) == before
+            && slots.available_permits() == 0
+        {
+            return;
+        }
     }
 }
 
@@ -219,6 +254,7 @@ fn cluster(snapshot: &Snapshot) -> String {
             "may_lead": node.capabilities.leader,
             "takes_replicas": node.capabilities.replica,
             "fenced": node.fenced,
+            "replaced": node.disk == DiskId::ANY,
             "drained": node.drained,
         })
     };
@@ -243,10 +279,13 @@ fn cluster(snapshot: &Snapshot) -> String {
         .raft
         .as_ref()
         .map(|(status, _)| status.members.keys().map(|id| member(status, id)).collect::<Vec<_>>());
-    // A dead node that was removed stays in the image until other nodes have its replicas. The summary leaves it out.
+    // A dead node that was removed stays in the image until other nodes have its replicas. The summary leaves it out,
+    // but lists a node whose disk is being replaced.
     let is_here = |node: &&Arc<crate::metadata::image::NodeInfo>| {
         let members = snapshot.raft.as_ref().map(|(status, _)| &status.members);
-        !node.fenced || members.is_none_or(|members| members.contains_key(&node.id))
+        !node.fenced
+            || node.disk == DiskId::ANY
+            || members.is_none_or(|members| members.contains_key(&node.id))
     };
     let summary = serde_json::json!({
         "forming": snapshot.forming,

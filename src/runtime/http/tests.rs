@@ -3,7 +3,6 @@ use std::net::SocketAddr;
 use highwater_shards::ids::ShardId;
 use highwater_shards::stats::ShardStats;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use super::*;
 use crate::control::ControlStats;
@@ -128,5 +127,10 @@ async fn clients_that_stall_are_let_go_and_do_not_keep_others_out() {
         stream.write_all(b"G").await.unwrap();
         stalled.push(stream);
     }
+    let asked = tokio::time::Instant::now();
     assert_eq!(get(address, "/readyz").await.0, 200);
+    assert!(
+        asked.elapsed() < HEADER_TIMEOUT,
+        "in virtual time, the probe waits for no timeout of the others"
+    );
 }
