@@ -8,6 +8,7 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 
 use super::AdminArgs;
+use super::moves::{not_a_member, summary};
 use super::orders::Order;
 use super::output::{Outcome, pretty, print, printable};
 use super::serve::{Overrides, load_or_refuse, with_file};
@@ -93,7 +94,14 @@ impl NodesArgs {
     /// Gives the order, and lists the differences. `live` describes those that need no restart.
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
-            Some(node) => [(node, Ok(order.give(&self.admin, node)?))].into(),
+            Some(node) => {
+                // A node that is in no cluster yet knows no ids, and still takes orders.
+                let nodes = summary(&self.admin)?.nodes;
+                if !nodes.is_empty() && !nodes.contains_key(&node) {
+                    return Err(not_a_member(node));
+                }
+                [(node, Ok(order.give(&self.admin, node)?))].into()
+            }
             None => order.give_all::<Vec<Difference>>(&self.admin)?,
         };
         let mut outcome = Outcome::new(self.admin.json);

@@ -39,6 +39,10 @@ pub(super) fn summary(admin: &AdminArgs) -> Result<Layout, Failure> {
     admin.get("/cluster/moving")
 }
 
+pub(super) fn not_a_member(id: NodeId) -> Failure {
+    refused(format!("node {id} is not in the cluster; `highwater cluster status` shows all"))
+}
+
 /// Returns the input of the planner: the nodes that take replicas, and the partitions after the moves in progress.
 pub(super) fn site(layout: &Layout) -> (Vec<NodeView>, Vec<Placed>) {
     let nodes = layout.nodes.iter().filter(|(_, node)| node.takes_replicas);

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use clap::{Args, Subcommand};
 use highwater_shards::ids::NodeId;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::AdminArgs;
 use super::moves::{self, Pace, layout};
@@ -101,6 +101,11 @@ impl PartitionCommand {
         let mut partitions = find(admin, targets)?;
         match self {
             Self::List(args) => {
+                if admin.get::<Value>("/cluster")?["leader"].is_null() {
+                    step(
+                        "warning: the metadata has no leader, so this list is out of date; see `highwater members`",
+                    );
+                }
                 partitions.retain(|p| args.node.is_none_or(|node| p.replicas.contains(&NodeId(node))));
                 partitions.retain(|p| !args.unhealthy || trouble(p).is_some());
                 return render(&partitions, admin, out);

@@ -70,7 +70,10 @@ fn render(sample: &Value, rows: usize) -> String {
         ["offline", "under_min_isr", "under_replicated", "moving"].map(|key| cell(&overview["health"][key]));
     let mut text =
         format!("cluster {cluster}: {}, {}\n", count(topics, "topic"), count(partitions, "partition"));
-    text += &format!("{offline} offline, {short} under min ISR, {under} under-replicated, {moving} moving\n");
+    let stale = if overview["metadata_leader"].is_null() { "when there last was a controller: " } else { "" };
+    text += &format!(
+        "{stale}{offline} offline, {short} under min ISR, {under} under-replicated, {moving} moving\n"
+    );
     for problem in items(&overview["problems"]).iter().take(rows) {
         text += &format!("{}: {}\n", cell(&problem["severity"]), cell(&problem["title"]));
         if let Some(remedy) = items(&problem["remedies"]).first() {
@@ -95,7 +98,7 @@ fn render(sample: &Value, rows: usize) -> String {
     let mut topics = Table::figures(&["TOPIC", "PARTITIONS", "RECORDS/S", "IN/S", "SIZE"]);
     for topic in largest(&sample["topics"], "bytes_in").take(rows) {
         topics.row([
-            cell(&topic["name"]),
+            name(topic),
             cell(&topic["partitions"]),
             cell(&topic["records_in"]),
             bytes(&topic["bytes_in"]),
@@ -104,7 +107,7 @@ fn render(sample: &Value, rows: usize) -> String {
     }
     let mut groups = Table::figures(&["GROUP", "STATE", "MEMBERS", "LAG"]);
     for group in largest(&sample["groups"], "lag").take(rows) {
-        groups.row(["name", "state", "members", "lag"].map(|key| cell(&group[key])));
+        groups.row([name(group), cell(&group["state"]), cell(&group["members"]), cell(&group["lag"])]);
     }
     [text, nodes.render(""), topics.render(""), groups.render("")].join("\n")
 }
@@ -126,6 +129,7 @@ pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure
         topic_values.push(json!({"name": name, "size_bytes": one, "disk_bytes": all}));
     }
     let mut text = [nodes.render(""), topics.render("")].join("\n");
+    text += "LOGS leaves out the journals and the metadata\n";
     for node in items(&overview["nodes"]).iter().filter(|node| node["figures"].is_null()) {
         text += &format!("node {} did not answer, so its replicas are not counted\n", cell(&node["id"]));
     }
@@ -153,6 +157,12 @@ fn total(node: &Value, key: &str) -> Value {
 
 fn cell(value: &Value) -> String {
     value.as_f64().map_or_else(|| printable(value.as_str().unwrap_or("-")), |number| format!("{number:.0}"))
+}
+
+/// Returns the name of a topic or group, short enough for its row to fit into 80 columns.
+fn name(item: &Value) -> String {
+    let name = cell(&item["name"]);
+    if name.chars().count() > 32 { format!("{name:.29}...") } else { name }
 }
 
 fn bytes(value: &Value) -> String {

@@ -68,9 +68,21 @@ fn age(text: &str) -> Option<i64> {
     Some((highwater_shards::reactor::clock::wall_ms() - age_ms).max(0))
 }
 
-/// Reads a UTC time of RFC 3339, as in the log of a node. Returns ms since 1970.
+/// Reads a time of RFC 3339. Returns ms since 1970.
 fn date(text: &str) -> Option<i64> {
-    let (minutes, seconds) = text.strip_suffix('Z')?.rsplit_once(':')?;
+    if let Some(text) = text.strip_suffix('Z') {
+        return utc(text);
+    }
+    let (local, zone) = text.split_at(text.rfind(['+', '-'])?);
+    let (hours, minutes) = zone[1..].split_once(':')?;
+    let ahead_ms =
+        (i64::from(hours.parse::<u8>().ok()?) * 60 + i64::from(minutes.parse::<u8>().ok()?)) * 60_000;
+    Some((utc(local)? - if zone.starts_with('+') { ahead_ms } else { -ahead_ms }).max(0))
+}
+
+/// Reads a time of RFC 3339 that lacks its zone, as UTC.
+fn utc(text: &str) -> Option<i64> {
+    let (minutes, seconds) = text.rsplit_once(':')?;
     let seconds = seconds.parse::<f64>().ok().filter(|seconds| (0.0..61.0).contains(seconds))?;
     let fields: Vec<usize> =
         minutes.split(['-', 'T', ':']).map(|field| field.parse().ok()).collect::<Option<_>>()?;
@@ -125,8 +137,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_utc() {
-        assert_eq!(position("2024-03-01T12:00:01.5Z"), Ok(Position::Time(1_709_294_401_500)));
+    fn times_are_read_in_their_zones() {
+        for time in ["2024-03-01T12:00:01.5Z", "2024-03-01T17:30:01.5+05:30", "2024-03-01T04:00:01.5-08:00"] {
+            assert_eq!(position(time), Ok(Position::Time(1_709_294_401_500)));
+        }
         assert_eq!(position("4000000000d"), Ok(Position::Time(0)));
         for bad in ["2023-02-29T00:00:00Z", "2024-13-01T00:00:00Z", "2024-03-01T12:00:00", "5y", "h", "-1"] {
             assert!(position(bad).is_err(), "{bad}");

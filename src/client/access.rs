@@ -143,7 +143,9 @@ pub(super) fn why_unreachable(address: &str, e: &io::Error, advice: &str) -> Str
             )
         }
         ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-            format!("{address} closed the connection; is it a port for Kafka clients?{advice}")
+            format!(
+                "{address} closed the connection; is it a port for Kafka clients, and is its node ready?{advice}"
+            )
         }
         _ => format!("{address}: {e}"),
     }

@@ -58,7 +58,7 @@ pub enum StoreError {
     /// The data directory belongs to another node than the configured one.
     #[error(
         "{}: the data directory belongs to node {found}, but the configuration says node {configured}: correct \
-         `cluster.node_id` or the data directory", file.display()
+         `cluster.node_id` or the data directory; a node that has never joined a cluster may empty it", file.display()
     )]
     OtherNode {
         /// The file of the node's store.

@@ -6,7 +6,11 @@
 # Needs dpkg-dev, but not root. DEBFULLNAME and DEBEMAIL name the maintainer.
 set -euo pipefail
 umask 022
-program=$(realpath -e "${1:?usage: build.sh PROGRAM [FOLDER]}")
+if [ ! -f "${1:-}" ]; then
+  echo "usage: build.sh PROGRAM [FOLDER]" >&2
+  exit 2
+fi
+program=$(realpath -e "$1")
 out=$(realpath -e "${2:-.}")
 here=$(realpath "$(dirname "$0")")
 version=$("$program" --version | cut -d ' ' -f 2)

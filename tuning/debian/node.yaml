@@ -10,6 +10,7 @@ storage:
 #  client_addr: 10.0.0.1:9092
 #  cluster_addr: 10.0.0.1:9093
 #  seeds: [10.0.0.1:9093, 10.0.0.2:9093, 10.0.0.3:9093]
+#  topic_defaults: {replication_factor: 3, min_insync_replicas: 2}
 #security:
 #  # `highwater cluster rotate-secret` replaces this file, so it is in the folder that the node may write.
 #  cluster_secret_file: /var/lib/highwater/secret

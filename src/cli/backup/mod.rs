@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use highwater_shards::ids::NodeId;
 
+use super::output::refused;
 use super::{AdminArgs, ServeArgs};
 use crate::error::Failure;
 
@@ -107,6 +108,12 @@ impl RestoreCommand {
     /// Carries out the command, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
+            Self::Node(args) if args.backup.is_file() => {
+                Err(refused("the backup of a node is a folder; for a file use `highwater restore metadata`"))
+            }
+            Self::Metadata(args) if args.file.is_dir() => {
+                Err(refused("a backup of the metadata is a file; for a folder use `highwater restore node`"))
+            }
             Self::Node(args) => {
                 let (data_dir, node) = args.locate()?;
                 let done = format!("restored to {}", data_dir.display());

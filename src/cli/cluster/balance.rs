@@ -59,6 +59,11 @@ impl DrainArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let (admin, id) = (&self.admin, NodeId(self.node));
         let leaders = node(admin, id)?.leaders;
+        let mut others = summary(admin)?.nodes;
+        others.remove(&id);
+        if leaders > 0 && !others.is_empty() && !others.values().any(|node| node.takes_replicas) {
+            return Err(refused("all other nodes are drained or down: undrain or start one of them first"));
+        }
         if self.replicas {
             // A plan that is impossible is refused before anything changes.
             evacuation(&layout(admin)?, id)?;
@@ -153,9 +158,7 @@ impl UndrainArgs {
 }
 
 fn node(admin: &AdminArgs, id: NodeId) -> Result<Node, Failure> {
-    let unknown =
-        || refused(format!("node {id} is not in the cluster; `highwater cluster status` shows all"));
-    summary(admin)?.nodes.remove(&id).ok_or_else(unknown)
+    summary(admin)?.nodes.remove(&id).ok_or_else(|| moves::not_a_member(id))
 }
 
 fn report(admin: &AdminArgs, id: NodeId, drained: bool, out: &mut dyn Write) -> Result<(), Failure> {

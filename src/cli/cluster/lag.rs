@@ -10,6 +10,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::cli::AdminArgs;
+use crate::cli::moves::summary;
 use crate::cli::orders::{Follower, Order};
 use crate::cli::output::{Table, count, show};
 use crate::cli::progress::Progress;
@@ -54,7 +55,9 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
         }
     }
     let (slowest, verdict) = judge(&mut links).unzip();
-    findings.push(verdict.unwrap_or_else(|| "no follower is behind".into()));
+    findings.extend(verdict.or_else(|| findings.is_empty().then(|| "no follower is behind".into())));
+    let nodes = summary(admin)?.nodes;
+    let is_up = |id| nodes.get(&id).is_some_and(|node| node.is_up);
     let mut table =
         Table::figures(&["FOLLOWER", "LEADER", "OUT OF SYNC", "RECORDS BEHIND", "MS BEHIND", "ACK MS"]);
     for link in &links {
@@ -62,7 +65,8 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
             link.follower.to_string(),
             link.leader.to_string(),
             link.out_of_sync.to_string(),
-            link.lag_records.to_string(),
+            // A leader knows nothing of a follower that has been down since its election.
+            if is_up(link.follower) { link.lag_records.to_string() } else { "-".into() },
             link.lag_ms.to_string(),
             link.ack_us.map_or_else(|| "-".into(), millis),
         ]);

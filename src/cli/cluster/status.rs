@@ -37,6 +37,8 @@ pub(super) struct Node {
     rack: Option<String>,
     fenced: bool,
     drained: bool,
+    #[serde(rename = "replaced")]
+    is_replaced: bool,
     pub incarnation: u64,
     pub feature_level: u16,
 }
@@ -113,6 +115,9 @@ impl Status {
             ]);
         }
         out.push_str(&table.render(""));
+        if self.leader.is_none() {
+            out.push_str("only a leader knows the states; `highwater members` shows which nodes are alive\n");
+        }
         out
     }
 
@@ -122,7 +127,11 @@ impl Status {
             _ if self.leader == Some(id) => "leader".into(),
             (_, Some(silent)) => format!("silent for {} s", silent / 1000),
             (None, None) => "not registered".into(),
+            (Some(node), None) if node.is_replaced => {
+                "replaced: start it with an empty data directory".into()
+            }
             (Some(node), None) if node.fenced => "fenced".into(),
+            (Some(_), None) if self.leader.is_none() => "unknown".into(),
             (Some(_), None) => "up".into(),
         }
     }

@@ -92,6 +92,10 @@ fn the_status_is_a_table_of_all_nodes() {
         cluster(),
         "with fields that this version does not know"
     );
+    let leaderless = json!({ "nodes": [{"id": 1}] });
+    let text = run(&ClusterCommand::Status(admin(false)), &mut Script::new(&[("/cluster", 200, leaderless)]))
+        .unwrap();
+    assert!(text.contains(" unknown\nonly a leader knows the states"), "{text}");
     let waiting = json!({ "forming": "1 of 3 seeds is there\u{1b}[2J", "ready": false });
     let text =
         run(&ClusterCommand::Status(admin(false)), &mut Script::new(&[("/cluster", 200, waiting)])).unwrap();

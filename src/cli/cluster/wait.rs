@@ -61,11 +61,11 @@ fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Fa
 fn under_replicated(admin: &AdminArgs, status: &Status) -> Result<usize, Failure> {
     let Some(old) = status.nodes.iter().find(|node| node.feature_level < ORDERS_LEVEL) else {
         let layout = moves::summary(admin)?;
-        // This also finds nodes that are stopping, and replaced nodes that have not returned.
+        // This also finds nodes that are stopping, and removed nodes whose replicas have no new place.
         return match layout.nodes.iter().find(|(_, node)| !node.is_up) {
-            Some((id, _)) if !status.is_member(id.0) => Err(refused(format!(
-                "node {id} was replaced or removed, and its replicas wait for a new node"
-            ))),
+            Some((id, _)) if !status.is_member(id.0) => {
+                Err(refused(format!("node {id} was removed, and its replicas wait for a new node")))
+            }
             Some((id, _)) => Err(refused(format!("node {id} is down"))),
             None => Ok(layout.under_replicated),
         };

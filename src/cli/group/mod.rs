@@ -17,6 +17,7 @@ use self::args::{GroupArgs, GroupCommand, Position, ResetArgs};
 use crate::cli::NodeArgs;
 use crate::cli::connect::Connection;
 use crate::cli::output::{Align, Outcome, Table, pretty, print, printable, words_of};
+use crate::cli::progress::step;
 use crate::cli::topic::{Leader, leaders, metadata, name_of, offsets, offsets_at};
 use crate::error::{ExitStatus, Failure};
 use crate::groups::subscription::Assignment;
@@ -358,6 +359,9 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
     if names.is_empty() {
         let words = format!("{} has no offsets: name the topics with --topic", printable(&args.group));
         return Err(Failure::new(ExitStatus::Refused, words));
+    }
+    if before.is_empty() {
+        step(&format!("note: {} has no offsets yet; check its name", printable(&args.group)));
     }
     let known = metadata(&mut args.node.connect()?, Some(&names))?;
     let wanted = wanted(args, &known, &before)?;

@@ -8,13 +8,14 @@ use serde_json::json;
 use super::RESOURCE_TOPIC;
 use crate::cli::NodeArgs;
 use crate::cli::connect::Connection;
-use crate::cli::output::{Outcome, printable};
+use crate::cli::output::{Outcome, printable, refused};
 use crate::cli::values::key_and_value;
 use crate::error::Failure;
 use crate::kafka::messages::admin::{CreatePartitionsRequest, CreatePartitionsTopic};
 use crate::kafka::messages::cluster::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
+use crate::metadata::topic_config;
 
 /// Values of `config_operation` in IncrementalAlterConfigs.
 const SET: i8 = 0;
@@ -52,6 +53,10 @@ pub struct AddPartitionsArgs {
 
 impl AlterArgs {
     pub(super) fn run(&self, client: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
+        // A node, like Kafka, accepts the deletion of any key, so a typo would seem to work.
+        if let Some(key) = self.unset.iter().find(|key| !topic_config::names().any(|name| name == *key)) {
+            return Err(refused(format!("topics have no setting `{key}`; see `highwater topic describe`")));
+        }
         let set = self.set.iter().map(|(name, value)| (name, SET, Some(value.clone())));
         let configs: Vec<_> = set
             .chain(self.unset.iter().map(|name| (name, DELETE, None)))

@@ -103,6 +103,14 @@ impl ConsumeArgs {
     fn ranges(&self, router: &mut Router<'_>) -> Result<Unread, Failure> {
         let time = if let Position::Time(time) = self.from { time } else { EARLIEST };
         let (firsts, ends) = (self.offsets(router, time)?, self.offsets(router, LATEST)?);
+        if let Position::Offset(offset) = self.from
+            && let Some(end) = ends.values().max().filter(|end| **end < offset)
+        {
+            return Err(refused(format!(
+                "{} ends at {end}, and {offset} is beyond it; a time in ms begins with @",
+                self.target
+            )));
+        }
         let range = |(index, end): (i32, i64)| {
             // A partition without a record as late as `time` answers -1.
             let first = firsts.get(&index).copied().filter(|first| *first >= 0).unwrap_or(end);

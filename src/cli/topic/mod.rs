@@ -103,7 +103,11 @@ fn create<S: Read + Write>(
         let name = printable(&topic.name);
         match topic.error_code {
             0 => outcome.done(
-                format!("created {name}{}", counted(topic.num_partitions, "partition", ": ")),
+                format!(
+                    "created {name}{}{}",
+                    counted(topic.num_partitions, "partition", ": "),
+                    counted(topic.replication_factor.into(), "replica", " with ")
+                ),
                 json!({
                     "name": topic.name, "created": true, "topic_id": topic.topic_id.to_string(),
                     "partitions": known(topic.num_partitions), "replication_factor": known(topic.replication_factor.into()),

@@ -131,6 +131,7 @@ fn created(topics: &[(&str, i16)]) -> CreateTopicsResponse {
         error_code: *error_code,
         error_message: None,
         num_partitions: 3,
+        replication_factor: 1,
         ..Default::default()
     };
     CreateTopicsResponse { topics: topics.iter().map(result).collect(), ..Default::default() }
@@ -141,7 +142,10 @@ fn create_sends_partitions_and_settings_and_prints_each_topic() {
     let mut client =
         Scripted::node().newest::<CreateTopicsRequest>(2, &created(&[("a", 0), ("b", 0)])).client();
     let (out, result) = run(|out| create(&mut client, &create_args(&["a", "b"], false), out));
-    assert_eq!((out.as_str(), result), ("created a: 3 partitions\ncreated b: 3 partitions\n", Ok(())));
+    assert_eq!(
+        (out.as_str(), result),
+        ("created a: 3 partitions with 1 replica\ncreated b: 3 partitions with 1 replica\n", Ok(()))
+    );
     let sent: CreateTopicsRequest = request(&client.into_stream().requests[1]);
     assert_eq!(sent.topics.len(), 2);
     assert_eq!((sent.topics[0].num_partitions, sent.topics[0].replication_factor), (3, -1));
@@ -160,12 +164,15 @@ fn what_worked_is_printed_before_the_command_fails_for_the_rest() {
     let answer = created(&[("a", 0), ("b", TOPIC_EXISTS)]);
     let mut client = Scripted::node().newest::<CreateTopicsRequest>(2, &answer).client();
     let (out, result) = run(|out| create(&mut client, &create_args(&["a", "b"], false), out));
-    assert_eq!(out, "created a: 3 partitions\n");
+    assert_eq!(out, "created a: 3 partitions with 1 replica\n");
     assert_eq!(result, Err(Failure::new(ExitStatus::Refused, "b: the topic exists already")));
 
     let mut client = Scripted::node().newest::<CreateTopicsRequest>(2, &answer).client();
     let (out, result) = run(|out| create(&mut client, &create_args(&["a", "b"], true), out));
-    assert_eq!((out.as_str(), result), ("created a: 3 partitions\nb exists already\n", Ok(())));
+    assert_eq!(
+        (out.as_str(), result),
+        ("created a: 3 partitions with 1 replica\nb exists already\n", Ok(()))
+    );
 }
 
 #[test]
@@ -327,7 +334,10 @@ fn what_is_no_node_is_called_so() {
         ),
         (Scripted::default().raw(&[0xff; 64]), "an answer of -1 bytes was announced"),
         (Scripted::default().raw(&[0, 0, 0, 3, 1, 2, 3]), "does not speak Kafka's protocol"),
-        (Scripted::default().raw(b""), "test:1 closed the connection; is it a port for Kafka clients?"),
+        (
+            Scripted::default().raw(b""),
+            "test:1 closed the connection; is it a port for Kafka clients, and is its node ready?",
+        ),
         (Scripted::default().raw(&[0, 0, 0, 64, 1]), "test:1 closed the connection"),
     ] {
         let failure = start(node);

@@ -217,7 +217,8 @@ pub enum Fatal {
     },
     /// The cluster has a different disk id on record for this node: the data directory was emptied or replaced.
     #[error(
-        "{} knows node {node} with another disk: this data directory was emptied or replaced. Put the old one back; or, if it \
+        "{} knows node {node} with another disk. If this is a new node, give it another `cluster.node_id` and empty its data \
+         directory. Otherwise this data directory was emptied or replaced. Put the old one back; or, if it \
          is lost, accept this one with `highwater cluster replace {node}` on a running node, then start this node again",
         show(at)
     )]

@@ -100,8 +100,10 @@ pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[A
     if !is_seed {
         let mut reasons: Vec<String> =
             asked.iter().filter_map(|asked| member_of(me, seeds, asked).err()).collect();
+        // A seed that did not answer may be in a cluster, so its reason comes first.
+        let at = if asked.iter().any(|asked| asked.nodes().next().is_some()) { 0 } else { reasons.len() };
         reasons.insert(
-            0,
+            at,
             format!(
                 "no seed is in a cluster yet, and this node ({}) is not among `cluster.seeds`: only seeds can found one",
                 show(&me.at)

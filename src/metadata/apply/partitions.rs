@@ -146,8 +146,7 @@ impl Image {
                 Ok(())
             }
             (ElectionKind::Preferred, _) => {
-                let words =
-                    format!("the preferred leader of partition {id} is not in the ISR, or cannot lead now");
+                let words = "the preferred leader cannot lead now: its node is down or drained, or it is not in the ISR";
                 Err(Refusal::new(Why::PreferredLeaderNotAvailable, words))
             }
             (ElectionKind::Unclean, Some(new)) if elected.is_some() => {

@@ -103,7 +103,9 @@ impl Local {
     pub async fn disk(&self) -> Option<(u64, u64)> {
         let data_dir = self.data_dir.clone();
         let disk = off_core(move || rustix::fs::statvfs(data_dir)).await.ok()?;
-        Some((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
+        // As in `df`, blocks that are reserved for root count as neither used nor free.
+        let blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
+        Some((blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
     }
 
     async fn node(&self, sample: &Sample) -> NodeFigures {

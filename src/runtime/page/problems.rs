@@ -160,7 +160,8 @@ impl Facts<'_> {
                 "No partition can change its leader until a majority of the voters run and reach each other.",
             ),
         };
-        Some(problem.remedy("See which nodes are missing, then start them", self.by_admin("cluster status")))
+        let command = if self.waits_for.is_some() { "cluster status" } else { "members" };
+        Some(problem.remedy("See which nodes are missing, then start them", self.by_admin(command)))
     }
 
     fn of_state(&self, node: &Node) -> Option<Problem> {

@@ -192,7 +192,11 @@ fn lag(leader: &ReplicaFigures, node: NodeId) -> u64 {
 
 fn partition(image: &Image, topic: &Topic, replicas: &Replicas, id: PartitionId) -> Option<Value> {
     let (state, leader) = (topic.partition(id.index)?, replicas.leader(image, id));
-    let replica = |node: &NodeId| json!({ "node": node, "in_sync": state.isr.contains(node), "lag": leader.map(|leader| lag(leader, *node)) });
+    let replica = |node: &NodeId| {
+        // A leader knows nothing of a follower that has been down since its election.
+        let lag = leader.filter(|_| image.is_active(*node)).map(|leader| lag(leader, *node));
+        json!({ "node": node, "in_sync": state.isr.contains(node), "lag": lag })
+    };
     Some(json!({
         "partition": id.index,
         "leader": state.leader,

@@ -50,10 +50,15 @@ fn drain(site: &Site) {
     assert_eq!(site.json("hw partition list pairs --node 3"), json!([]));
     site.refuses("hw partition move pairs:0 --to 3,1", "is drained");
     site.refuses("hw partition move orders --to 2", "--fewer-replicas");
+    site.run("hw cluster drain 2");
+    site.refuses("hw cluster drain 1", "all other nodes are drained");
+    site.run("hw cluster undrain 2");
     site.says("hw cluster undrain 3", "it leads 2 partitions");
     site.says("hw cluster rebalance", "copies 4 replicas");
     site.says("hw cluster rebalance --execute --parallel 3", "copied 4 replicas");
-    site.says("hw cluster rebalance", "nothing has to move");
+    wait_for("the balance", || {
+        site.run("hw cluster rebalance").contains("nothing has to move").then_some(())
+    });
 }
 
 fn freeze(site: &Site, first: &Node) {
@@ -95,8 +100,12 @@ fn move_and_find_the_slow_follower(site: &Site) {
 fn replace(site: &Site, third: Node) -> Node {
     third.kill();
     site.says("rm -r data3; hw cluster replace 3", "may come back");
+    wait_for("the replaced node", || {
+        site.run("hw cluster status").contains("replaced: start it").then_some(())
+    });
     site.says("hw config diff", "node 2: no changes");
-    site.refuses("./highwater cluster upgrade --timeout 1", "No node was restarted");
+    // If the node that is asked stalls for a second, the exit status is another one.
+    site.says("! ./highwater cluster upgrade --timeout 1 2>&1", "No node was restarted");
     let third = site.start(3);
     site.says("hw cluster wait", "3 nodes up");
     third

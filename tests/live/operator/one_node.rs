@@ -10,7 +10,7 @@ use crate::node::wait_for;
 fn records_keep_their_keys_headers_times_and_bytes() {
     let site = Site::new("records", 1);
     let _node = site.start(1);
-    site.run("hw cluster wait; hw topic create a b -p 1");
+    site.run("hw cluster wait; hw topic create a b -p 1 --config retention.ms=-1");
     site.run(
         r#"echo '{"key": {"base64": "/wA="}, "timestamp_ms": 1000}' | hw topic produce a --format json"#,
     );
@@ -25,6 +25,10 @@ fn records_keep_their_keys_headers_times_and_bytes() {
     site.says(follow, "late");
     site.refuses(r"printf 'k:v\nplain\n' | hw topic produce a -K :", "stopped at line 2");
     site.says("hw topic alter b --set max.message.bytes=2000; seq 1000 | hw topic produce b", "wrote 1000");
+    site.refuses("hw topic consume a:0 --from 9999", "ends at 5");
+    site.refuses("hw topic alter a --unset retension.ms", "no setting `retension.ms`");
+    site.refuses("hw config reload --node 9", "not in the cluster");
+    site.refuses("hw restore metadata .", "highwater restore node");
     site.refuses("hw topic consume a:7", "counted from 0");
     site.refuses("hw topic produce none", "`highwater topic create none`");
     site.run("echo bootstrap: $HIGHWATER_BOOTSTRAP > here.yaml");

@@ -247,7 +247,10 @@ function nodes() {
       minor('Stored', nodeSum('size_bytes'), bytes),
       numeric('Disk free', node => node.figures?.disk_free_bytes, bytes),
     ], { none: 'This node is in no cluster yet.' }),
-    all.length > 1 && commands([
+    all.length > 1 && commands(all.find(node => node.id === id)?.state === 'down' ? [
+      byAdmin(`If the disk of node ${id} is lost, let it return with an empty one`, `cluster replace ${id}`),
+      byAdmin('If it is gone for good', `cluster remove ${id} --force`),
+    ] : [
       byAdmin(`Before maintenance, let others lead in place of node ${id}`, `cluster drain ${id}`),
       byAdmin('Afterwards, let it lead again', `cluster undrain ${id}`),
       byAdmin('Move its replicas away too', `cluster drain ${id} --replicas`),
@@ -265,7 +268,7 @@ function topics(data) {
   return [
     heading('Topics', `${plural(data.topics.length, 'topic')}, ${stored} with all replicas.`, filterBox('Filter topics')),
     table(rows, [
-      column('Topic', topic => topicLink(topic.name), '', topic => topic.name),
+      column('Topic', topic => topicLink(topic.name), '.long', topic => topic.name),
       column('State', topic => health(topic.health, true), '', topic => -sum(Object.values(topic.health), Number)),
       minor('Partitions', topic => topic.partitions),
       minor('Replicas', topic => topic.replication_factor),
@@ -320,8 +323,8 @@ function topicSettings({ settings }, name) {
   const isOwn = setting => setting.source === 'topic';
   return [
     table(settings.toSorted((a, b) => isOwn(b) - isOwn(a)), [
-      column('Setting', setting => h(isOwn(setting) ? 'b' : 'span', setting.name)),
-      column('Value', setting => setting.value),
+      column('Setting', setting => h(isOwn(setting) ? 'b' : 'span', setting.name), '.long'),
+      column('Value', setting => setting.value, '.long'),
       column('Set by', setting => h(setting.source === 'default' ? 'span.soft' : 'span', setting.source)),
       column('Meaning', setting => setting.doc, '.prose.minor'),
     ]),
@@ -371,7 +374,7 @@ function topicMessages({ topic, messages }, name) {
     errors.length > 0 && badge('warning', errors.join(' ')),
     table(rows.slice(0, ROWS_MAX), [
       column('Time, UTC', message => utc(message.timestamp_ms), '.soft.minor'),
-      minor('Partition', message => message.partition),
+      numeric('Partition', message => message.partition),
       numeric('Offset', message => message.offset, String),
       column('Key', message => h('.key', preview(message.key)), '.minor'),
       column('Value', messageValue, '.wide'),
@@ -388,7 +391,7 @@ async function loadTopic(isNew) {
   const read = () => api('messages', { name, partition, from, before, time: time && Date.parse(`${time}Z`) })
     .catch(error => ({ error: error.message }));
   const old = state.data?.messages;
-  const kept = !isNew && !live && old?.excerpts?.length > 0 && old;
+  const kept = !isNew && !live && old?.excerpts?.length > 0 && !old.excerpts.some(excerpt => excerpt.error) && old;
   const [data, messages] = await Promise.all([api('topic', { name, skip, unhealthy }), tab === 'Messages' && (kept || read())]);
   return { ...data, messages };
 }
@@ -405,7 +408,7 @@ function groups(data) {
   return [
     heading('Consumer groups', 'Lag is the number of records after the committed offsets.', filterBox('Filter groups')),
     table(rows, [
-      column('Group', ({ name }) => link(name, { view: 'group', name }), '', group => group.name),
+      column('Group', ({ name }) => link(name, { view: 'group', name }), '.long', group => group.name),
       column('State', groupState, '', group => group.state),
       column('Topics', someTopics, '.minor'),
       minor('Members', group => group.members),
@@ -422,7 +425,7 @@ function group({ group, partitions, total }) {
       ['Partitions', count(total)], ['Coordinator', `Node ${group.coordinator}`]),
     table(partitions, [
       column('Partition', row => link(partitionName(row),
-        { view: 'topic', name: row.topic, tab: 'Messages', partition: row.partition, from: row.committed })),
+        { view: 'topic', name: row.topic, tab: 'Messages', partition: row.partition, from: row.committed }), '.long'),
       column('Member', row => row.member ?? '–', '.minor'),
       numeric('Committed', row => row.committed),
       minor('High watermark', row => row.high_watermark),
@@ -438,7 +441,7 @@ function moves({ moves, total }) {
   return [
     heading('Moves', 'New replicas copy the log and join the ISR. Only then are the old ones dropped.'),
     table(moves, [
-      column('Partition', move => link(partitionName(move), { view: 'topic', name: move.topic })),
+      column('Partition', move => link(partitionName(move), { view: 'topic', name: move.topic }), '.long'),
       column('From', move => without(move, move.adding)),
       column('To', move => without(move, move.removing)),
       minor('Size', move => move.size_bytes, bytes),
@@ -626,7 +629,7 @@ function update(change) {
       h('p', cluster && `These figures are from ${utc(state.history.at(-1).at).slice(11, 19)} UTC. `,
         'Every other node has this page too.'), h('small', lost))),
     error && !lost && empty(error),
-    data && silent.length > 0 && badge('warning', `Figures of node ${silent.map(node => node.id).join(', ')} are missing.`),
+    (data || route.view === 'streams') && silent.length > 0 && badge('warning', `Figures of node ${silent.map(node => node.id).join(', ')} are missing.`),
     cluster && (data || !view.load) && view.draw(data),
   ]);
   patch(footer, [
