@@ -197,8 +197,10 @@ class Brokers:
         """Returns the node's CPU time for a new connection with one request, and its memory for an idle one."""
         memory = Path(f"/proc/{self.processes[0].pid}/statm")
         before = self.cpu_seconds()
-        self.connect("-c 5000").wait()
-        cpu_us = (self.cpu_seconds() - before) * 1e6 / 5000
+        # A single client would leave the node idle between the steps of each handshake, and measure its wake-ups.
+        for client in [self.connect("-c 500") for _ in range(16)]:
+            client.wait()
+        cpu_us = (self.cpu_seconds() - before) * 1e6 / 8000
         before = int(memory.read_text().split()[1])
         with self.connect("-c 5000 --hold 1s") as client:
             client.stdout.readline()

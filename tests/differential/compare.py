@@ -154,7 +154,16 @@ class Pair:
             self.mark_deleted(kafka, ours)
         if api.name == "Produce":
             self.mark_duplicates(kafka, ours)
+            self.wait_until_visible(ours)
         return differences(kafka, ours, api.name)
+
+    def wait_until_visible(self, produced):
+        """With acks=1 the node answers before the flush, for which its high watermark waits."""
+        for topic in produced["Responses"]:
+            for each in (each for each in topic["PartitionResponses"] if each["ErrorCode"] == 0):
+                latest = [dict(Name=subject(topic), Partitions=[dict(PartitionIndex=each["Index"], Timestamp=-1)])]
+                end = lambda: self.call(self.ours, "ListOffsets", 1, ReplicaId=-1, Topics=latest)["Topics"][0]["Partitions"][0]
+                wait_for(lambda: end()["Offset"] > each["BaseOffset"])
 
     def mark_deleted(self, *responses):
         """Marks the offsets that lie before the start of their logs."""

@@ -35,9 +35,9 @@ def run(*command, status=0, env=None, **options):
     return done.stdout
 
 
-def free_address():
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return "%s:%d" % server.getsockname()
+def free_addresses(count):
+    with contextlib.ExitStack() as held:
+        return ["%s:%d" % held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname() for _ in range(count)]
 
 
 class Comparison(ctypes.Structure):
@@ -65,7 +65,7 @@ class Deploy(unittest.TestCase):
     @contextlib.contextmanager
     def confined_node(self):
         """Runs the node of the Kubernetes configuration alone on loopback. Yields its Kafka address and a GET."""
-        kafka, peers, admin = free_address(), free_address(), free_address()
+        kafka, peers, admin = free_addresses(3)
         (self.work / "secret").write_text(os.urandom(16).hex())
         keys = [f"cluster.cluster_addr={peers}", f"cluster.seeds={peers}", f"security.cluster_secret_file={self.work}/secret"]
         command = [BINARY, "serve", "--config", TUNING / "kubernetes/node.yaml", "--profile", "dev", "--set=log.level=warn",
@@ -90,7 +90,10 @@ class Deploy(unittest.TestCase):
         with self.confined_node() as (kafka, get):
             run(BINARY, "topic", "create", "t", "-p", "1", "-r", "1", "-b", kafka)
             run(BINARY, "topic", "produce", "t", "-b", kafka, input="hello\n")
-            self.assertIn('"hello"', get("/api/messages?name=t"))
+            deadline = time.monotonic() + 300
+            while '"hello"' not in (get("/api/messages?name=t") or ""):
+                self.assertLess(time.monotonic(), deadline, "the page does not show the record")
+                time.sleep(0.1)
         text = run(BINARY, "tune", "check", status=1, preexec_fn=lambda: confine(without="io_uring_setup"))
         self.assertRegex(text, "wrong +io_uring ")
 

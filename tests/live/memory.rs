@@ -95,13 +95,14 @@ fn a_node_under_load_stays_within_the_memory_of_its_container() {
                     }
                 }
                 // Retention may have deleted the first records. Each connection reads from the start of the rest, and
-                // gets more than a megabyte in the answer.
+                // gets more than a megabyte in the answer, once the disk has flushed one of them.
                 let (error, start) = conn.list_offset("large", partition, EARLIEST).unwrap();
                 assert_eq!(error, NONE);
-                let data = conn.fetch("large", partition, start, 1000).expect("the node lives");
-                assert!(
-                    data.error_code != NONE || data.records.is_some_and(|records| records.len() > 1_000_000)
-                );
+                wait_for("a large answer", || {
+                    let data = conn.fetch("large", partition, start, 1000).expect("the node lives");
+                    let is_large = data.records.is_some_and(|records| records.len() > 1_000_000);
+                    (data.error_code != NONE || is_large).then_some(())
+                });
             });
         }
     });

@@ -49,6 +49,7 @@ fn start(network: &Network, home: &Home, setting: &str) -> [Engine; 3] {
         (cluster.mode, cluster.node_id) = (Mode::Cluster, NodeId(u32::try_from(node).unwrap()));
         (cluster.cluster_addr, cluster.seeds) = (seeds[node - 1], seeds.map(Into::into).into());
         cluster.client_addr.set_ip(network.address(node).into());
+        cluster.raft.election_timeout = std::time::Duration::from_secs(2);
         config.admin.addr = None;
         config.security.cluster_secret_file = Some(secret.clone());
         config.storage.data_dir = home.root.join(node.to_string());

@@ -17,7 +17,7 @@ class Adapter:
     name = "aiokafka"
     # It alters configs by an API that Kafka 4 has dropped for clients of its age.
     # And it cannot delete groups.
-    missing = ("alter_config", "groups")
+    missing = ("groups",)
 
     def __init__(self, bootstrap):
         self.bootstrap = bootstrap
@@ -194,6 +194,11 @@ class Adapter:
         if error:
             raise for_code(error)(message)
         return {config[0]: config[1] for config in configs}
+
+    def alter_config(self, name, key, value):
+        """This client has only AlterConfigs, which replaces all settings of the topic."""
+        own = {"retention.ms": self.topic_configs(name)["retention.ms"], key: value}
+        self.run(self.admin.alter_configs([ConfigResource(ConfigResourceType.TOPIC, name, own)]))
 
     def delete_records(self, topic, partition, before):
         there = TopicPartition(topic, partition)

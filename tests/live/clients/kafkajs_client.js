@@ -191,12 +191,17 @@ async function main() {
     await waitFor(async () => (await admin.fetchTopicMetadata({ topics: [name] })).topics[0].partitions.length === 6)
   })
 
-  await check("describe a topic's configs", async () => {
+  await check("describe and replace a topic's configs", async () => {
     const name = await topic('configs', 1, [{ name: 'retention.ms', value: '3600000' }])
     const resources = [{ type: ConfigResourceTypes.TOPIC, name }]
     const described = await admin.describeConfigs({ resources, includeSynonyms: false })
     const entry = described.resources[0].configEntries.find((entry) => entry.configName === 'retention.ms')
     equal(entry.configValue, '3600000')
+    await admin.alterConfigs({ resources: [{ ...resources[0], configEntries: [{ name: 'segment.ms', value: '7200000' }] }] })
+    const { configEntries } = (await admin.describeConfigs({ resources, includeSynonyms: false })).resources[0]
+    const valueOf = (key) => configEntries.find((entry) => entry.configName === key).configValue
+    equal(valueOf('segment.ms'), '7200000')
+    equal(valueOf('retention.ms'), '604800000')
   })
 
   await check('describe the cluster', async () => {

@@ -88,6 +88,11 @@ class Node:
         except OSError:
             return False
 
+    def metric(self, name):
+        """Returns the values of a metric, one for each set of labels."""
+        lines = DIRECT.open(f"http://{self.host}:{self.admin}/metrics", timeout=PATIENCE_S).read().decode().splitlines()
+        return [float(line.split()[-1]) for line in lines if line.startswith(f"highwater_{name}")]
+
     def stop(self):
         self.process.send_signal(signal.SIGTERM)
         if status := self.process.wait(PATIENCE_S):
@@ -251,6 +256,9 @@ def roll(nodes, binary, rounds, rate):
         load.stop()
     if member is not None:
         read_and_commit(member)
+        is_encrypted = lambda node: set(node.metric("peer_connections_unencrypted")) == {0}
+        wait_for("encryption between all nodes", lambda: all(map(is_encrypted, nodes)))
+        print("ok      the upgraded nodes encrypt their connections")
     lost = load.acked - read_all(bootstrap)
     print(f"{len(load.acked)} records acknowledged, {len(lost)} of them lost, {len(load.errors)} errors reached the client")
     print(f"p99 during the restarts: {during / before:.1f} times that before")

@@ -9,7 +9,7 @@ import subprocess
 import threading
 import time
 
-from rolling import Node, free_ports
+from rolling import Node, free_ports, wait_for
 
 PROTOCOLS = ("SSL", "SASL_PLAINTEXT", "SASL_SSL")
 ADMIN_PASSWORD = "first:password"
@@ -90,6 +90,7 @@ class Cluster:
         listeners = {name: {"addr": at, "protocol": name} for name, at in self.addresses[number - 1].items()}
         return (
             f"kafka.listeners={json.dumps(listeners)}",
+            "cluster.raft.election_timeout_ms=2000",
             "cluster.groups.first_rebalance_delay_ms=0",
             f"security.tls.cert_file={self.home}/node.pem",
             f"security.tls.key_file={self.home}/node.pem",
@@ -111,6 +112,13 @@ class Cluster:
         access = ["-b", self.addresses[0]["SSL"], "--tls-ca", "ca.crt", "--tls-cert", "admin.pem"]
         command = [self.binary, *words.split(), *more, *access]
         subprocess.run(command, cwd=self.home, input=given.encode(), stdout=subprocess.DEVNULL, check=True)
+
+    def create_topics(self, *names):
+        """Returns when every node knows the topics. Otherwise it would refuse a user who may not create them."""
+        self.run("topic create --partitions 1 --timeout 120", *names)
+        for at in self.addresses:
+            line = [self.binary, "topic", "describe", *names, "-b", at["SSL"], "--tls-ca", "ca.crt", "--tls-cert", "admin.pem"]
+            wait_for("the topics at every node", lambda: subprocess.run(line, cwd=self.home, capture_output=True).returncode == 0)
 
     def kill(self):
         for node in self.nodes:

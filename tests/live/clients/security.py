@@ -50,7 +50,7 @@ def cases(cluster, client):
         ways += [(protocol, f"SCRAM-SHA-{bits}", PASSWORD, "", "ann") for bits in (256, 512)]
         ways.append((protocol, "OAUTHBEARER", token(), "", "bearer"))
     topics = [f"{way[-1]}.{client}-{number}" for number, way in enumerate(ways)]
-    cluster.run("topic create --partitions 1", *topics)
+    cluster.create_topics(*topics)
     for (protocol, mechanism, secret, certificate, _), topic in zip(ways, topics):
         case = Case(cluster.addresses[0][protocol], protocol, mechanism, USER, secret, certificate, topic)
         yield f"{protocol} {mechanism or certificate or 'without a certificate'}", case, "^ok$"
@@ -185,7 +185,7 @@ def count(cluster, series):
 def check_tokens(cluster, checks):
     """An unknown key id (strimzi/strimzi-kafka-oauth#120), re-authentication, and a subscription by pattern."""
     issuer = cluster.issuer
-    cluster.run("topic create --partitions 1 bearer.own hidden.own")
+    cluster.create_topics("bearer.own", "hidden.own")
 
     def case(token, node=0):
         return Case(cluster.addresses[node]["SASL_SSL"], "SASL_SSL", "OAUTHBEARER", "", token, "", "bearer.own")
@@ -225,7 +225,7 @@ def check_all(cluster, checks, chosen):
         cluster.run(f"acl create --principal {user} --operation read,write --topic {prefix}. --group {prefix}. --prefixed")
     cluster.run("acl create --principal * --operation read,write --topic read-only --topic no-group")
     cluster.run("acl create --principal * --operation write --topic read-only --deny")
-    cluster.run("topic create --partitions 1 read-only no-group")
+    cluster.create_topics("read-only", "no-group")
     clients = {
         "confluent": confluent,
         "kafka-python": kafka_python,

@@ -129,8 +129,7 @@ const checks = {
     await press('5');
     await shows(/No partition is moving/);
     await look('no-moves');
-    await activate('highwater cluster rebalance');
-    await shows(/Copied/);
+    await Promise.all([shows(/Copied/), activate('highwater cluster rebalance')]);
     assert.match(await page.evaluate(() => navigator.clipboard.readText()), /^highwater cluster rebalance --admin/);
     await cluster.startMove();
     await shows(/archive:0 1 2 .* [1-9]\d?%/);

@@ -52,7 +52,7 @@ class Cluster {
         'storage.data_dir': `${this.folder}/${node.id}`, 'security.cluster_secret_file': `${this.folder}/secret`,
         'cluster.mode': 'cluster', 'cluster.node_id': node.id, 'cluster.rack': `rack-${'abc'[node.id - 1]}`,
         'cluster.client_addr': node.kafka, 'cluster.cluster_addr': node.peers, 'cluster.seeds': this.nodes.map(seed => seed.peers),
-        'cluster.replication.catch_up_bytes_per_second': '1MiB',
+        'cluster.replication.catch_up_bytes_per_second': '1MiB', 'cluster.raft.election_timeout_ms': 2000,
       };
       const flags = Object.entries(keys).map(([key, value]) => `--set=${key}=${value}`);
       node.process = spawn(this.binary, flags, { env, stdio: ['ignore', 'ignore', 'inherit'] });
@@ -60,7 +60,8 @@ class Cluster {
     for (const { id, admin } of this.nodes) {
       await until(`node ${id}`, () => fetch(`http://${admin}/readyz`).then(answer => answer.ok, () => false));
     }
-    this.kafka = new Kafka({ brokers: this.nodes.map(node => node.kafka), clientId: 'shop', logLevel: logLevel.NOTHING, retry: { retries: 12 } });
+    const patience = { retry: { retries: 12 }, connectionTimeout: 30_000, requestTimeout: 120_000 };
+    this.kafka = new Kafka({ brokers: this.nodes.map(node => node.kafka), clientId: 'shop', logLevel: logLevel.NOTHING, ...patience });
     this.admin = this.kafka.admin();
     this.producer = this.kafka.producer({ createPartitioner: Partitioners.DefaultPartitioner, idempotent: true });
     await Promise.all([this.admin.connect(), this.producer.connect()]);
@@ -77,7 +78,7 @@ class Cluster {
   /** Fills the topic `audit` with these values, and commits an offset of a group in it. */
   async fillAudit(values, groupId, offset) {
     const configEntries = [{ name: 'retention.ms', value: '-1' }];
-    await this.admin.createTopics({ topics: [{ topic: 'audit', configEntries, replicaAssignment: [{ partition: 0, replicas: [2, 1, 3] }] }] });
+    await this.admin.createTopics({ timeout: 120_000, topics: [{ topic: 'audit', configEntries, replicaAssignment: [{ partition: 0, replicas: [2, 1, 3] }] }] });
     const messages = values.map((value, at) => ({ value, headers: { source: 'test' }, timestamp: Date.UTC(2020, 0, 1, 0, at) }));
     await this.producer.send({ topic: 'audit', compression: CompressionTypes.GZIP, messages });
     await this.admin.setOffsets({ groupId, topic: 'audit', partitions: [{ partition: 0, offset }] });
@@ -102,7 +103,7 @@ class Cluster {
 
   /** Starts moving `archive:0` from node 1 to node 2, which takes half a minute at the rate of catching up. */
   async startMove() {
-    await this.admin.createTopics({ topics: [{ topic: 'archive', replicaAssignment: [{ partition: 0, replicas: [1] }] }] });
+    await this.admin.createTopics({ timeout: 120_000, topics: [{ topic: 'archive', replicaAssignment: [{ partition: 0, replicas: [1] }] }] });
     const messages = [{ value: Buffer.alloc(500_000) }];
     for (let sent = 0; sent < 60; sent++) await this.producer.send({ topic: 'archive', messages });
     await this.admin.alterPartitionReassignments({ topics: [{ topic: 'archive', partitionAssignment: [{ partition: 0, replicas: [2] }] }] });
