@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 #[cfg(not(feature = "tls"))]
 pub const NO_TLS: &str = "this program was built without the feature `tls`";
 
-/// Maximum size of a file, in bytes. A bundle of all public CAs has a twentieth of it.
+/// Maximum size of a PEM file in bytes, about twenty times a bundle of all public CAs.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The contents of a PEM file.
@@ -56,7 +56,7 @@ impl Pem {
         }
     }
 
-    /// Returns a sentence whose subject is this file.
+    /// Formats an error message: the file's path, followed by `what`.
     pub fn fault(&self, what: impl Display) -> String {
         format!("{} {what}", self.path.display())
     }

@@ -31,8 +31,8 @@ use highwater_shards::shard::{Input, Machine, Output};
 use highwater_shards::time::Instant;
 use no_front::NoFront;
 
-/// Stands for the state that partitions add to checkpoints. This
-/// benchmark adds none, and all its records count as committed.
+/// A stub for the state that partitions add to checkpoints. This benchmark adds none, and all its records count as
+/// committed.
 struct Nothing;
 
 impl Noted for Nothing {

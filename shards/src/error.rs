@@ -72,7 +72,7 @@ pub enum PartitionError {
     /// The log could not be read from disk.
     #[error("the log could not be read")]
     StorageFailed,
-    /// The partition is not part of the producer's ongoing transaction, or the batch is not although it must be.
+    /// The partition is not part of the producer's ongoing transaction, or a batch that must be transactional is not.
     #[error("the batch is not part of its producer's ongoing transaction")]
     NotInTransaction,
     /// The transactional id has another producer id, or has expired.

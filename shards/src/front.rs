@@ -18,7 +18,7 @@ use crate::time::Instant;
 /// Replication throttles, by partition and follower outside its ISR.
 pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
 
-/// The bytes per second at which a leader's shard sends records to a throttled follower. Both limits apply.
+/// The rate limits, in bytes per second, on a leader shard's sends to a throttled follower. Both limits apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Throttle {
     /// The limit for all followers together.
@@ -28,7 +28,7 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// Returns each limit with the node that it is counted for; `None` stands for all followers.
+    /// Returns each limit with the node that it applies to; `None` stands for all followers together.
     pub(crate) fn limits(self, follower: NodeId) -> impl Iterator<Item = (Option<NodeId>, u64)> {
         self.leader
             .map(|rate| (None, rate))
@@ -53,7 +53,7 @@ pub trait Front: Sized + 'static {
     /// Creates the session of a new connection from the client at `peer`.
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Self::Session;
 
-    /// Called right after [`Self::open`] if the client has shown a TLS certificate, which the driver has verified.
+    /// Called right after [`Self::open`] if the client has presented a TLS certificate, which the driver has verified.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_certificate(
         &mut self,
@@ -83,8 +83,8 @@ pub trait Front: Sized + 'static {
     /// Handles the expiry of a timer that the session set with [`Act::SetTimer`].
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token);
 
-    /// Handles a frame that was still held back when the client closed its connection. It can get no answer, and
-    /// [`Self::on_closed`] follows the last such frame. The default drops it.
+    /// Handles a frame that was still queued when the client closed its connection. No response can be sent, and
+    /// [`Self::on_closed`] follows the last such frame. The default drops the frame.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_leftover(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frame: Bytes) {}
 
@@ -159,7 +159,7 @@ pub trait Front: Sized + 'static {
         FrontStats::default()
     }
 
-    /// Returns the logins on this shard since the start.
+    /// Returns this shard's login counters since the start.
     fn logins(&self) -> Vec<LoginStats> {
         Vec::new()
     }

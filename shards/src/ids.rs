@@ -77,7 +77,8 @@ number! {
 impl ConnId {
     /// The connection id of the embedding program's session, see [`crate::front::Front::has_inside`].
     pub const INSIDE: Self = Self(u64::MAX - 1);
-    /// The listener index of client connections from other nodes, which the control core has authenticated.
+    /// The listener index for other nodes that connect as clients. The control core has authenticated these
+    /// connections.
     pub const NODES: u8 = u8::MAX - 1;
     /// The bit position of the listener index within a connection id.
     pub const LISTENER_SHIFT: u32 = 56;

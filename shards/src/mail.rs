@@ -114,7 +114,7 @@ pub enum Op {
     /// Appends batches on behalf of transactional producers, and is answered like an [`Self::Append`] with [`Acks::All`].
     /// Repeated markers are skipped. If a batch is refused, the ones before it stay in the log.
     WriteTransactional {
-        /// The leader epoch that the sender knew when it made the request. The batches are refused in any other.
+        /// The leader epoch that the sender knew when it made the request. The batches are refused in any other epoch.
         current_epoch: LeaderEpoch,
         /// Time at which the operation is answered with [`PartitionError::TimedOut`].
         deadline: Instant,
@@ -435,7 +435,7 @@ pub enum FromControl<V, R> {
     Verified {
         /// The [`Verification::number`] of each request.
         numbers: Vec<u64>,
-        /// The stamp of the verification, or the error for the producer.
+        /// The stamp that orders the verification relative to markers, or the error to return to the producer.
         verdict: Result<Stamp, PartitionError>,
     },
     /// Renews the leadership lease. After `until`, the shard refuses operations as if it led no partition.

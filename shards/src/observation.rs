@@ -82,7 +82,7 @@ pub struct Stream {
     pub lag_us: u64,
 }
 
-/// The way of one append to the high watermark. Times count from its arrival at the shard that leads its partition.
+/// The timeline of one append until it is committed. Times count from its arrival at the partition's leader shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -91,7 +91,7 @@ pub struct Trace {
     pub partition: PartitionId,
     /// Size of the append.
     pub bytes: u64,
-    /// When the log took the records. This is zero unless they had to wait for room in the journal.
+    /// When the records were appended to the log. This is zero unless they had to wait for room in the journal.
     pub appended_us: u64,
     /// When the leader had flushed the records, or `None` if the topic's durability does not wait for that.
     pub flushed_us: Option<u64>,
@@ -108,7 +108,7 @@ pub struct Trace {
 pub struct FollowerTrace {
     /// The follower's node.
     pub node: NodeId,
-    /// When the records were put on the stream. They wait for this while the stream has no credit.
+    /// When the records were sent to the follower. Sending is delayed while the stream has no flow-control credit.
     pub sent_us: u64,
     /// When the follower acknowledged the records, or `None` if it left the ISR instead.
     pub acked_us: Option<u64>,

@@ -55,7 +55,7 @@ pub struct ShardStats {
     pub storage: StorageStats,
     /// Counters of the client protocol.
     pub front: FrontStats,
-    /// Counters of each way to log in that clients have tried.
+    /// Counters of each authentication mechanism that clients have tried.
     pub logins: Vec<LoginStats>,
     /// The driver's counters by name, such as loop turns, system calls, wake-ups and overflows of the completion queue.
     pub driver: Vec<(&'static str, u64)>,
@@ -232,7 +232,7 @@ pub struct FrontStats {
     pub pauses: u64,
 }
 
-/// Counters of one way to log in.
+/// Login counters of one authentication mechanism.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LoginStats {
     /// The protocol's name for the mechanism.

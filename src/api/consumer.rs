@@ -162,7 +162,7 @@ pub struct Consumer {
     /// Partitions to fetch from next.
     todo: Vec<usize>,
     ready: VecDeque<Result<Records>>,
-    /// The error that every call gets once the topic is deleted.
+    /// The error that every call returns once the topic is deleted.
     deleted: Option<Error>,
     bytes_max: u32,
     /// The initial state of partitions that are added to the topic later.

@@ -25,7 +25,7 @@ pub enum Event {
     IsrChanged { topic: Arc<str>, partition: u32, isr: Vec<NodeId> },
     /// There is a new topic.
     TopicCreated { topic: Arc<str> },
-    /// The topic is gone with its records.
+    /// The topic and its records were deleted.
     TopicDeleted { topic: Arc<str> },
     /// The node died, stopped, or was removed.
     NodeLeft { node: NodeId },

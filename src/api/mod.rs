@@ -146,7 +146,7 @@ fn setting(path: &str, value: String) -> Setting {
     Setting { path: path.to_owned(), value, flag }
 }
 
-/// A running node. Dropping it also stops the node. If the node does not stop cleanly then, the reason is only logged.
+/// A running node. Dropping it stops the node, but only logs a shutdown error instead of returning it.
 #[derive(Debug)]
 pub struct Engine {
     /// The running node. `None` once it has ended and its control thread was joined.
@@ -298,7 +298,7 @@ impl Engine {
         })
     }
 
-    /// Resolves when the node has ended by itself. [`Engine::stop`] then returns the reason.
+    /// Resolves when the node has ended without a request to stop. [`Engine::stop`] then returns the reason.
     pub fn ended(&self) -> impl Future<Output = ()> + use<> {
         let mut ready = self.ready.clone();
         async move { while ready.changed().await.is_ok() {} }

@@ -5,7 +5,7 @@ mod transactions;
 use super::*;
 use crate::metadata::request::{MorePartitions, NewTopic};
 
-/// Returns an address whose port is free, and below the ports that the kernel gives to other tests.
+/// Returns an address with a free port below the ephemeral range, which other tests use.
 fn free_address() -> String {
     static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
     let next =
@@ -310,7 +310,7 @@ fn threads_that_share_a_small_buffer_all_get_their_turn() {
     std::fs::remove_dir_all(&folder).expect("the folder is free");
 }
 
-/// Runs `test` with a node that has the topic "t" of one partition.
+/// Runs `test` against a node with the single-partition topic "t".
 fn with_topic(name: &str, test: impl FnOnce(&Engine)) {
     let folder = std::env::temp_dir().join(format!("highwater-{name}-{}", std::process::id()));
     let engine = builder(&folder).start().expect("the node starts");

@@ -191,7 +191,7 @@ impl AclArgs {
         Ok(acls)
     }
 
-    /// Returns the cluster's ACLs that match the flags. `fits` compares an ACL with the name of a resource.
+    /// Returns the cluster's ACLs that match the flags. `fits` decides whether an ACL matches a resource name.
     fn find(
         &self,
         client: &mut Connection,

@@ -110,10 +110,10 @@ fn unreachable(why: String) -> Failure {
 
 #[derive(Clone)]
 pub(super) struct Client {
-    /// The addresses to try, each with the access to it. There is at least one.
+    /// The admin addresses to try, each with its TLS and login settings. Never empty.
     ports: Vec<(String, Access)>,
     timeout: Duration,
-    /// When retries end.
+    /// The deadline for retries.
     until: Instant,
 }
 
@@ -175,7 +175,8 @@ impl Client {
     }
 }
 
-/// Reads one address of `--admin`. Without a scheme, TLS is not used on loopback, where the admin port usually has none.
+/// Parses one `--admin` address. A loopback address without a scheme gets no TLS, because the admin port usually has
+/// none there.
 fn port(text: &str, mut access: Access) -> Result<(String, Access), Failure> {
     let usage = || {
         Failure::new(ExitStatus::Usage, format!("--admin {text}: expected HOST:PORT, such as 127.0.0.1:9094"))

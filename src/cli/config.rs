@@ -1,4 +1,4 @@
-//! `highwater config`: checks a configuration, or compares, reloads and changes that of running nodes.
+//! `highwater config`: checks a configuration, or diffs, reloads or changes the configuration of running nodes.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -91,7 +91,8 @@ impl ConfigCommand {
 }
 
 impl NodesArgs {
-    /// Gives the order, and lists the differences. `live` describes those that need no restart.
+    /// Sends `order` to the nodes, and prints the configuration differences that they return. `live` is the label for
+    /// differences that need no restart.
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {

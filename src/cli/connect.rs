@@ -1,4 +1,4 @@
-//! The flags that say which node a command talks to and as whom, and the connections that follow from them.
+//! The flags that select a command's target node and credentials, and the connections opened with them.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -83,7 +83,7 @@ pub struct AccessArgs {
     password: Password,
 }
 
-/// The password once it was read. Its file may be a pipe, which can be read only once.
+/// Caches the password, because its file may be a pipe, which can be read only once.
 #[derive(Clone, Default)]
 struct Password(Arc<OnceLock<Result<Zeroizing<String>, Failure>>>);
 

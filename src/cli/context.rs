@@ -57,7 +57,7 @@ pub(super) fn complete(
     Ok(line)
 }
 
-/// Returns the file of the named context. Without a name, returns that of `default` if it exists.
+/// Returns the file of the named context. Without a name, returns the file of the `default` context if it exists.
 fn locate(name: Option<OsString>, variable: Variable<'_>) -> Option<PathBuf> {
     let home = || variable("HOME").map(|home| Path::new(&home).join(".config"));
     let folder = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home).map(|at| at.join("highwater"));

@@ -1,4 +1,4 @@
-//! `highwater completion`, `highwater man` and `highwater version`: what the program says about itself.
+//! `highwater completion`, `highwater man` and `highwater version`: shell completions, man pages and the version.
 
 use std::io::Write;
 use std::path::PathBuf;

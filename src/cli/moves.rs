@@ -19,7 +19,7 @@ use crate::runtime::layout::{Layout, Partition};
 /// Maximum number of partitions in one request.
 const REQUEST_PARTITIONS_MAX: usize = 1000;
 
-/// A partition, and the replicas that it is to have.
+/// A partition and its target replicas.
 pub(super) type Move<'a> = (&'a Partition, Vec<NodeId>);
 
 /// How many partitions move at a time.
@@ -43,7 +43,8 @@ pub(super) fn not_a_member(id: NodeId) -> Failure {
     refused(format!("node {id} is not in the cluster; `highwater cluster status` shows all"))
 }
 
-/// Returns the input of the planner: the nodes that take replicas, and the partitions after the moves in progress.
+/// Returns the planner's input: the nodes that accept replicas, and each partition's replicas as they will be once the
+/// moves in progress complete.
 pub(super) fn site(layout: &Layout) -> (Vec<NodeView>, Vec<Placed>) {
     let nodes = layout.nodes.iter().filter(|(_, node)| node.takes_replicas);
     let nodes = nodes.map(|(id, node)| NodeView { rack: node.rack.clone(), ..NodeView::new(*id) });
@@ -82,7 +83,7 @@ pub(super) fn post<'a>(
     Ok(())
 }
 
-/// Asks the preferred replicas of these partitions to lead now.
+/// Requests a preferred leader election for these partitions.
 pub(super) fn prefer<'a>(admin: &AdminArgs, partitions: impl Iterator<Item = &'a Partition>) {
     let others = partitions.filter(|p| p.leader != p.replicas.first().copied());
     // Where a preferred replica cannot lead yet, the controller elects it later.
@@ -125,7 +126,7 @@ impl Pace {
     }
 }
 
-/// Says what a moving partition waits for.
+/// Describes what a partition's reassignment is waiting for.
 fn state(admin: &AdminArgs, layout: &Layout, partition: &Partition) -> String {
     let is_down = |id: &&NodeId| layout.nodes.get(id).is_none_or(|node| !node.is_up);
     if let Some(down) = partition.adding.iter().find(is_down) {

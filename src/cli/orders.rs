@@ -1,6 +1,8 @@
-//! The orders that commands give to the process of each node, and their answers. `supervisor` carries them out.
+//! Orders (operator requests to a node's process, such as reload or restart) and their responses. `supervisor` executes
+//! them.
 //!
-//! An order goes to any admin port, and from there over the cluster port. It is JSON, so that releases can add to it.
+//! An order is sent to any node's admin port, which forwards it over the cluster port. Orders are JSON, so that later
+//! releases can extend them.
 
 use std::collections::BTreeMap;
 
@@ -21,21 +23,21 @@ use crate::error::{ExitStatus, Failure};
 pub(super) enum Order {
     /// Answers with the differences between the running configuration and its sources.
     Diff,
-    /// Applies those differences that need no restart, and answers with all of them.
+    /// Applies the configuration changes that need no restart, and answers with all differences.
     Reload,
     /// Sets keys until the next reload or restart, and answers with the differences.
     Set(Vec<(String, String)>),
-    /// Checks that the installed program could take over, and answers with a description of it.
+    /// Checks that the node could restart into the installed binary, and answers with a description of that binary.
     CheckProgram,
-    /// Makes the same check, then stops the node cleanly and executes the installed program.
+    /// Runs the check of `CheckProgram`, then stops the node cleanly and executes the installed binary.
     Restart,
     /// Answers with a [`Follower`] for each node that follows this one.
     Followers,
-    /// Takes one step of a rotation, and answers with the fingerprint of the secret in use.
+    /// Runs one step of a cluster secret rotation, and answers with the fingerprint of the secret in use.
     Rotate(Step),
 }
 
-/// How one node keeps up with the partitions that another one leads.
+/// One follower node's replication lag over the partitions that one other node leads.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Follower {
     pub out_of_sync: u64,
@@ -43,7 +45,7 @@ pub(super) struct Follower {
     pub lag_ms: u64,
     /// Number of timed acknowledgements since the leader started.
     pub acks: u64,
-    /// Their total duration.
+    /// Total latency of the timed acknowledgements.
     pub acks_us: u64,
 }
 
@@ -66,7 +68,7 @@ impl Order {
             .map_err(|failure| Failure::new(failure.status, format!("node {node}: {failure}")))
     }
 
-    /// Gives the order to one node after the other. It fails for a node that is down.
+    /// Sends the order to each node in turn. The result for a node that is down is an error.
     pub fn give_all<T: DeserializeOwned + Send + 'static>(
         &self,
         admin: &AdminArgs,

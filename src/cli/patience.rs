@@ -1,7 +1,7 @@
-//! Keeps a frozen node from holding up a command, without failing on a node that is only slow.
+//! Hedged requests: keeps a frozen node from blocking a command, without failing on a node that is only slow.
 //!
-//! A request runs on its own thread with its whole timeout, while the command looks for another way. A request that is
-//! no longer needed ends with that timeout, or with the process.
+//! Each request runs on its own thread with its full timeout, while the command tries alternatives. An abandoned
+//! request ends at its timeout, or when the process exits.
 
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "driver: threads of a command")]
 
@@ -12,16 +12,17 @@ use std::time::Duration;
 use super::progress::{Progress, step};
 use crate::error::{ExitStatus, Failure};
 
-/// How long a node may be silent before the command looks elsewhere too.
+/// How long to wait for a node's response before also trying the next address.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The same for an address in use. It is longer, because another node may not have seen the command's changes yet.
+/// Replaces `PATIENCE` for an address that has already answered. It is longer, because another node may not have seen
+/// the command's changes yet.
 const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
 
 /// The addresses that have answered this process, the latest first.
 static IN_USE: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Returns the first success of `attempt`, which must be safe to repeat. The next address is tried when one fails or is
-/// silent. A refusal ends the search, and is then the only failure returned.
+/// Tries `attempt`, which must be idempotent, on the addresses and returns the first success. The next address is tried
+/// when one fails or is slow to respond. If a node refuses the request, only that refusal is returned.
 pub(super) fn first_to_answer<T: Send + 'static>(
     mut addresses: Vec<String>,
     attempt: impl Fn(&str) -> Result<T, Failure> + Clone + Send + 'static,

@@ -12,7 +12,8 @@ const REFRESH: Duration = Duration::from_millis(250);
 /// Interval between lines when standard error is a file or a pipe.
 const LINE_EVERY: Duration = Duration::from_secs(3);
 
-/// One line that is rewritten on a terminal, and repeated now and then elsewhere. Work that ends at once shows nothing.
+/// A progress line: updated in place on a terminal, and printed periodically otherwise. Work that finishes at once
+/// prints nothing.
 pub(super) struct Progress {
     began: Instant,
     shown: Instant,

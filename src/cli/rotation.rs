@@ -13,18 +13,19 @@ use sha2::{Digest as _, Sha256};
 
 use crate::config::{Encryption, Secret, Security};
 
-/// Tells secrets apart.
+/// A truncated hash that identifies a secret.
 pub(super) type Fingerprint = [u8; 8];
 
-/// All nodes take a step before any takes the next, so every node accepts the secret that any other one uses.
+/// One step of a secret rotation. All nodes complete a step before any starts the next, so every node always accepts
+/// the secrets that the others use.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Step {
     /// Changes no file.
     Check,
-    /// Accepts this secret as well.
+    /// Accepts the given secret in addition to the one in use.
     Accept(String),
-    /// Uses this one of the two secrets, and goes on accepting the other.
+    /// Switches to the secret with this fingerprint, and still accepts the other secret.
     Use(Fingerprint),
     /// Stops accepting the secret that is not in use.
     Retire,

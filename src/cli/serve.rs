@@ -26,7 +26,7 @@ pub struct ServeArgs {
     pub(super) overrides: Overrides,
 }
 
-/// Flags that set keys, over everything else.
+/// Flags that set configuration keys, overriding all other sources.
 #[derive(Debug, Args, Default)]
 pub struct Overrides {
     /// Where the node keeps its data [default: ./highwater-data]
@@ -64,7 +64,7 @@ Later layers win: built-in defaults, the profile, the file, HIGHWATER_* variable
 ";
 
 impl ServeArgs {
-    /// Returns the arguments with which any release checks this configuration.
+    /// Returns the `config check` command line for this configuration, in a form that every release accepts.
     pub(super) fn check_line(&self) -> Vec<OsString> {
         let settings =
             self.overrides.settings().into_iter().map(|it| format!("--set={}={}", it.path, it.value).into());

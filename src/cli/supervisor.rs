@@ -26,11 +26,11 @@ use crate::runtime::certificates::Certificates;
 use crate::runtime::signals::StopSignals;
 use crate::runtime::{Command, ask};
 
-/// Maximum number of orders that wait. Further ones are refused.
+/// Maximum number of queued operator requests. Further requests are refused.
 const ORDERS_MAX: usize = 16;
-/// Time limit for each run of the installed program before a restart.
+/// Time limit for each check that runs the installed binary before a restart.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(8);
-/// Delay between the answer to a restart and the stop, in which the answer is sent.
+/// Delay between answering a restart request and stopping the node, so that the response can be sent.
 const ANSWER_TIME: Duration = Duration::from_millis(100);
 
 /// Why a node is to stop.
@@ -42,7 +42,7 @@ pub enum Stop {
     Restart,
 }
 
-/// Carries out what operators ask of the process of a node.
+/// Executes operator requests, such as reload and restart, in a node's process.
 pub struct Supervisor<'a> {
     args: &'a ServeArgs,
     /// The configuration that is in effect.
@@ -54,7 +54,7 @@ pub struct Supervisor<'a> {
 }
 
 impl<'a> Supervisor<'a> {
-    /// Supervises a node that was just started with the configuration `running`, which `args` name.
+    /// Supervises a node that was just started with the configuration `running`, loaded from `args`.
     pub fn new(args: &'a ServeArgs, running: Config, logging: &'a Logging, node: Client) -> Self {
         Self { args, secrets: secrets_of(&running).unwrap_or_default(), running, logging, node }
     }
@@ -136,7 +136,8 @@ impl<'a> Supervisor<'a> {
         Ok(differences)
     }
 
-    /// Reads the secrets. Refuses one that was not announced as the next, since it would cut the node off from the others.
+    /// Reads the secrets. Fails if the secret to use is not one that the node already accepts, because switching to it
+    /// would cut the node off from the cluster.
     fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
         let found = secrets_of(config)?;
         if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {
@@ -253,7 +254,8 @@ async fn unreported_level() -> Result<FeatureLevel, String> {
     Ok(if has_groups { FeatureLevel::STORE } else { FeatureLevel::FIRST })
 }
 
-/// Returns the name by which the program was started. Unlike /proc/self/exe, it leads to a file or link that was replaced.
+/// Returns the name by which the program was started. Unlike /proc/self/exe, it resolves to the new binary after the
+/// file or link is replaced.
 fn program() -> OsString {
     std::env::args_os().next().unwrap_or_default()
 }

@@ -29,7 +29,7 @@ pub struct TopArgs {
 }
 
 impl TopArgs {
-    /// Shows the cluster again and again. With `--json`, each refresh is one line.
+    /// Prints the cluster's statistics, refreshing periodically. With `--json`, each refresh is one line.
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let is_live = std::io::stdout().is_terminal() && !self.admin.json;
         // Nodes compute rates between two requests, so the first one only starts the measurement.

@@ -8,9 +8,9 @@ use crate::kafka::SecurityProtocol;
 /// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminAccess {
-    /// `Open` on loopback, where only ACLs make a password necessary.
-    /// Elsewhere `Login` if the node has TLS, SASL or ACLs for clients. Otherwise other hosts may
-    /// read `/metrics`, `/cluster` and `/members`.
+    /// On loopback, acts as `Open`, unless ACLs, or SASL with a superuser, make a password necessary. On other
+    /// addresses, acts as `Login` if the node has TLS, SASL or ACLs for clients; if it has none, other hosts may read
+    /// `/metrics`, `/cluster` and `/members`.
     Auto,
     /// Clients need TLS and the password of a superuser.
     Login,
@@ -24,7 +24,8 @@ impl Words for AdminAccess {
 }
 
 impl Config {
-    /// Returns the access that applies. It is `Auto` only off loopback, on a node that does not protect its clients.
+    /// Returns the effective access mode. It stays `Auto` only for a non-loopback port on a node without TLS, SASL or
+    /// ACLs for clients.
     pub fn admin_access(&self) -> AdminAccess {
         let protects_clients = self.security.clients.acls
             || self.security.tls.files.cert_file.is_some()

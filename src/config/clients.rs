@@ -13,8 +13,8 @@ use crate::kafka::security::{Mechanism, SecurityConfig};
 pub struct ClientSecurity {
     /// The names of the users to whom ACLs do not apply, without `User:`.
     pub superusers: BTreeSet<String>,
-    /// A file with one line `NAME:PASSWORD`. The user is created if the cluster has none, or if it is a superuser
-    /// and no superuser has a password.
+    /// A file with one line `NAME:PASSWORD`. This user is created if the cluster has no users, or if the user is a
+    /// superuser and no superuser has a password.
     pub first_user_file: Option<PathBuf>,
     /// Maps the subjects of client certificates to users.
     pub mapping_rules: MappingRules,

@@ -22,12 +22,12 @@ pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
 /// Name of the environment variable that sets `log.level`, as in other
 /// Rust programs. `HIGHWATER_LOG_LEVEL` takes precedence over it.
 pub const ENV_RUST_LOG: &str = "RUST_LOG";
-/// The flags of the commands that a context file or a variable may set. A node ignores these variables.
+/// The CLI flags that a context file or an environment variable may set. A node ignores these variables.
 pub const CONTEXT_KEYS: [&str; 9] =
     ["bootstrap", "admin", "tls", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "mechanism"];
-/// Name of the variable that chooses the context file of the commands.
+/// Name of the environment variable that selects the CLI's context file.
 pub const ENV_CONTEXT: &str = "HIGHWATER_CONTEXT";
-/// Name of the variable with the password with which the commands log in.
+/// Name of the environment variable that holds the CLI's login password.
 pub const ENV_PASSWORD: &str = "HIGHWATER_PASSWORD";
 pub const PROBLEMS_MAX: usize = 50;
 

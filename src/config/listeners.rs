@@ -39,7 +39,7 @@ pub struct Listener {
 pub struct Tls {
     /// The files of all listeners that name none of their own.
     pub files: TlsFiles,
-    /// Whether clients of SSL listeners show a certificate.
+    /// Whether clients of SSL listeners present a certificate.
     pub client_auth: ClientAuth,
     /// How often the files are read again.
     pub reload_interval: Duration,
@@ -56,7 +56,7 @@ pub struct TlsFiles {
     pub client_ca_file: Option<PathBuf>,
 }
 
-/// Whether TLS clients show a certificate, like Kafka's `ssl.client.auth`.
+/// Whether TLS clients present a certificate, like Kafka's `ssl.client.auth`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAuth {
     /// Clients are not asked for a certificate.
@@ -89,7 +89,7 @@ impl Listener {
         self.advertised.clone().unwrap_or_else(|| self.addr.into())
     }
 
-    /// Returns the listener's TLS settings: its own, completed from `shared`.
+    /// Returns the listener's TLS settings, with unset values taken from `shared`.
     pub fn tls(&self, shared: &Tls) -> Tls {
         let (own, all) = (self.files.clone(), shared.files.clone());
         let files = TlsFiles {

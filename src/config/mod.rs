@@ -222,7 +222,7 @@ pub struct Security {
     pub cluster_secret: Option<Secret>,
     /// A file that holds the cluster's secret and nothing else. It is read at start.
     pub cluster_secret_file: Option<PathBuf>,
-    /// A file with a secret that is accepted as well, while the secret is replaced.
+    /// A file with a second secret that is also accepted during a secret rotation.
     pub cluster_secret_next_file: Option<PathBuf>,
     /// Encryption and certificates between nodes.
     pub peer: PeerSecurity,
@@ -302,7 +302,7 @@ pub struct Cores {
     pub shard_count: Option<u32>,
     /// Whether threads are pinned. `None` pins them if cores are named, or if each thread has a core to itself.
     pub pin: Option<bool>,
-    /// How long an idle shard looks for work before it sleeps. With zero, it never spins.
+    /// How long an idle shard busy-polls before it sleeps. With zero, it never spins.
     pub spin: Option<Duration>,
     /// The runtime that drives each shard's thread.
     pub runtime: Runtime,
@@ -348,7 +348,7 @@ pub struct Kafka {
     pub listeners: Vec<Listener>,
     /// Whether a missing topic is created when a client first requests it.
     pub auto_create_topics: bool,
-    /// Number of partitions of such a topic. See [`Config::auto_create_partitions`] for `None`.
+    /// Number of partitions of an auto-created topic. See [`Config::auto_create_partitions`] for `None`.
     pub auto_create_partitions: Option<u32>,
     /// Whether clients see the node as one broker, or each shard as a broker.
     pub routing: Routing,
@@ -389,11 +389,11 @@ pub struct Admin {
     pub metrics_user: Option<String>,
     /// Further host names under which browsers may open the page.
     pub hosts: Vec<String>,
-    /// Where the page shows the contents of messages.
+    /// Which clients may see message contents on the admin page.
     pub messages: AdminMessages,
 }
 
-/// Where the admin page shows the contents of messages.
+/// Which clients may see message contents on the admin page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminMessages {
     /// The page shows no messages.

@@ -120,8 +120,8 @@ impl Config {
         }
     }
 
-    /// Returns the number of partitions of a topic that a client creates by using it. Unless it is configured, this is 1,
-    /// or the number for all topics if that differs from its default.
+    /// Returns the partition count of an auto-created topic: `kafka.auto_create_partitions` if set, else
+    /// `cluster.topic_defaults.partitions` if it differs from its default, else 1.
     pub fn auto_create_partitions(&self) -> u32 {
         let for_all = Some(self.cluster.topic_defaults.partitions)
             .filter(|&count| count != TopicDefaults::default().partitions);

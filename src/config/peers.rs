@@ -34,7 +34,7 @@ impl Congestion {
     }
 }
 
-/// The `cluster.tcp` section. Its times apply to QUIC as well.
+/// The `cluster.tcp` section. Its timeouts and intervals also apply to QUIC.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tcp {
     /// Number of connections for calls to each other node, 1 to 3.
@@ -43,9 +43,9 @@ pub struct Tcp {
     pub connect_timeout: Duration,
     /// Time without calls after which a connection is closed.
     pub idle_timeout: Duration,
-    /// Silence after which the other end is probed.
+    /// How long a peer may be silent before a keepalive probe is sent.
     pub keepalive: Duration,
-    /// Silence after which the other end counts as dead. At least twice `keepalive`.
+    /// How long a peer may be silent before it is considered dead. At least twice `keepalive`.
     pub keepalive_timeout: Duration,
     /// The congestion control of TCP. `None` means the host's default.
     pub congestion: Option<Congestion>,
@@ -107,7 +107,7 @@ impl Security {
         })
     }
 
-    /// Reads the secret that is accepted beside the cluster's secret. Returns `None` if its file does not exist.
+    /// Reads the second secret, which is also accepted during a rotation. Returns `None` if its file does not exist.
     ///
     /// # Errors
     /// When the file cannot be read or does not contain a valid secret.

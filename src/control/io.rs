@@ -132,7 +132,7 @@ pub enum Input {
     TxnCalled {
         /// The id of the call.
         id: TxnCallId,
-        /// The other node's reply. A call without one fails as `NotAvailable`.
+        /// The other node's reply, or `NotAvailable` if no reply arrived.
         result: TxnResult,
     },
     /// The node has to stop: it hands leadership over to other nodes, then stops all shards.
@@ -190,7 +190,7 @@ pub enum Output {
         id: TxnCallId,
         /// The node to call.
         node: NodeId,
-        /// A verification or markers.
+        /// The request to verify partitions or to append markers.
         request: TxnRequest,
     },
     /// Deliver the reply to a request from this process.
@@ -210,11 +210,11 @@ pub enum Output {
         /// This incarnation's registration epoch after a clean shutdown; otherwise `None`.
         clean: Option<RegistrationEpoch>,
     },
-    /// The node cannot go on.
+    /// The node must stop because of a fatal error.
     Fatal(ControlFatal),
 }
 
-/// Why the node cannot go on.
+/// A fatal error of the control core, which stops the node.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ControlFatal {

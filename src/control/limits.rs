@@ -49,7 +49,7 @@ pub const CHANGES_WAITING_MAX: usize = 10_000;
 /// How long a stopping node waits for other nodes to take over its leaderships.
 pub const LEAVE_MAX: Duration = Duration::from_secs(5);
 /// How long a stopping node stays up after it has handed over its leaderships, so that clients can learn the new
-/// leaders. This is enough for a request in flight and one more.
+/// leaders. This is enough for a client to complete its request in flight and one more request.
 pub const LINGER: Duration = Duration::from_millis(200);
 /// How long a node whose shards have stopped waits for its own fencing to be committed.
 pub const DEPART_MAX: Duration = Duration::from_secs(2);

@@ -1,9 +1,9 @@
-//! Returns leadership to preferred replicas: finds partitions that another
-//! replica leads although the preferred one is in sync and can lead (R29). Also cancels reassignments whose
-//! target replicas were all removed from the cluster, because these can never complete.
+//! Returns leadership to preferred replicas: finds partitions that another replica leads although the preferred one is
+//! in sync and can lead (R29). Also cancels reassignments whose target replicas were all removed from the cluster,
+//! because these can never complete.
 //!
 //! Control core of the node that leads the metadata log; pure. Urgent elections are held when entries are applied. This
-//! module evens out the load again after nodes were away. It decides from the image alone, so a new controller comes to
+//! module only rebalances leadership after nodes return. It decides from the image alone, so a new controller comes to
 //! the same result, and it may be interrupted at any time.
 
 use highwater_shards::ids::{PartitionIndex, TopicId};

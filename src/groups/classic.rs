@@ -643,8 +643,8 @@ impl Group {
         }
     }
 
-    /// Renews the session of a member whose commit was accepted, as Kafka does. The member's heartbeats wait behind the
-    /// commit on its connection.
+    /// Renews the session of a member whose commit was accepted, as Kafka does. The member's heartbeats are queued
+    /// behind the commit on the same connection, so they may arrive late.
     pub fn on_commit(&mut self, now: Instant, member: &str) {
         if let Some(member) = self.members.get_mut(member) {
             member.expires = member.expires.max(now + member.session_timeout);

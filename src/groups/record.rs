@@ -8,7 +8,8 @@ use highwater_shards::transaction::{Outcome, Producer};
 
 /// Records are batched into one append up to this size in bytes, half of Kafka's default batch limit.
 pub const APPEND_BYTES_MAX: usize = 512 * 1024;
-/// Maximum size of the decompressed records of one batch, in bytes. Only another tool could have written a larger one.
+/// Maximum decompressed size of one batch's records, in bytes. The coordinator never writes a larger
+/// batch, but another tool could.
 const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// A record of a compacted internal topic.
@@ -62,8 +63,8 @@ pub fn replay<R: Record>(mut batches: &[u8], mut take: impl FnMut(Logged<R>)) ->
     next
 }
 
-/// Encodes records as batches, which are transactional if `producer` is given. Only records above
-/// [`APPEND_BYTES_MAX`] need more than one batch.
+/// Encodes records as batches, which are transactional if `producer` is given. The result is one batch unless the
+/// records total more than [`APPEND_BYTES_MAX`].
 pub fn batches<'a, R: Record + 'a>(
     wall_ms: i64,
     producer: Option<Producer>,

@@ -2,8 +2,8 @@
 //!
 //! Pure. After an election, the coordinator loads the partition up to the high watermark. The shard reports that
 //! watermark only once it has reached the leader epoch's start offset. From then on the offsets in memory match the
-//! log: after an append with an unknown outcome, the slot catches up from the log. Transactional writes are
-//! always read back, because only the shard knows which markers are repetitions.
+//! log: after an append with an unknown outcome, the slot catches up from the log. Transactional writes are always read
+//! back, because only the shard knows which transaction markers are duplicates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,13 +33,13 @@ pub struct Commit<W, R = Change> {
 }
 
 impl<W> Commit<W> {
-    /// Returns the group whose offsets change. A marker has the empty name.
+    /// Returns the group whose offsets change, or an empty string for a transaction marker.
     pub fn group(&self) -> &str {
         self.changes.first().map_or("", |change| &change.group)
     }
 }
 
-/// The part that a [`Commit`] has in a producer's transaction.
+/// The role of a [`Commit`] in a producer's transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Txn {
     /// The changes belong to the transaction, which was verified with this stamp.
@@ -115,7 +115,7 @@ impl<W, R: Record> Slot<W, R> {
         self.phase == Phase::Ready || !self.appending.is_empty()
     }
 
-    /// Whether a commit would be the next operation.
+    /// Whether the partition is loaded and has no in-flight operation or queued commit.
     pub fn is_idle(&self) -> bool {
         self.phase == Phase::Ready && self.asked.is_none() && self.waiting.is_empty()
     }
@@ -164,7 +164,7 @@ impl<W, R: Record> Slot<W, R> {
         Some(op)
     }
 
-    /// Returns the operation that appends the next commits: either plain or transactional ones.
+    /// Returns the operation that appends the next queued commits. It never mixes plain and transactional commits.
     fn append(&mut self, deadline: Instant, wall_ms: i64) -> Op {
         let (is_plain, mut bytes) = (self.waiting[0].txn.is_none(), 0);
         let mut fits = |commit: &Commit<W, R>| {
@@ -305,7 +305,7 @@ pub fn led_by(
 /// A shard operation's number is `sequence * SLOT_NUMBERS + partition index`.
 pub const SLOT_NUMBERS: u64 = 1 << 20;
 
-/// Returns the slot that made the shard operation `number`.
+/// Returns the index of the partition that issued shard operation `number`.
 pub fn index_of(number: u64) -> PartitionIndex {
     PartitionIndex(u32::try_from(number % SLOT_NUMBERS).expect("it is below that"))
 }

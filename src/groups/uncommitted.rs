@@ -1,7 +1,7 @@
 //! Offsets that open transactions have written (KIP-447). Pure.
 //!
-//! Of two committed offsets for one partition, the later record in the log wins, whichever commits first. Compaction
-//! keeps the same one.
+//! If two offsets are committed for one partition, the later record in the log wins, regardless of which transaction
+//! commits first. Compaction keeps that same record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ type OfGroup = BTreeMap<(String, i32), Vec<(ProducerId, Option<Kept>)>>;
 #[derive(Debug, Default)]
 pub struct Uncommitted {
     by_group: BTreeMap<String, OfGroup>,
-    /// The groups that each producer's open transaction has written to, by slot.
+    /// The groups that each producer's open transaction has written to, by offsets partition and producer.
     groups: BTreeMap<(PartitionIndex, ProducerId), BTreeSet<String>>,
 }
 
@@ -29,7 +29,7 @@ impl Uncommitted {
         writers.push((producer, new));
     }
 
-    /// Drops the offsets that a later, non-transactional change replaces.
+    /// Drops the uncommitted offsets that a later, non-transactional change supersedes.
     pub fn supersede(&mut self, change: &Change) {
         if let Some(offsets) = self.by_group.get_mut(&change.group) {
             offsets.remove(&(change.topic.clone(), change.partition));
@@ -64,7 +64,7 @@ impl Uncommitted {
         changes
     }
 
-    /// Drops everything of a slot that this node no longer leads.
+    /// Drops all uncommitted offsets of an offsets partition that this node no longer leads.
     pub fn unload(&mut self, slot: PartitionIndex) {
         let groups = self.groups.iter().filter(|((of, _), _)| *of == slot).flat_map(|(_, groups)| groups);
         for group in groups {

@@ -35,7 +35,8 @@ pub(super) enum Waiting {
     Partitions(Asking<CreatePartitionsTopicResult>),
 }
 
-/// Returns how long a change may take. Clients that give no positive time still expect the change to be made.
+/// Returns the timeout for a change. A zero or negative `ms` gets a default, because the client still
+/// expects the change to be made.
 pub(super) fn timeout(ms: i32) -> Duration {
     Duration::from_millis(u64::try_from(ms).ok().filter(|&ms| ms > 0).unwrap_or(10_000))
 }
@@ -88,7 +89,8 @@ fn topics_created(header: &Header, topics: Vec<CreatableTopicResult>) -> CreateT
     CreateTopicsResponse { topics, throttle_time_ms: header.throttle_ms }
 }
 
-/// Makes the checks that Kafka makes before those of partitions and replicas, so that the same error is reported.
+/// Validates the topic's name and settings. Kafka checks these before partitions and replicas, and the same
+/// order yields the same error.
 fn check_name_and_settings(image: &Image, topic: &CreatableTopic) -> Result<(), Refusal> {
     image.check_new_name(&topic.name, false)?;
     for config in &topic.configs {

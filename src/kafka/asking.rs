@@ -116,7 +116,7 @@ fn refuse(kafka: &mut Kafka, header: &Header, element: &mut impl Element, refusa
 }
 
 /// Counts how often each name is in a request. Kafka refuses a topic that is named more than
-/// once, because the order of topics has no meaning.
+/// once, because neither entry takes precedence.
 pub(super) fn counted<K: Ord>(names: impl Iterator<Item = K>) -> BTreeMap<K, usize> {
     let mut counts = BTreeMap::new();
     for name in names {

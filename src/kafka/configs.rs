@@ -37,7 +37,7 @@ use highwater_metadata::{node_config, topic_name};
 /// Kafka's numbers for the types of resources that have settings: topics and brokers.
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
-/// The types that have no settings here: loggers, client metrics and groups.
+/// The resource types for which Highwater has no settings: loggers, client metrics and groups.
 const RESOURCES_ABSENT: [i8; 3] = [8, 16, 32];
 
 /// Returns Kafka's number for the source of a setting's value.
@@ -214,7 +214,7 @@ fn node(kafka: &Kafka, image: &Image, broker: &str) -> Result<NodeId, Refusal> {
     id.ok_or_else(|| Refusal::new(Why::InvalidRequest, format!("'{broker}' is not the id of a broker")))
 }
 
-/// Returns the node's own settings that clients and tools look for, under Kafka's names.
+/// Returns the node settings that clients and tools expect, under Kafka's names.
 fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
     let config = &kafka.config;
     let entry = |name, value, kind, doc| ConfigEntry { name, value, source: ConfigSource::File, kind, doc };

@@ -13,7 +13,8 @@ use super::messages::controller::{UpdatableFeatureResult, UpdateFeaturesRequest,
 
 const OWN: &str = "highwater.version";
 
-/// Kafka's features: the name, the level, and the feature level that every node must support for it.
+/// Kafka's features as `(name, fixed level, required Highwater feature level)`. A feature is reported as finalized once
+/// every node supports the required level.
 const FIXED: [(&str, i16, FeatureLevel); 4] = [
     ("eligible.leader.replicas.version", 1, FeatureLevel::FIRST),
     ("group.version", 1, FeatureLevel::GROUPS),

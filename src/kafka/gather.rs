@@ -30,7 +30,7 @@ pub(super) trait Gather: Call {
     /// Whether in-sync followers answer, too.
     const FROM_FOLLOWERS: bool = false;
 
-    /// Refuses a request whose response would be out of proportion.
+    /// Refuses a request whose response would be disproportionately large.
     fn check_size(&self, _: &Reader<'_>) -> Result<(), DecodeError> {
         Ok(())
     }
@@ -40,7 +40,7 @@ pub(super) trait Gather: Call {
 
     fn index(asked: &Self::Question) -> i32;
 
-    /// Whether this version of the API has what the entry asks for.
+    /// Whether this API version supports what the partition entry requests.
     fn is_supported(_: &Self::Question, _version: i16) -> bool {
         true
     }

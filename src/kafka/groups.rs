@@ -40,7 +40,8 @@ pub(super) enum Waiting {
     Sync,
     Heartbeat,
     ConsumerHeartbeat,
-    /// A heartbeat that is delayed for batching, and the state to enter once it is sent. The request's timer is set.
+    /// A heartbeat that is delayed for batching, and the state to enter once it is sent. The
+    /// request's timer ends the delay.
     Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
     /// The partial response. Partitions that have no error yet get the coordinator's error code.

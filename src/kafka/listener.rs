@@ -1,4 +1,4 @@
-//! The listeners of this node, as far as sessions know them. Pure.
+//! This node's listeners, with only the settings that client sessions need. Pure.
 
 use std::borrow::Cow;
 
@@ -39,7 +39,7 @@ pub struct Listener {
     pub protocol: SecurityProtocol,
 }
 
-/// The listener of a node that has no named ones.
+/// The listener used when a node configures no named listeners.
 pub(super) static DEFAULT: Listener =
     Listener { name: Cow::Borrowed(DEFAULT_LISTENER), protocol: SecurityProtocol::Plaintext };
 

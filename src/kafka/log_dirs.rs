@@ -19,7 +19,7 @@ fn partition_id(image: &Image, topic: &str, index: i32) -> Option<PartitionId> {
     Some(image.topic(topic)?.partition_id(PartitionIndex(index.try_into().ok()?)))
 }
 
-/// Lists the requested replicas in `dir`, which is an error code if the request failed.
+/// Lists the requested replicas in `dir`. If `dir` is an error code, the response has only that error.
 pub(super) fn describe(
     image: &Image,
     request: &DescribeLogDirsRequest,
@@ -55,7 +55,7 @@ pub(super) fn describe(
     DescribeLogDirsResponse { results: vec![result], ..Default::default() }
 }
 
-/// Accepts each move to `dir`, where the replicas are already, and refuses the others.
+/// Accepts moves to `dir`, which already holds all local replicas, and refuses moves to any other directory.
 pub(super) fn alter(
     image: &Image,
     request: AlterReplicaLogDirsRequest,

@@ -1,5 +1,5 @@
-//! The APIs with which operators look after nodes. DescribeQuorum and UnregisterBroker are here; the others are in
-//! [`log_dirs`] and [`features`]. Each request waits for one reply of the control core.
+//! The APIs for node administration. DescribeQuorum and UnregisterBroker are here; the others are in [`log_dirs`] and
+//! [`features`]. Each request waits for one reply of the control core.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -21,7 +21,7 @@ use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader, Uuid};
 use super::{features, log_dirs};
 
-/// The name under which Kafka's tools ask for the metadata log.
+/// The topic name that Kafka's tools use for the metadata log.
 const METADATA_TOPIC: &str = "__cluster_metadata";
 
 /// A request that waits for the control core.

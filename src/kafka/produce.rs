@@ -26,7 +26,7 @@ use highwater_metadata::groups::slots::is_internal;
 #[derive(Debug)]
 pub(super) struct Produce {
     header: Header,
-    /// Whether the client wants no response (acks 0). If there is an error, the connection is closed instead (R14).
+    /// Whether the client expects no response (`acks=0`). An error then closes the connection.
     silent: bool,
     /// The topics in the order of the request, each with its number of partitions. `partitions` has the same order.
     topics: Vec<(TopicKey, usize)>,

@@ -34,7 +34,7 @@ pub(super) enum Waiting {
         allow_replication_factor_change: bool,
     },
     Elect(Asking<OfPartition>),
-    /// A request to elect leaders for all partitions that need one. The response lists all of these topics.
+    /// A request to elect leaders for all partitions that need one. The field has the topics that the response lists.
     ElectAll(Vec<String>),
 }
 
@@ -45,7 +45,7 @@ pub(super) struct OfPartition {
     index: i32,
     error_code: i16,
     error_message: Option<String>,
-    /// Whether this stands for no partition, and only makes the response list the topic.
+    /// Whether this is a placeholder without a partition, which only makes the response list the topic.
     is_heading: bool,
 }
 
@@ -80,7 +80,7 @@ fn by_topic<T, P>(
     out
 }
 
-/// Refuses names that no topic can have and that would take much memory, because each partition gets a copy.
+/// Rejects overlong topic names. Each partition gets a copy of its topic's name, so they would use too much memory.
 fn check_names<'a>(r: &Reader<'_>, mut names: impl Iterator<Item = &'a String>) -> Result<(), DecodeError> {
     if names.any(|name| name.len() > NAME_LEN_MAX) { Err(r.error(DecodeKind::LongTopicName)) } else { Ok(()) }
 }

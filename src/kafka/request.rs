@@ -28,7 +28,8 @@ use highwater_metadata::topic_config::TopicDefaults;
 pub struct KafkaConfig {
     /// This node's id.
     pub node: NodeId,
-    /// The listener behind each of the shard's addresses, in their order. An address without an entry is plaintext.
+    /// The listener for each of the shard's listen addresses, in the same order. An address
+    /// without an entry is plaintext.
     pub listeners: Vec<Listener>,
     /// Logins and ACLs.
     pub security: SecurityConfig,
@@ -152,7 +153,7 @@ pub(super) struct Header {
     pub arrived: Instant,
     /// The throttle time that the response announces, because the client is over its quota.
     pub throttle_ms: i32,
-    /// Whether the changes in the request are refused, because the client was over its quota already.
+    /// Whether the request's changes are refused, because the client was already over its mutation quota.
     pub is_over_quota: bool,
 }
 

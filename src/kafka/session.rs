@@ -382,8 +382,8 @@ impl Kafka {
         }
     }
 
-    /// Starts the queued Produce requests of a client that has left, if it produces with `acks=0`. Such a client
-    /// closes as soon as it has written its last request. Other clients repeat their requests on a new connection.
+    /// Starts the queued Produce requests of a disconnected `acks=0` client. Such a client closes as soon as it has
+    /// written its last request. Other clients retry their requests on a new connection.
     fn take_up_silent(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
         while let Some(frame) = session.waiting.pop_front() {
             let may_start =

@@ -1,9 +1,10 @@
 //! Replication throttles (KIP-73): turns the rates of nodes and the throttled replicas of topics into rates for shards.
 //!
-//! Leaders push records, so they enforce the followers' rates too. A follower's rate is divided among the nodes that send
-//! to it, and a node's part among its shards that send.
+//! Leaders push records, so they enforce the followers' rates too. A follower's rate is divided among the leaders that
+//! replicate to it, and each leader's share among its sending shards.
 //!
-//! Pure. Runs on each shard core when the metadata changes. It looks at topics only while a node has a rate.
+//! Pure. Runs on each shard core when the metadata changes. Topics are scanned only while some
+//! node has a throttle rate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +57,7 @@ pub(super) fn of(brokers: Brokers<'_>) -> Throttles {
         .collect()
 }
 
-/// Returns a test of whether the topic's `setting` lists a node's replica of a partition.
+/// Returns a predicate on `(partition index, node)`: whether the topic's `setting` lists that replica.
 fn listed(brokers: Brokers<'_>, topic: &Topic, setting: &str) -> impl Fn(u32, NodeId) -> bool {
     let list = topic.config.get(setting).map_or("", String::as_str);
     let pairs = replica_list(list).into_iter().flatten();

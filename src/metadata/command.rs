@@ -168,10 +168,11 @@ pub enum Command {
         node: NodeId,
         /// The node's current registration epoch.
         epoch: RegistrationEpoch,
-        /// All its listeners.
+        /// The node's complete list of listeners.
         listeners: Vec<Advertised>,
     },
-    /// Marks a node as drained and moves its leaderships away, or takes both back. This requires [`FeatureLevel::DRAINING`].
+    /// Drains a node and moves its leaderships away, or undrains it and restores its preferred leaderships. This
+    /// requires [`FeatureLevel::DRAINING`].
     DrainNode {
         /// The node to change.
         node: NodeId,

@@ -20,7 +20,8 @@ pub struct Delta {
     pub changed: BTreeSet<PartitionId>,
     /// Partitions that were deleted with their topics.
     pub removed: BTreeSet<PartitionId>,
-    /// Whether the controller or the feature level changed, or the key-value space, users or ACLs were used.
+    /// Whether the controller or the feature level changed, or a command on quotas, users, ACLs or the key-value space
+    /// was applied, even without effect.
     pub cluster: bool,
     /// Whether the replica sets staged for a large topic changed. Clients see them only once they are part of the
     /// topic.

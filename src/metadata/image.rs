@@ -468,8 +468,8 @@ impl Image {
         Some(topic)
     }
 
-    /// Replaces the states of existing partitions, each given by its index. Unlike
-    /// [`Self::put_topic`], it looks at no other partition.
+    /// Replaces the states of existing partitions, each given by its index. Unlike [`Self::put_topic`], it does not
+    /// visit the topic's other partitions.
     pub fn put_partitions(&mut self, topic: TopicId, states: Vec<(usize, PartitionState)>) {
         let topic = Arc::make_mut(self.topics.get_mut(&topic).expect("the topic is there"));
         let (mut more, mut less) = (BTreeMap::new(), BTreeMap::new());

@@ -47,7 +47,7 @@ pub enum StoreOp {
         key: Bytes,
         /// The new value; `None` removes the key.
         value: Option<Bytes>,
-        /// If this is set, the write is refused unless it equals the key's current value.
+        /// If set, the write is refused unless the key has this value. `Some(None)` requires the key to be absent.
         expected: Option<Option<Bytes>>,
     },
 }

@@ -4,13 +4,13 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The name of the only listener of a node that has no named ones.
+/// The listener name of a node that has no named listeners.
 pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
 
 /// The addresses at which clients reach one listener of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Advertised {
-    /// The listener's name. A client is sent only to listeners with the name of the one that it asked.
+    /// The listener's name. A client is directed only to listeners with the same name as the one it connected to.
     pub name: String,
     /// A host name or an IP address.
     pub host: String,

@@ -42,7 +42,7 @@ pub struct LogDir {
     pub log_bytes: BTreeMap<PartitionId, u64>,
 }
 
-/// The Raft group of the metadata log, as one node sees it. Positions are numbers of entries.
+/// The Raft group of the metadata log, as one node sees it. Log positions are entry counts (last index + 1).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Quorum {
     /// The leader, if one is known.
@@ -62,8 +62,8 @@ pub struct QuorumMember {
     pub node: NodeId,
     /// Whether it votes.
     pub is_voter: bool,
-    /// The end of its log.
+    /// The member's log end offset.
     pub log_end: Option<u64>,
-    /// When it last answered, in ms since the epoch.
+    /// When the member last responded to the leader, in ms since the Unix epoch.
     pub heard_ms: Option<i64>,
 }

@@ -1,4 +1,4 @@
-//! Client quotas (KIP-546): the rates that users, client ids and addresses may reach on each node.
+//! Client quotas (KIP-546): per-node rate limits for users, client ids and IP addresses.
 //!
 //! Control core, pure. These types are a file format: variants are only added at the end.
 
@@ -16,13 +16,14 @@ pub const NAME_BYTES_MAX: usize = 1024;
 pub enum EntityType {
     /// The name with which the client logged in.
     User,
-    /// The `client.id` in its requests.
+    /// The `client.id` in the client's requests.
     ClientId,
-    /// The address from which it connects.
+    /// The client's IP address.
     Ip,
 }
 
-/// The clients that a quota applies to. `None` is the default: it matches every name, and gives each its own quota.
+/// The clients that a quota applies to. A `None` name is the default entity: it matches every name, and each name gets
+/// a separate quota.
 pub type Entity = BTreeMap<EntityType, Option<String>>;
 
 /// What a quota limits.
@@ -45,7 +46,7 @@ pub enum Quota {
 pub struct Rate(u64);
 
 impl Rate {
-    /// Returns `None` unless `value` is positive and finite.
+    /// Creates a rate. Returns `None` unless `value` is positive and finite.
     pub fn new(value: f64) -> Option<Self> {
         (value > 0.0 && value.is_finite()).then_some(Self(value.to_bits()))
     }

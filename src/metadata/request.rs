@@ -105,7 +105,7 @@ pub enum Request {
     Store(StoreOp),
     /// Changes users or ACLs. Each change succeeds or fails independently.
     Security(Vec<SecurityChange>),
-    /// A part of a login. The driver of the control core answers it.
+    /// An authentication check for a login. The driver of the control core answers it.
     Login(LoginCheck),
     /// An operator's request about the node's disk or its Raft group.
     Operation(NodeOperation),

@@ -57,7 +57,7 @@ struct WithStore {
     store: Vec<(Bytes, Bytes)>,
 }
 
-/// What feature level 5 adds. It follows a [`WithStore`].
+/// The fields that feature level 5 adds to a snapshot. They are encoded after a [`WithStore`].
 #[derive(Default, Serialize, Deserialize)]
 struct Level5 {
     listeners: BTreeMap<NodeId, Vec<Advertised>>,
@@ -190,7 +190,7 @@ pub fn encode(image: &Image) -> Vec<u8> {
     envelope::seal(SNAPSHOT, &(rest, level_5))
 }
 
-/// Opens a snapshot of any schema. What an older schema lacks is empty.
+/// Decodes a snapshot of any schema version. Fields that an older version lacks are left empty.
 fn open(bytes: &[u8]) -> Result<(WithStore, Level5), EnvelopeError> {
     let older = match envelope::open(SNAPSHOT, bytes) {
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_LEVEL_5.schema => {

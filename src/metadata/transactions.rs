@@ -14,7 +14,7 @@ use crate::groups::request::CommitOffsets;
 /// A request about transactions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnRequest {
-    /// A step of the producer with this `transactional.id`.
+    /// A request from, or on behalf of, the producer with this `transactional.id`.
     Step(Arc<str>, TxnStep),
     /// Appends a marker to partitions that this node leads in the given epochs. Answered by [`TxnReply::Marked`].
     Mark(Ending, Vec<(PartitionId, LeaderEpoch)>),
@@ -54,7 +54,7 @@ pub enum TxnStep {
 pub struct TxnOffsets {
     /// The transaction.
     pub claim: Claim,
-    /// Its producer.
+    /// The transaction's producer.
     pub producer: Producer,
     /// The group, the member if the producer names one, and the offsets.
     pub commit: CommitOffsets,
@@ -94,9 +94,9 @@ pub enum TxnReply {
 /// The stored state of one transactional id.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The current producer. While a transaction ends, it is the identity in the markers.
+    /// The current producer id and epoch. While a transaction is ending, the markers carry them.
     pub producer: Producer,
-    /// The identity before the last epoch bump, while its holder may still learn the new one by a retry.
+    /// The producer id and epoch before the last epoch bump, kept while that producer may retry to get the new ones.
     pub previous: Option<Producer>,
     /// The producer id that takes over once the markers are written, because the epochs are used up.
     pub next_id: Option<ProducerId>,

@@ -559,12 +559,12 @@ impl Network for Alone {
     }
 }
 
-/// Reports changes of the leader, and the end of the group, to the control loop. A leader that is the only
+/// Reports changes of the leader, and the shutdown of Raft, to the control loop. A leader that is the only
 /// member needs no heartbeats or elections: its timers are stopped, so that an idle node does no work.
 ///
-/// openraft keeps reporting a dead leader until the next is elected, which takes long while pre-votes fail. So this
-/// function reports no leader once `silence` has passed without a message from the leader or, on the leader,
-/// without a response from a majority.
+/// openraft keeps reporting a dead leader until the next is elected, which takes long while pre-votes fail. So a
+/// follower reports no leader after `silence` without a message from the leader. The leader does the same after
+/// `silence` without a response from a majority.
 async fn watch(group: Group, owner: Owner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
     let mut metrics = group.server_metrics();
     let mut told = None;

@@ -51,7 +51,8 @@ pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
 /// The addresses on which a started node listens.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Addresses {
-    /// The address for Kafka clients, shared by all shards: that of the listener PLAINTEXT, or else of the first.
+    /// The Kafka address shared by all shards: that of the PLAINTEXT listener, or of the first listener if there is
+    /// none.
     pub clients: Option<SocketAddr>,
     /// The address of each shard, if clients connect directly to the cores. Otherwise empty.
     pub shards: Vec<SocketAddr>,

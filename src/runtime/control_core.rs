@@ -47,7 +47,7 @@ const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
 /// Maximum number of group coordinator messages handled per loop iteration. A metadata change takes several iterations,
-/// and each can delay it by this many offset commits.
+/// and each iteration can delay the change by this many offset commits.
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;

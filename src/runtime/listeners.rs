@@ -37,7 +37,7 @@ pub(super) struct Bound {
     pub advertised: Advertised,
 }
 
-/// Returns the listeners of the started shards. The one that older releases know, PLAINTEXT, comes first.
+/// Returns the listeners of the started shards. PLAINTEXT comes first, because it is the one that older releases know.
 pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound> {
     let listeners = config.listeners();
     let one = |(index, listener): (usize, &Listener)| {
@@ -58,7 +58,8 @@ pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound
     all
 }
 
-/// Returns the listeners to store in the metadata: none if the node's registration already says everything.
+/// Returns the listeners to store in the metadata. Empty if PLAINTEXT is the only listener, because the node's
+/// registration already describes it.
 pub(super) fn named(bound: &[Bound]) -> Vec<Advertised> {
     match bound {
         [only] if only.advertised.name == DEFAULT_LISTENER => Vec::new(),

@@ -68,21 +68,21 @@ pub enum Command {
     },
     /// Requests the committed metadata and the placement rules, without waiting for any shard.
     Metadata {
-        /// Receives both.
+        /// Receives the metadata and the placement rules.
         reply: oneshot::Sender<(Arc<Image>, Placement)>,
     },
-    /// Applies the limit on catching up of this configuration.
+    /// Applies the replica catch-up rate limit from a new configuration.
     SetLimits {
         /// The new configuration.
         config: Box<Config>,
-        /// Is answered once the limit is on its way to the shards.
+        /// Notified once the limit has been queued for the shards.
         reply: oneshot::Sender<()>,
     },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
-        /// Where the secrets are.
+        /// The settings that locate the secrets.
         security: Box<Security>,
-        /// Receives whether they have changed, or the reason why the old ones stay in use.
+        /// Receives whether the secrets changed, or the error that keeps the old secrets in use.
         reply: oneshot::Sender<Result<bool, String>>,
     },
     /// Passes an operator's order to the program that runs a node.
@@ -92,7 +92,7 @@ pub enum Command {
         /// The order, with the receiver of its answer.
         order: Order,
     },
-    /// Names the receiver of the orders for this node.
+    /// Sets the channel that receives operator requests for this node's process.
     SendOrdersTo(mpsc::Sender<Order>),
     /// Stops the node cleanly: it accepts nothing new, flushes everything, and closes its connections.
     Stop,

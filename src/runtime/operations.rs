@@ -1,4 +1,4 @@
-//! Makes the reports that [`Request::Operation`](crate::metadata::request::Request::Operation) asks for. Control core.
+//! Builds the reports for [`Request::Operation`](crate::metadata::request::Request::Operation) on the control core.
 
 use std::path::PathBuf;
 

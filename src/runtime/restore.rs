@@ -42,7 +42,7 @@ struct Item {
     requests: Vec<Request>,
 }
 
-/// Returns `None` if the node stops.
+/// Restores `backup` into the cluster. Returns `None` if the node stops.
 pub async fn restore(backup: &Image, commands: &mpsc::Sender<Command>) -> Option<Restored> {
     let (now, _) = ask(commands, |reply| Command::Metadata { reply }).await?;
     let mut report = Restored::default();
@@ -152,7 +152,8 @@ fn factor(topic: &Topic) -> u16 {
         .unwrap_or(1)
 }
 
-/// Says what an existing topic lacks of its backup, as when a client has created it automatically.
+/// Describes how an existing topic, such as one that a client auto-created, differs from its backup: in its settings,
+/// or by having fewer replicas.
 fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
     let (name, replicas) = (&saved.name, factor(saved));
     let other = saved.config.iter().filter(|(key, value)| found.config.get(*key) != Some(value));
@@ -165,7 +166,7 @@ fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
     other.chain((factor(found) < replicas).then_some(fewer)).collect()
 }
 
-/// Returns the request for the next partitions of a topic of which the cluster has `has` partitions.
+/// Returns the request that creates the next partitions of `topic`, given that `has` partitions exist.
 fn grow(topic: &Topic, has: usize) -> Request {
     let (name, total) =
         (topic.name.to_string(), topic.partitions.len().min(has + PARTITIONS_PER_REQUEST_MAX) as u32);

@@ -14,14 +14,14 @@
 //! | `metadata.redb` | 2 | 4281d30 |
 //! | `raft/log.redb` | 2 | 4281d30 |
 //! | entries of the metadata log | 2 | 4281d30 |
-//! | entries with `LoseDisk` or `ChangeGroups`, once no node is older | 2 | e062b81, a8888ef |
+//! | entries with `LoseDisk` or `ChangeGroups`, once all nodes support them | 2 | e062b81, a8888ef |
 //! | `*-ahead`, `raft/log.journal`, `gossip-keys` | 1 | 4281d30 |
 //! | `raft/log.mark`, which may be missing | 1 | 3b82dd9 |
 //! | `residents/*`, and the folder of a Raft store | 1 | 17d335f |
 //! | snapshot of the metadata | 3 | 4281d30 |
-//! | the same with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
-//! | the same with the key-value space, and entries with `Store`, from feature level 4 on | 5, 2 | 9c36dd8 |
-//! | the same with listeners, users, ACLs, quotas and drained nodes, from feature level 5 on | 6, 2 | b4a94f8 to 102a49e |
+//! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
+//! | snapshot and entries with the key-value space, from feature level 4 on | snapshot 5, entries 2 | 9c36dd8 |
+//! | snapshot and entries with listeners, users, ACLs, quotas and drains, from level 5 on | snapshot 6, entries 2 | b4a94f8 to 102a49e |
 //!
 //! [`FeatureLevel::GROUPS`]: crate::metadata::image::FeatureLevel::GROUPS
 

@@ -166,7 +166,7 @@ pub(super) fn begin(datagram: &mut Vec<u8>) {
     datagram.resize(HEADER_BYTES, 0);
 }
 
-/// Completes a datagram: fills in its header, encrypts it if the receiver agrees, and appends the tag.
+/// Completes a datagram: fills in its header, encrypts it if encryption applies to the receiver, and appends the tag.
 pub(super) fn seal(keys: &Keyring, own: Id, own_boot: u64, to: To, datagram: &mut Vec<u8>) {
     let (version, to, to_boot, number) = match to {
         To::One { id, boot, number } if encryption::applies(keys.encryption, boot) => {

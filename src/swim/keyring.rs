@@ -79,7 +79,8 @@ impl Keyring {
         Ok(ring)
     }
 
-    /// Makes a member that starts with this keyring offer encryption. Otherwise its datagrams are only authenticated.
+    /// Enables encryption for the member that starts with this keyring. Without this call,
+    /// datagrams are only authenticated.
     #[must_use]
     pub fn with_encryption(self, encryption: Encryption) -> Self {
         Self { encryption: Some(encryption), ..self }

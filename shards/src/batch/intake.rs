@@ -1,5 +1,5 @@
-//! Topic settings that make the leader look into produced batches or rewrite them: the codec, the timestamp type and the
-//! age of records. Pure. Topics with the default settings never get here.
+//! Applies the topic settings that make the leader inspect or rewrite produced batches: the codec, the timestamp type
+//! and the maximum age of records. Pure. Topics with the default settings bypass this module.
 
 use super::excess::UNPACKED_PER_BYTE_MAX;
 use super::{
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// Up to this size, a batch may unpack at any ratio.
+/// A record set may always decompress to this many bytes, whatever its compression ratio.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 

@@ -209,7 +209,7 @@ pub struct BatchHeader {
 }
 
 impl BatchHeader {
-    /// Returns the producer if the batch is part of a transaction, or its marker.
+    /// Returns the producer if the batch is transactional, which includes transaction markers.
     #[inline]
     pub fn transactional(&self) -> Option<Producer> {
         let producer = self.producer.filter(|_| self.attributes.is_transactional())?;
@@ -435,7 +435,7 @@ pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, 
     validate_counted(records, limits, &mut Excess::default())
 }
 
-/// Works like [`validate_produced`], and adds what it unpacks to `excess`.
+/// Works like [`validate_produced`], and adds the bytes decompressed beyond the ordinary ratio to `excess`.
 pub(crate) fn validate_counted<'a>(
     records: &'a [u8],
     limits: Limits,

@@ -348,13 +348,13 @@ pub enum DiskEvent {
         /// Each journal file with its size in bytes, in any order.
         result: Result<Vec<(FileNo, u64)>, DiskError>,
     },
-    /// The result of [`DiskOp::List`] if some files have a second name.
+    /// The result of [`DiskOp::List`] if some journal files have another hard link.
     ListedWithLinks {
         /// The number of the completed operation.
         op: OpNo,
         /// Each journal file with its size in bytes, in any order.
         files: Vec<(FileNo, u64)>,
-        /// The files that have a second name.
+        /// The files that have another hard link.
         linked: Vec<FileNo>,
     },
     /// The result of [`DiskOp::Prepare`], [`DiskOp::Allocate`] or [`DiskOp::Recycle`].
@@ -424,7 +424,7 @@ pub enum DiskEvent {
 }
 
 impl DiskEvent {
-    /// Returns the result of a [`DiskOp::List`] that found `files`, of which `linked` have a second name.
+    /// Returns the result of a [`DiskOp::List`] that found `files`, of which `linked` have another hard link.
     pub fn listed(op: OpNo, files: Vec<(FileNo, u64)>, linked: Vec<FileNo>) -> Self {
         if linked.is_empty() {
             Self::Listed { op, result: Ok(files) }

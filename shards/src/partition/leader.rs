@@ -21,7 +21,7 @@ pub(super) struct Leader {
     pub in_sync: InSync,
     /// The producers whose transactions were verified in this epoch, and have no marker yet.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
-    /// The stamp of each producer's last marker in this epoch.
+    /// The stamp of each producer's last transaction marker in this leader epoch.
     pub marked: BTreeMap<ProducerId, Stamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,

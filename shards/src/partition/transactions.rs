@@ -1,7 +1,7 @@
 //! The transaction rules of a replica: its last stable offset, and which batches and markers a leader accepts. Pure.
 //!
-//! A batch opens a transaction only after the coordinator has verified it, so every open transaction gets a marker.
-//! Verifications and markers are valid in one leader epoch, and [`Stamp`]s order them within it.
+//! A batch opens a transaction only after the coordinator has verified that transaction, so every open transaction gets
+//! a marker. Verifications and markers are valid in one leader epoch, and [`Stamp`]s order them within it.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +65,7 @@ impl Partition {
         self.fence(producer.id).is_some_and(|fence| producer.epoch < fence.epoch)
     }
 
-    /// Returns the producer in the epoch of its open transaction.
+    /// Returns the producer's id and epoch as of its open transaction, or `None` if it has no open transaction.
     fn open_transaction(&self, id: ProducerId) -> Option<Producer> {
         Some(Producer { id, epoch: self.ledger()?.open().get(&id)?.epoch })
     }
@@ -77,9 +77,10 @@ impl Partition {
             && !self.is_fenced(producer)
     }
 
-    /// Registers a batch that waits for verification. An unknown producer may begin at any sequence number, so if its
-    /// first batch fails, the next one must not take its place. With KIP-890 every transaction `begins_at_zero`, also
-    /// if this leader has not seen its first batch.
+    /// Registers a batch that waits for verification. An unknown producer may normally begin at any sequence number. So
+    /// its first batch is noted here: if that batch fails, a later one must not be accepted as the first.
+    /// `begins_at_zero` means that the producer must begin at sequence 0 (KIP-890), even if this leader has not seen
+    /// that batch.
     pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
         if let Role::Leader(leader) = &mut self.role
             && (begins_at_zero || batch.base_sequence.0 == 0)
@@ -127,8 +128,8 @@ impl Partition {
         own.or(stored).unwrap_or_default()
     }
 
-    /// Allows `producer` to open a transaction, and returns `true`, unless a marker has overtaken the verification.
-    /// The verification must have been requested in the current leader epoch.
+    /// Allows `producer` to open a transaction if `stamp` is newer than its last marker, and returns whether it is
+    /// newer. The verification must have been requested in the current leader epoch.
     pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
         if is_current && let Role::Leader(leader) = &mut self.role {
@@ -140,7 +141,7 @@ impl Partition {
     /// Returns the marker to append for `ending`, or `None` if the log has it already.
     ///
     /// # Errors
-    /// If the coordinator is fenced, or if an operator names a transaction that is not open.
+    /// If the coordinator is fenced, or if an operator aborts a transaction that is not open.
     pub fn marker_for(&self, ending: Ending) -> Result<Option<(Producer, TxnMarker)>, PartitionError> {
         match ending {
             Ending::Decided(producer, outcome, stamp) => {

@@ -36,7 +36,7 @@ pub enum ToDriver<F: Front> {
     SetTls {
         /// The index of the listener.
         listener: u8,
-        /// The certificate to show, and the CAs of clients.
+        /// The certificate to present, and the CAs against which client certificates are verified.
         tls: Arc<ListenerTls>,
     },
     /// The shard's dial request failed.

@@ -106,8 +106,8 @@ pub enum StartError {
 pub enum ShardExit {
     /// The shard stopped as requested.
     Stopped,
-    /// The shard cannot go on, and the process has to exit. The operations that the shard had in flight are still
-    /// being cancelled.
+    /// The shard has failed, and the process has to exit. The operations that the shard had in flight are still being
+    /// cancelled.
     Fatal(FatalReason),
     /// The shard's thread panicked, which is a bug. Only builds that
     /// unwind report this, because release builds abort on a panic.

@@ -49,7 +49,7 @@ enum Message {
 pub(super) enum FromOutside {
     Mail(ShardMail),
     Observe(OnObserved),
-    /// Asks the shard to call the embedding program's session.
+    /// Makes the shard call the embedding program's in-process session.
     Knock,
     /// The shard has to end at once, as in a crash.
     Cancel,

@@ -34,7 +34,7 @@ struct Client<F: Front> {
     peer: SocketAddr,
     /// The client's session, or `None` until the node is ready. Until then, arriving frames are kept in `waiting`.
     session: Option<F::Session>,
-    /// The client's TLS certificate, until there is a session to take it.
+    /// The client's TLS certificate, kept until its session is opened.
     certificate: Option<ClientCertificate>,
     unsent_bytes: usize,
     /// Frames queued while the client's requests are paused. The driver stops receiving during a pause, so these are

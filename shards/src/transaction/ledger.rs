@@ -1,7 +1,7 @@
 //! The open and the aborted transactions of one log. Pure.
 //!
-//! The ledger follows from the log's batches alone. Leaders, followers, journal replay and a rebuild from segments all
-//! pass them to [`Ledger::record`], and a checkpoint stores the result. A log without transactions has no ledger.
+//! The ledger is derived from the log's batches alone. Leaders, followers, journal replay and a rebuild from segments
+//! all pass them to [`Ledger::record`], and a checkpoint stores the result. A log without transactions has no ledger.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -43,7 +43,7 @@ pub(crate) struct Begun {
     pub first: Offset,
 }
 
-/// The epochs and the time of a producer's last marker.
+/// The producer epoch, coordinator epoch and timestamp of a producer's last marker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Fence {
     pub epoch: ProducerEpoch,
@@ -56,7 +56,7 @@ pub(crate) struct Fence {
 pub struct Ledger {
     /// The transactions without a marker.
     open: BTreeMap<ProducerId, Begun>,
-    /// The first offsets of `open`.
+    /// The first offset of each transaction in `open`.
     firsts: BTreeSet<Offset>,
     /// Transactions whose markers may still be truncated, with producer and marker offset, in the order of the markers.
     pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
@@ -64,7 +64,8 @@ pub struct Ledger {
     pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
     /// Aborted transactions that ended before this offset are forgotten, because their records are deleted.
     pub(crate) forgotten: Offset,
-    /// A truncation keeps these: the coordinator had stored the epochs before it sent the marker.
+    /// The last marker of each producer, used for fencing. A truncation does not undo these entries, because the
+    /// coordinator stored the epochs before it sent the marker.
     pub(crate) fences: BTreeMap<ProducerId, Fence>,
 }
 
@@ -134,8 +135,8 @@ impl Ledger {
 
     /// Undoes the batches at or after `end`, the new end of the log.
     ///
-    /// A commit marker below the settled offset is not undone. Its records stay readable, which is safe because a
-    /// coordinator never takes a decision back.
+    /// A commit marker below the `settled` offset passed to `record` is not undone. Its transaction's records stay
+    /// readable, which is safe because a coordinator never reverses a decision.
     pub fn cut(&mut self, end: Offset) {
         self.open.retain(|_, begun| begun.first < end);
         self.firsts.retain(|first| *first < end);

@@ -34,14 +34,15 @@ pub enum Outcome {
 
 /// A logical timestamp that orders the verifications and markers of one producer, across coordinators.
 ///
-/// A leader ignores both unless they are newer than the producer's last marker. So a delayed verification cannot reopen
-/// a transaction that has ended, and a delayed marker cannot end the next transaction.
+/// A leader ignores a verification or marker unless its stamp is newer than that of the producer's last marker. So a
+/// delayed verification cannot reopen a transaction that has ended, and a delayed marker cannot end the next
+/// transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Stamp {
     /// The leader epoch of the coordinator's partition of `__transaction_state`.
     pub coordinator_epoch: LeaderEpoch,
-    /// Grows with each stamp of that coordinator, from 1.
+    /// The stamp's sequence number within the coordinator epoch, starting at 1.
     pub serial: u64,
 }
 
@@ -70,7 +71,7 @@ pub struct Verification {
 /// A transactional batch that the control core appends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// A batch without sequence numbers, with the stamp of its verification.
+    /// A record batch without sequence numbers, and the stamp with which the coordinator verified its transaction.
     Records(Stamp, Bytes),
     /// A marker.
     End(Ending),
@@ -100,12 +101,12 @@ pub struct Aborted {
 pub struct ActiveProducer {
     /// The producer in its newest epoch.
     pub producer: Producer,
-    /// The sequence number of its last record in that epoch.
+    /// The sequence number of the producer's last record in its newest epoch.
     pub last_sequence: Option<Sequence>,
     /// When the producer was last active, in ms since the epoch.
     pub last_ms: i64,
-    /// The coordinator epoch of its last marker.
+    /// The coordinator epoch of the producer's last marker.
     pub coordinator_epoch: Option<LeaderEpoch>,
-    /// The first offset of its open transaction.
+    /// The first offset of the producer's open transaction.
     pub open_since: Option<Offset>,
 }

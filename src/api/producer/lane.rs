@@ -60,7 +60,7 @@ pub(super) struct Lane {
     flight: Option<Flight>,
     /// Whether the current batch was sent and awaits its response.
     is_sent: bool,
-    /// Until when the last batch waits for more records; `None` if it may be sent.
+    /// Linger deadline of the last batch; `None` if the batch may be sent.
     lingers_until: Option<Instant>,
     /// Whether a timer is set to call [`Self::on_linger_alarm`].
     has_alarm: bool,

@@ -37,7 +37,7 @@ enum Call {
     Sleep,
     /// Sums the records of a partition from an offset on.
     Sum(u32, u64),
-    /// Reads until a read is refused, and counts the others.
+    /// Starts reads until one is refused, and counts the accepted reads.
     Flood,
 }
 
@@ -114,7 +114,7 @@ fn number(bytes: &[u8]) -> i64 {
     i64::from_le_bytes(bytes.try_into().unwrap())
 }
 
-/// A host whose shard and whose thread for saves are played by the test.
+/// A `Host` under test, with its shard and snapshot I/O thread mocked.
 struct Rig {
     host: Host<Ledger>,
     view: Arc<Image>,
@@ -133,7 +133,7 @@ impl Rig {
         Self { host, view: Arc::default(), now: Instant::ZERO, calls, jobs, token: Token(0) }
     }
 
-    /// Calls the host. Returns the last thing that it asks its shard for.
+    /// Calls the host, and describes the last action that it requested from its shard.
     fn step(&mut self, call: impl FnOnce(&mut Host<Ledger>, &mut Cx<'_, Host<Ledger>>, Token)) -> String {
         let (mut acts, shard, conn) = (Vec::new(), ShardId(0), ConnId::INSIDE);
         call(
@@ -155,7 +155,7 @@ impl Rig {
         shown
     }
 
-    /// Lets `leader` lead in a new epoch. If that is the host's node, it finds `saved` on disk.
+    /// Elects `leader` in a new epoch. If `leader` is the host's node, its snapshot load returns `saved`.
     fn elect(&mut self, leader: u32, epoch: u32, saved: Option<Saved>) -> String {
         let state = PartitionState {
             leader: Some(NodeId(leader)),

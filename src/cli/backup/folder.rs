@@ -27,9 +27,9 @@ const MANIFEST: &str = "manifest.json";
 const DATA: &str = "data";
 const FORMAT: u32 = 1;
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
-/// Names that are not copied, and that an empty directory may have.
+/// File names that are not copied, and are ignored when checking that a directory is empty.
 const IGNORED: [&str; 2] = [LOCK, "lost+found"];
-/// Maximum depth of folders. It ends a loop of symbolic links.
+/// Maximum folder depth, which guards against symbolic link loops.
 const DEPTH_MAX: usize = 8;
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -41,10 +41,10 @@ pub(super) struct Manifest {
     content: Content,
 }
 
-/// Paths are relative to the data directory.
+/// The contents of a backup. Paths are relative to the data directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Content {
-    /// The owner of the directory; `None` if its store could not be read.
+    /// The node that owns the data directory; `None` if its metadata store could not be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<NodeId>,
     folders: Vec<PathBuf>,
@@ -54,7 +54,7 @@ struct Content {
 #[derive(Debug, Serialize, Deserialize)]
 struct Entry {
     path: PathBuf,
-    /// Further names of the same file.
+    /// Other hard links to this file.
     links: Vec<PathBuf>,
     bytes: u64,
     /// CRC-32C of the file; `None` until it was read.
@@ -115,7 +115,7 @@ pub(super) fn verify(backup: &Path) -> Result<Manifest, Failure> {
     Ok(manifest)
 }
 
-/// Restores a backup, unless it belongs to another node than the `configured` one.
+/// Restores a backup, unless it belongs to a node other than `configured`.
 pub(super) fn restore(
     backup: &Path,
     data_dir: &Path,
@@ -180,7 +180,7 @@ impl Content {
         crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, &serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Adds `folder` and all that is in it. `inodes` has the index of each file that was seen.
+    /// Adds `folder` recursively. `inodes` maps each inode already seen to the index of its file.
     fn scan(
         &mut self,
         root: &Path,

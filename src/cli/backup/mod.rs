@@ -1,4 +1,4 @@
-//! `highwater backup` and `highwater restore`: of a stopped node's data directory, and of a running cluster's metadata.
+//! `highwater backup` and `highwater restore`, for a stopped node's data directory or a running cluster's metadata.
 
 mod folder;
 mod metadata;

@@ -17,7 +17,7 @@ use crate::metadata::image::FeatureLevel;
 use crate::metadata::placement::{Change, MovePlan};
 use crate::runtime::layout::{Layout, Node, Partition};
 
-/// Maximum number of partitions in the text of a plan. Its JSON has all of them.
+/// Maximum number of partitions listed in a plan's text output. The JSON output lists all of them.
 const SHOWN_MAX: usize = 20;
 
 /// The arguments of `highwater cluster drain`.
@@ -90,7 +90,7 @@ impl DrainArgs {
         report(admin, id, true, out)
     }
 
-    /// Waits until the node leads nothing. It keeps a partition for as long as no other replica is in sync.
+    /// Waits until the node leads no partition. A partition keeps its leader while no other replica is in sync.
     fn wait_for_handover(&self, id: NodeId) -> Result<(), Failure> {
         let mut progress = Progress::new();
         loop {

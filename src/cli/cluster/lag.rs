@@ -1,4 +1,4 @@
-//! `highwater cluster lag`: asks every leader how its followers keep up, and names the slowest.
+//! `highwater cluster lag`: queries every leader for its followers' lag, and reports the slowest follower.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,11 +16,11 @@ use crate::cli::output::{Table, count, show};
 use crate::cli::progress::Progress;
 use crate::error::Failure;
 
-/// How long acknowledgements are timed.
+/// The period over which acknowledgement latency is measured.
 const WINDOW: Duration = Duration::from_secs(1);
-/// A follower that has not been caught up for this long is behind. Less is normal while records are in flight.
+/// A follower counts as behind after lagging for this long. Shorter lag is normal while records are in flight.
 const BEHIND_MS: u64 = 500;
-/// A follower is slow if it takes this many times as long as another one, and at least [`SLOW_US`].
+/// A follower is slow if its acknowledgement latency is this many times another follower's, and at least [`SLOW_US`].
 const SLOW_FACTOR: u64 = 3;
 const SLOW_US: u64 = 2000;
 
@@ -75,7 +75,7 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
     show(out, admin.json, &text, &json!({"slowest": slowest, "findings": findings, "links": links}))
 }
 
-/// Sorts the links from the worst down. Returns the follower that stands out, if any, with the reason.
+/// Sorts the replication links, worst first. Returns the follower that is an outlier, if any, with the reason.
 fn judge(links: &mut [Link]) -> Option<(NodeId, String)> {
     links.sort_by_key(|link| Reverse((link.out_of_sync, link.lag_ms / BEHIND_MS, link.ack_us)));
     let worst = links.first()?;

@@ -1,4 +1,4 @@
-//! `highwater cluster rotate-secret`: leads all nodes through the steps of `rotation`.
+//! `highwater cluster rotate-secret`: runs each step of the `rotation` module on all nodes.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -17,7 +17,8 @@ use crate::cli::rotation::{Fingerprint, Step, fingerprint};
 use crate::entropy::entropy;
 use crate::error::Failure;
 
-/// Nodes refuse one in 256 secrets, whose gossip key has the same number as the old one.
+/// Maximum number of random secrets to try. Nodes refuse one secret in 256, because its gossip key id collides with the
+/// old secret's.
 const DRAWS_MAX: usize = 4;
 
 /// The arguments of `highwater cluster rotate-secret`.
@@ -72,7 +73,8 @@ impl RotateArgs {
         self.everywhere(Step::Accept(secret.into())).map(|_| fingerprint(secret.as_bytes()))
     }
 
-    /// Returns the secret that each node uses after the step. There is at least one node.
+    /// Runs `step` on every node. Returns the fingerprint of the secret that each node then uses; the list is never
+    /// empty.
     fn everywhere(&self, step: Step) -> Result<Vec<Fingerprint>, Failure> {
         Order::Rotate(step).give_all(&self.admin)?.into_values().collect()
     }

@@ -1,4 +1,4 @@
-//! `highwater cluster upgrade`: restarts one node after the other, each only while all replicas are in sync.
+//! `highwater cluster upgrade`: a rolling restart, in which a node restarts only while all replicas are in sync.
 
 use std::io::Write;
 use std::process::Command;

@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
 
-/// Releases that support this feature level take orders, and serve `/cluster/moving`.
+/// The feature level from which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
 pub(super) const ORDERS_LEVEL: u16 = 5;
 
 pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {

@@ -171,7 +171,7 @@ impl ConsumeArgs {
         }
     }
 
-    /// Formats up to `left` of the fetched records that are in `range`, and advances both.
+    /// Formats up to `left` of the fetched records that are in `range`. Advances `range` and decrements `left`.
     fn render(
         &self,
         data: &PartitionData,

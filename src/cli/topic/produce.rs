@@ -27,7 +27,7 @@ use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, Topi
 
 /// Records are sent when this many bytes have gathered, or when no further line is waiting.
 const SEND_BYTES: usize = 256 << 10;
-/// Upper bound of the header of a batch and the framing of one record.
+/// Upper bound on the size of a batch header plus one record's framing.
 const FRAMING_BYTES: usize = 100;
 const LINE_BYTES_MAX: u64 = 64 << 20;
 

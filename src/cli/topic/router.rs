@@ -1,4 +1,4 @@
-//! Connections to the leaders of one topic, for commands that go on while leaders change.
+//! Connections to the leaders of one topic, for commands that must survive leader changes.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::kafka::messages::metadata::MetadataResponse;
 /// The last version of Produce and Fetch that identifies topics by name.
 const BY_NAME: i16 = 12;
 
-/// The errors that an election or a returning replica ends.
+/// Errors that clear once a leader is elected or a replica returns.
 const RETRIABLE: [ErrorCode; 7] = [
     ErrorCode::UnknownTopicOrPartition,
     ErrorCode::LeaderNotAvailable,
@@ -68,7 +68,7 @@ impl<'a> Router<'a> {
         groups.into_values().collect()
     }
 
-    /// Reads the leaders again, from any node but the one at `except`.
+    /// Refreshes the partition leaders from any node except the one at the address `except`.
     fn refreshed(&self, except: Option<&str>) -> Option<Self> {
         let mut addresses: Vec<_> = self.node.addresses().collect();
         for broker in &self.brokers {

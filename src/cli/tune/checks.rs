@@ -10,7 +10,7 @@ const CPUS: &str = "sys/devices/system/cpu";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     Fine,
-    /// A node works, but something is worth changing.
+    /// A node would work, but a change is recommended.
     Advice,
     /// A node would not start.
     Wrong,
@@ -31,7 +31,8 @@ impl Verdict {
         Finding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
     }
 
-    /// Returns this verdict with the reason `why` if anything has to change, and `Fine` otherwise.
+    /// Describes a setting whose current state is `now`. It is `Fine` if `changes` is empty. Otherwise it gets this
+    /// verdict, and `why` explains the changes.
     fn unless_set(self, now: &str, why: &str, changes: impl IntoIterator<Item = Change>) -> Finding {
         let changes = Vec::from_iter(changes);
         if changes.is_empty() {

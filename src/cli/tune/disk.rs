@@ -107,7 +107,8 @@ fn measure(folder: &Path, time: Duration) -> io::Result<Measured> {
     })
 }
 
-/// Writes `bytes` at these multiples of `bytes`, at least once and until `time` is over. Returns the latencies in us.
+/// Writes a block of `bytes` bytes at each block index in `places`, stopping after `time` but not before the first
+/// write. Returns the latencies in microseconds.
 fn write_for(
     file: &DirectFile,
     bytes: u64,
@@ -131,10 +132,11 @@ fn write_for(
     Ok(latencies)
 }
 
-/// A checkpoint comes after one to two seconds of writing at full speed, which bounds the recovery after a crash. The
-/// journal holds four checkpoints within a tenth of the disk. Compaction gets an eighth of the bandwidth.
+/// Derives storage settings from the disk's speed and size. A checkpoint is due after one to two seconds of writing at
+/// full speed, which bounds crash recovery. The journal holds four checkpoint intervals within a tenth of the disk.
+/// Compaction gets an eighth of the bandwidth.
 ///
-/// The size of journal files stays: it limits the size of a batch, on which all nodes must agree.
+/// The journal file size is left unchanged, because it limits the batch size, on which all nodes must agree.
 pub fn settings(measured: &Measured, journal_file_bytes: u64) -> Settings {
     let speed = measured.bytes_per_second / MIB;
     let checkpoint = speed

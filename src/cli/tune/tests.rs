@@ -1,4 +1,4 @@
-//! Kernel settings are changed only in a made-up tree of /proc and /sys.
+//! Tests of `highwater tune`. They change kernel settings only in a fake /proc and /sys tree.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};

@@ -123,7 +123,7 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("log", "What the node prints about itself, on standard error."),
 ];
 
-/// All keys, in the order of the reference file. The keys directly in a section are adjacent.
+/// All keys, in the order of the reference file. No subsection separates the keys of one section.
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });
@@ -193,7 +193,7 @@ impl Words for LogFormat {
     const ALL: &'static [(&'static str, Self)] = &[("human", Self::Human), ("json", Self::Json)];
 }
 
-/// Returns the text of a profile's file. Its keys replace defaults.
+/// Returns the text of a profile's file, whose values override the built-in defaults.
 pub fn profile_text(profile: Profile) -> &'static str {
     match profile {
         Profile::Latency => include_str!("../../../tuning/latency.yaml"),

@@ -146,7 +146,7 @@ pub struct Control {
     stop: Option<Duration>,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// For requests below this number, the image has all that was committed before they arrived.
+    /// For each request below this number, the image includes everything committed before the request arrived.
     barrier: RequestNo,
     /// Requests queued for the next entry.
     queue: VecDeque<RequestNo>,

@@ -196,7 +196,8 @@ impl Control {
         self.proposal = Some(proposed);
     }
 
-    /// Returns the command that stores this node's listeners, if the metadata has others and all nodes can read it.
+    /// Returns the command that stores this node's listeners, if they differ from the stored ones and every node
+    /// supports the command.
     fn advertise_listeners(&mut self) -> Option<Command> {
         let epoch = self.this().filter(|this| this.listeners != self.listeners)?.epoch;
         let Some(old) = self.image.nodes.values().find(|node| node.feature_level < FeatureLevel::LISTENERS)

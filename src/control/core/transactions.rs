@@ -1,7 +1,7 @@
 //! Connects the transaction coordinator with clients, shards, the group coordinator and other nodes.
 //!
-//! Control core, pure. A node has two roles. As a coordinator, it takes the steps of producers and sends markers. As a
-//! leader of partitions, it requests verifications and appends markers. A call to itself skips the network.
+//! Control core, pure. A node has two roles. As a coordinator, it handles producers' requests and sends markers. As a
+//! partition leader, it requests verifications and appends markers. A call to the node itself skips the network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,23 +18,23 @@ use highwater_shards::transaction::{Claim, Ending, Producer, Verification, Write
 use super::{Asker, Control};
 use crate::io::{Output, TxnCallId};
 
-/// Set in the numbers of the transaction coordinator's shard operations.
+/// Flag in a shard operation's number: the operation comes from the transaction coordinator.
 const OF_COORDINATOR: u64 = 1 << 62;
-/// Set in the numbers of shard operations that append markers.
+/// Flag in a shard operation's number: the operation appends a marker.
 const OF_MARKER: u64 = 1 << 61;
-/// How long a marker may wait for the other replicas.
+/// Timeout for replicating a transaction marker.
 const MARKER_WAIT: Duration = Duration::from_secs(5);
 
 /// The requests about transactions that are in flight.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    /// What follows each request to this or another node, by the request's number.
+    /// What to do with the result of each request to this or another node, by request number.
     then: BTreeMap<u64, Then>,
-    /// The results so far of each request for markers, and the number of missing ones.
+    /// For each request to append markers, the results so far and the number still outstanding.
     marked: BTreeMap<u64, (Vec<Result<(), TxnError>>, usize)>,
-    /// For each marker that is being appended, its request and its index there.
+    /// For each marker being appended, the number of its request and its index in that request.
     markers: BTreeMap<u64, (u64, usize)>,
-    /// The shards' verifications that a coordinator has not answered yet. Their repetitions are dropped.
+    /// Verifications that await a coordinator's answer, as `(coordinator, shard, number)`. Duplicates are dropped.
     verifying: BTreeSet<(NodeId, ShardId, u64)>,
 }
 
@@ -42,9 +42,9 @@ pub(super) struct Relay {
 #[derive(Debug)]
 pub(super) enum Then {
     Reply(Asker),
-    /// Answer these verifications of a shard, which went to this coordinator.
+    /// Send the result to the shard. The fields are the coordinator, the shard and its verification numbers.
     Verified(NodeId, ShardId, Vec<u64>),
-    /// Append offsets, if the group's slot is still in this leader epoch.
+    /// Append the offsets, if the group's `__consumer_offsets` partition is still in this leader epoch.
     Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
     Marked(Markers),
 }
@@ -186,7 +186,7 @@ impl Control {
         }
     }
 
-    /// Handles the group coordinator's reply to a marker.
+    /// Handles the group coordinator's reply to a request to append a marker to `__consumer_offsets`.
     pub(super) fn on_offsets_marked(&mut self, ask: AskId, reply: &GroupReply) {
         let result = match reply {
             GroupReply::CommitOffsets(Ok(())) => Ok(()),
@@ -207,7 +207,7 @@ impl Control {
         }
     }
 
-    /// Sends an operation to the shard that owns `partition`, or refuses it if there is none yet.
+    /// Sends an operation to the shard that owns `partition`, or refuses the operation if no shard does.
     pub(super) fn submit(&mut self, number: u64, partition: PartitionId, op: Op) {
         match self.image.local_shard(partition) {
             Some(shard) => self

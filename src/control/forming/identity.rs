@@ -69,8 +69,8 @@ impl Founders {
         }))
     }
 
-    /// Hashes the members without a secret key. 128 bits suffice: disk ids are random, and any node that could choose
-    /// its disk id already knows the cluster's secret.
+    /// Returns an unkeyed hash of the members. It need not resist deliberate collisions, because only nodes that know
+    /// the cluster's secret supply its input.
     fn hash(&self, purpose: &[u8], more: impl Fn(&mut SipHasher24, &Member)) -> u128 {
         let mut hasher = SipHasher24::new();
         hasher.write(purpose);

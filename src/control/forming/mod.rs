@@ -123,7 +123,7 @@ pub enum Input {
     },
     /// The result of [`Output::Join`].
     JoinAnswered {
-        /// The id from the [`Output::Join`] that is answered.
+        /// The id of the [`Output::Join`] call.
         call: CallId,
         /// The member's answer, or why the call failed.
         answer: Result<JoinAnswer, String>,
@@ -195,7 +195,7 @@ pub enum Output {
     },
     /// Log why this node is waiting. This output is rate-limited.
     Waiting(String),
-    /// The node must not go on. This is the last output.
+    /// The node must stop because of a fatal error. This is the last output.
     Fatal(Fatal),
 }
 

@@ -62,8 +62,8 @@ pub(super) enum Verdict {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed responded, and none is in a cluster. `agree` identifies the initial members that the other seeds
-    /// propose, if they are unanimous.
+    /// Every seed responded, and none is in a cluster. If all other seeds propose the same initial members, `agree`
+    /// is the digest of that list.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,

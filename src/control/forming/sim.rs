@@ -32,7 +32,7 @@ pub(super) struct Plan {
     pub late: Duration,
     pub crashes: usize,
     pub wipes: usize,
-    /// Whether some nodes leave themselves out of their seeds.
+    /// Whether some nodes omit themselves from their seed lists.
     pub brief: bool,
     /// Whether all faults fall into the second in which the cluster forms.
     pub hot: bool,

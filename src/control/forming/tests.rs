@@ -49,7 +49,7 @@ impl Rig {
         std::iter::from_fn(|| self.forming.poll_output()).collect()
     }
 
-    /// Fires the timer, and returns the questions that the node asks then.
+    /// Fires the timer, and returns the identity requests that the node sends.
     fn wake(&mut self) -> Vec<(CallId, Endpoint)> {
         self.now = self.now.max(self.forming.poll_timeout().expect("it is under way"));
         self.forming.handle(self.now, Input::Timeout);
@@ -72,7 +72,7 @@ impl Rig {
         (0..n).flat_map(|_| self.round(&answer)).collect()
     }
 
-    /// Runs several rounds with the same answers. Returns what the node reports at the end that it waits for.
+    /// Runs several rounds with the same answers. Returns the node's last report of why it is waiting.
     fn complaint(&mut self, answer: impl Fn(&Endpoint) -> Result<Vec<Heard>, String>) -> String {
         let outputs = self.rounds(8, answer);
         match outputs.last() {
@@ -184,7 +184,7 @@ fn pauses_grow_to_a_second_and_it_never_gives_up() {
     assert!(said > 50 && said as u64 <= often + 1, "{said} in {before:?}");
 }
 
-/// Returns the answers of nodes 2 and 3, whose seeds leave out themselves.
+/// Returns the answers of nodes 2 and 3, each of which omits itself from its seed list.
 fn others_without_themselves(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
     move |seed| {
         let mut heard = others(proposes)(seed)?;

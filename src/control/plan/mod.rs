@@ -151,7 +151,7 @@ impl Results {
 #[derive(Debug)]
 pub struct Plan {
     pub terms: Terms,
-    /// Whether the request is about the cluster's feature level itself.
+    /// Whether the request sets the feature level explicitly, rather than raising it as a prerequisite.
     sets_level: bool,
     /// The result of each item of the request; `None` until it is known.
     slots: Vec<Option<Result<Done, Refusal>>>,

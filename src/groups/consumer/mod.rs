@@ -59,7 +59,8 @@ struct Member {
     /// The member's persistent state, which is or will be stored in the metadata log.
     kept: Arc<ConsumerMember>,
     expires: Instant,
-    /// The member's deadline to revoke partitions or, with the classic protocol, to send JoinGroup or SyncGroup.
+    /// The member's deadline to revoke partitions. For a classic-protocol member, the deadline to
+    /// send JoinGroup or SyncGroup.
     act_until: Option<Instant>,
     rights: Rights,
 }

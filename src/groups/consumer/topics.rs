@@ -36,14 +36,15 @@ pub fn compile(pattern: &str) -> Option<Regex> {
     build(&format!(r"\A(?:{pattern})\z"))
 }
 
-/// Which of the topics that match its pattern a member may get.
+/// Which topics a member may be assigned, among those that match its regex subscription.
 #[derive(Debug, Default, PartialEq)]
 pub enum Rights {
-    /// This coordinator has no heartbeat of the member yet. If there are ACLs, the member gets no further topics.
+    /// Unknown until this coordinator receives the member's first heartbeat. If ACLs exist, the member is assigned
+    /// no new topics meanwhile.
     #[default]
     Unknown,
     All,
-    /// Those that the ACLs let this client describe.
+    /// The topics that the ACLs allow this client to describe.
     Of(Arc<Subject>),
 }
 
@@ -56,7 +57,7 @@ pub struct Topics {
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
     /// The earliest time at which regex subscriptions are matched against new topics again.
     patterns_due: Instant,
-    /// The matching topics of each member that may not get all of them, by member id.
+    /// The permitted topics of each member whose regex also matches forbidden topics, by member id.
     restricted: BTreeMap<String, BTreeSet<TopicId>>,
 }
 
@@ -105,7 +106,7 @@ impl Topics {
         has_changed
     }
 
-    /// Returns the topics that match the member's pattern and that it may get, unless it may get all.
+    /// Returns the permitted topics among those that match the member's regex, or `None` if none is forbidden.
     fn restrict(&self, image: &Image, member: &ConsumerMember, rights: &Rights) -> Option<BTreeSet<TopicId>> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
         let may_get = |id: &TopicId| match rights {

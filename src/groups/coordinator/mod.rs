@@ -124,7 +124,7 @@ pub struct Coordinator {
     slots: BTreeMap<PartitionIndex, Slot<Waiter>>,
     /// The partitions of the offsets topic that have a shard operation to submit, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
-    /// The latest cluster metadata; empty while this node takes no part in the cluster.
+    /// The latest cluster metadata; empty while this node is not participating in the cluster.
     image: Image,
     /// The partition count of the offsets topic.
     slot_count: usize,

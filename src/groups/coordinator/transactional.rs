@@ -14,8 +14,9 @@ use crate::record::Logged;
 use crate::slot::{Commit, Txn};
 
 impl Coordinator {
-    /// Appends offsets to the transaction of `producer`. Its verification has `stamp`, and was requested while the
-    /// group's slot had the leader epoch `epoch`. The reply is [`GroupReply::CommitOffsets`].
+    /// Appends offsets to the transaction of `producer`. The reply is [`GroupReply::CommitOffsets`]. `stamp` comes from
+    /// the transaction coordinator's verification, and `epoch` is the leader epoch of the group's offsets partition
+    /// when that verification was requested.
     pub fn commit_in_transaction(
         &mut self,
         ask: AskId,
@@ -53,8 +54,8 @@ impl Coordinator {
         }
     }
 
-    /// Appends a marker to a slot that this node leads in `epoch`. The reply is [`GroupReply::CommitOffsets`], and is
-    /// given once the transaction's offsets are applied or dropped.
+    /// Appends a transaction marker to an offsets partition that this node leads in `epoch`. The reply,
+    /// [`GroupReply::CommitOffsets`], is sent once the transaction's offsets are applied or dropped.
     pub fn end_transaction(&mut self, ask: AskId, index: PartitionIndex, epoch: LeaderEpoch, ending: Ending) {
         match self.slots.get_mut(&index).filter(|slot| slot.epoch == epoch && slot.is_ready()) {
             Some(slot) => {
@@ -69,7 +70,7 @@ impl Coordinator {
         }
     }
 
-    /// Applies the next record or marker of a slot's log.
+    /// Applies the next record or transaction marker from the log of offsets partition `index`.
     pub(super) fn replay(&mut self, index: PartitionIndex, logged: Logged<Change>) {
         match logged {
             Logged::Plain(change) => {

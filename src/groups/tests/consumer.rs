@@ -30,7 +30,7 @@ fn orders(partitions: &[u32]) -> Partitions {
     if partitions.is_empty() { Partitions::new() } else { Partitions::from([some(partitions)]) }
 }
 
-/// A member as its client keeps it.
+/// The client-side state of a member.
 #[derive(Clone, Debug)]
 struct Client {
     id: &'static str,
@@ -60,7 +60,7 @@ impl World {
         Client { id, epoch: state.epoch, owned: state.assigned.unwrap() }
     }
 
-    /// Lets a client send what it has, and take what it gets.
+    /// Sends a heartbeat with the client's owned partitions, and applies the returned epoch and assignment.
     fn follow(&mut self, client: &mut Client) {
         let owned = Some(client.owned.clone());
         let state = self.beat(silent(client, owned)).unwrap();
@@ -79,7 +79,7 @@ impl World {
     }
 }
 
-/// A heartbeat in which nothing but the partitions is told.
+/// A heartbeat that omits the subscription and rebalance timeout, as when they are unchanged.
 fn silent(client: &Client, owned: Option<Partitions>) -> ConsumerHeartbeat {
     ConsumerHeartbeat {
         rebalance_timeout_ms: None,
@@ -306,7 +306,7 @@ fn a_pattern_matches_only_topics_that_the_member_may_describe() {
     assert_eq!(join(&mut world, "bob"), orders(&[0, 1, 2, 3]));
 }
 
-/// The subscription of a consumer to `orders`, with partitions that it has.
+/// Encodes a subscription to `orders` with these owned partitions.
 fn subscription(owned: &[u8]) -> Bytes {
     let mut text = b"\0\x01\0\0\0\x01\0\x06orders\xff\xff\xff\xff\0\0\0\x01\0\x06orders\0\0\0".to_vec();
     text.push(u8::try_from(owned.len()).unwrap());
@@ -324,7 +324,7 @@ fn partitions(assignment: &Bytes) -> Vec<i32> {
 }
 
 impl World {
-    /// A stable group of one classic member that has all partitions.
+    /// Creates a stable group whose only member uses the classic protocol and owns all partitions.
     fn alone(&mut self) -> Joined {
         let ask = self.join(classic("", &[]));
         self.pass(3);

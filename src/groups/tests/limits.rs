@@ -1,4 +1,4 @@
-//! Requests that are too large or contradict themselves, and removals that meet other work.
+//! Oversized or inconsistent requests, and offset removals that race with other operations.
 
 use super::*;
 

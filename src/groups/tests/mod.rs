@@ -1,5 +1,5 @@
-//! Tests of the coordinator over a metadata image and a partition's log that the test plays. A name that
-//! begins with `g` and a number is that of a rule in Kafka's group protocol.
+//! Tests of the coordinator against a simulated metadata image and partition log. A name prefix such as `g27` is the
+//! number of the rule of Kafka's group protocol that the test checks.
 
 mod classic;
 mod consumer;
@@ -36,7 +36,7 @@ const ORDERS: TopicId = TopicId(1);
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);
 const SECOND: Duration = Duration::from_secs(1);
-/// Of this node and the other one.
+/// The leadership lease duration of both nodes.
 const LEASE: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
@@ -119,7 +119,7 @@ impl World {
         self.groups.on_image(&mut self.draw, &self.image);
     }
 
-    /// Makes another node the leader of the slot, or this one in a later epoch.
+    /// Sets the leader and leader epoch of the offsets partition.
     fn elect(&mut self, leader: NodeId, epoch: u32) {
         let groups: Vec<_> = self.image.groups().map(|(n, g)| (n.clone(), g.clone())).collect();
         self.image = image(leader, epoch);

@@ -1,4 +1,4 @@
-//! Committed offsets, and what all groups have in common.
+//! Committed offsets, and behavior that is common to both group protocols.
 
 use super::*;
 

@@ -1,10 +1,11 @@
-//! The transaction coordinator: a two-phase commit over `__transaction_state`, for the slots that this node leads.
+//! The transaction coordinator: a two-phase commit over `__transaction_state`, for the partitions of that topic
+//! ("slots") that this node leads.
 //!
 //! Pure; runs on the control core. `rules.rs` has the transitions of one transactional id, `stored.rs` its record,
 //! `progress.rs` orders steps, writes and markers, and this file loads the slots and connects them with the shards.
 //!
-//! Once a slot is loaded, the state in memory leads and the log follows: a failed write is repeated with the newest
-//! state. No reply and no marker leaves before the state that it rests on is replicated.
+//! Once a slot is loaded, the state in memory runs ahead of the log: a failed write is retried with the newest state. A
+//! reply or marker is sent only after the state that it depends on is replicated.
 
 mod progress;
 mod rules;
@@ -26,18 +27,18 @@ use crate::consumer::compile;
 use crate::record::Logged;
 use crate::slot::{Commit, Heard, SLOT_NUMBERS, Slot, index_of, led_by};
 
-/// Number of unused producer ids that a coordinator keeps at hand.
+/// Number of unused producer ids that a coordinator keeps in reserve.
 const SPARE_IDS: usize = 8;
 
-/// Identifies a transactional id while it is loaded.
+/// A numeric handle for a transactional id, valid while the id is loaded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 struct No(u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
-    /// The transaction times out, its markers are sent again, or the idle id expires.
+    /// Fires to time out the transaction, resend its markers, or expire an idle transactional id.
     State(No),
-    /// Requests have waited too long.
+    /// Fires to fail requests that have waited too long.
     Requests(No),
 }
 
@@ -47,19 +48,19 @@ struct Entry {
     id: Arc<str>,
     slot: PartitionIndex,
     txn: Option<Transaction>,
-    /// Counts the changes of `txn`. The log has those up to `stored`. `stored <= version`.
+    /// The number of changes to `txn`. The log contains the changes up to `stored`. `stored <= version`.
     version: u64,
     stored: u64,
     /// The version in which `txn` entered its current state.
     entered: u64,
     /// Replies that wait until their version is stored.
     held: VecDeque<(u64, AskId, TxnResult)>,
-    /// Steps that wait for the markers. Clients would retry them only after a backoff.
+    /// Requests held until the markers are written. If they were refused, clients would retry only after a backoff.
     blocked: Vec<(AskId, TxnStep)>,
     marking: Option<Marking>,
 }
 
-/// The second phase of a transaction.
+/// The second phase of the two-phase commit: writing the transaction markers.
 #[derive(Debug)]
 struct Marking {
     ending: Ending,
@@ -106,7 +107,7 @@ pub struct TxnCoordinator {
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The last number of an entry or serial of a stamp.
+    /// The last value issued as an entry number or as the serial of a verification stamp.
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,
@@ -183,7 +184,7 @@ impl TxnCoordinator {
         if slot.was_read() { Ok(index) } else { Err(TxnError::Loading) }
     }
 
-    /// Handles a producer's step. The reply comes from [`Self::poll_reply`].
+    /// Handles a producer's request for the transactional id `id`. The reply comes from [`Self::poll_reply`].
     pub fn handle(&mut self, ask: AskId, id: Arc<str>, step: TxnStep) {
         match self.check(&id) {
             Ok(slot) => {
@@ -194,7 +195,8 @@ impl TxnCoordinator {
         }
     }
 
-    /// Returns the state of a transactional id. While it ends, only the partitions that lack a marker are listed.
+    /// Returns the state of a transactional id. While its transaction is committing or aborting, only the partitions
+    /// that still lack a marker are listed.
     ///
     /// # Errors
     /// If this node does not coordinate the id, or does not know it.

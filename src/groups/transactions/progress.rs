@@ -1,4 +1,4 @@
-//! Moves a transactional id forward: applies steps, releases replies, sends markers and handles timeouts. Pure.
+//! Drives each transactional id: applies requests, releases replies, sends markers and handles timeouts. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const RETRY: Duration = Duration::from_millis(50);
 /// How long a transactional id without transactions is kept (Kafka's `transactional.id.expiration.ms`).
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Returns how long `txn` may stay in its state, and since when that time counts, in ms since the epoch.
+/// Returns the timeout of `txn`'s current state, and the timeout's start in ms since the Unix epoch.
 fn lifetime(txn: &Transaction) -> (Duration, i64) {
     match txn.state {
         TxnState::Ongoing => (Duration::from_millis(txn.timeout_ms.into()), txn.started_ms),
@@ -27,7 +27,7 @@ fn lifetime(txn: &Transaction) -> (Duration, i64) {
 }
 
 impl TxnCoordinator {
-    /// Continues where the previous coordinator stopped. Only here do timeouts depend on the wall clock.
+    /// Resumes a transactional id loaded after a failover. This is the only place where timeouts use the wall clock.
     pub(super) fn take_over(&mut self, no: No) {
         if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(lifetime) {
             let passed =
@@ -42,7 +42,7 @@ impl TxnCoordinator {
         Stamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
     }
 
-    /// Runs a transition. If the state or the producer changes, it is stored and its timer restarts.
+    /// Runs a transition. If it changes the state or the producer, stores the transaction and restarts its timer.
     fn change<T>(&mut self, no: No, change: impl FnOnce(&mut Rules<'_>, &mut Option<Transaction>) -> T) -> T {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let phase = |txn: &Transaction| (txn.state, txn.producer);
@@ -86,7 +86,7 @@ impl TxnCoordinator {
         self.advance(no);
     }
 
-    /// Releases the replies and markers that the stored state allows.
+    /// Releases the replies and markers that were waiting for the now stored state.
     pub(super) fn advance(&mut self, no: No) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let ready = entry.held.partition_point(|(version, ..)| *version <= entry.stored);
@@ -116,7 +116,8 @@ impl TxnCoordinator {
         self.send_markers(no);
     }
 
-    /// Sends the marker to each partition whose current leader has no request for it. Deleted partitions need none.
+    /// Sends the marker to each remaining partition, unless a request to its current leader is in flight. Deleted
+    /// partitions need no marker.
     fn send_markers(&mut self, no: No) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let Some(Marking { ending, left }) = &mut entry.marking else { return };
@@ -174,7 +175,8 @@ impl TxnCoordinator {
         }
     }
 
-    /// Fails the requests that wait for a write with `unstored`, and those that wait for markers with `blocked`.
+    /// Fails all waiting requests. The error is `unstored` if a request waits for a log write, and
+    /// `blocked` if it waits for markers.
     pub(super) fn refuse_waiting(&mut self, no: No, unstored: TxnError, blocked: TxnError) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         self.replies.extend(entry.held.drain(..).map(|(_, ask, _)| (ask, Err(unstored))));

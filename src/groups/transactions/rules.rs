@@ -12,7 +12,7 @@ use highwater_shards::transaction::{Outcome, Producer, Stamp};
 use super::stored::value_bytes_max;
 use crate::record::APPEND_BYTES_MAX;
 
-/// The last epoch. Only markers have it, so that every producer can be fenced.
+/// The highest producer epoch. It is reserved for markers, so that every producer can be fenced.
 const EPOCH_MAX: ProducerEpoch = ProducerEpoch(i16::MAX as u16);
 
 /// The inputs of a transition.
@@ -23,7 +23,7 @@ pub struct Rules<'a> {
     pub ids: &'a mut Vec<ProducerId>,
 }
 
-/// Returns the identity that the producer has for its next transaction.
+/// Returns the producer id and epoch for the producer's next transaction.
 fn current(txn: &Transaction) -> Producer {
     txn.next_id.map_or(txn.producer, |id| Producer { id, epoch: ProducerEpoch(0) })
 }
@@ -38,7 +38,7 @@ fn check(txn: Option<&mut Transaction>, producer: Producer) -> Result<&mut Trans
 }
 
 impl Rules<'_> {
-    /// Applies a producer's step. A verification gets `stamp`.
+    /// Applies a producer's request. A successful `Add` or `Verify` returns `stamp` in its reply.
     pub fn apply(&mut self, txn: &mut Option<Transaction>, step: &TxnStep, stamp: Stamp) -> TxnResult {
         let verified = |()| TxnReply::Verified(stamp);
         match *step {
@@ -182,7 +182,7 @@ impl Rules<'_> {
         (txn.state, txn.updated_ms) = (state, self.wall_ms);
     }
 
-    /// Fences the current epoch. Only `previous` may learn the new one.
+    /// Bumps the producer epoch, which fences the current one. Only the producer `previous` may recover the new epoch.
     fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);
         if epoch == EPOCH_MAX {

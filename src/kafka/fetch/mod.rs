@@ -80,7 +80,7 @@ struct Partition {
     /// this node is the leader.
     nearer: Vec<NodeId>,
     state: State,
-    /// Whether the client's session knows everything that the response would say about the partition.
+    /// Whether the response can omit the partition, because the client's fetch session is already up to date on it.
     is_known: bool,
     error: ErrorCode,
     /// The follower that the client should read from instead.
@@ -200,8 +200,8 @@ impl Fetch {
         self.partitions.push(partition);
     }
 
-    /// Decides which partitions from `first` on can be read from followers, which depends on the client's
-    /// rack. This is a separate step because the rack comes after the partitions in a request.
+    /// Uses the client's rack to decide which partitions from index `first` on can be read from followers. This is a
+    /// separate step because the rack comes after the partitions in a request.
     fn choose_replicas(&mut self, first: usize, this: NodeId, image: &Image, rack: &str) {
         for partition in &mut self.partitions[first..] {
             let Some((_, id)) = partition.target else { continue };

@@ -1,7 +1,8 @@
 //! Fetch sessions (KIP-227): requests and responses name only the partitions that have changed.
 //!
-//! A partition without new records is *parked*: its watch outlives the request, and it is not read again until the
-//! watch fires, the client changes it, or the metadata changes. So a request costs nothing for idle partitions.
+//! A partition without new records is *parked*: its watch (a subscription to new records) outlives the request. The
+//! partition is not read again until the watch fires, the client changes its fetch parameters, or the metadata changes.
+//! So a request costs nothing for idle partitions.
 //!
 //! Pure. A session belongs to one connection. A client that reconnects is told that its session is gone, and opens another.
 
@@ -26,7 +27,7 @@ const PARTITIONS_MAX: usize = 1 << 16;
 /// The fields of a request that concern its session.
 pub(super) struct Terms<'a> {
     pub id: i32,
-    /// -1 for no session, 0 to open one, and then counted up.
+    /// The session epoch: -1 for no session, 0 to open one, then incremented with each request.
     pub epoch: i32,
     pub forgotten: Vec<ForgottenTopic>,
     pub rack: &'a str,
@@ -37,7 +38,8 @@ fn following(number: i32) -> i32 {
 }
 
 impl Sessions {
-    /// Opens, continues or closes the connection's session. In a session, the partitions of `fetch` move into it.
+    /// Opens, continues or closes the connection's fetch session. If there is a session, moves the
+    /// partitions of `fetch` into it.
     pub(super) fn enter(
         &mut self,
         cx: &mut Cx<'_, Kafka>,
@@ -91,7 +93,8 @@ impl Sessions {
         }
     }
 
-    /// Handles a watch that has fired. Returns whether it was that of a parked partition, which is due now.
+    /// Handles a fired watch. If it belongs to a parked partition, queues that partition for
+    /// reading and returns `true`.
     pub fn wake(&mut self, conn: ConnId, token: Token) -> bool {
         let Some(session) = self.by_conn.get_mut(&conn) else { return false };
         let Some((key, _)) = session.parked.remove(&token) else { return false };
@@ -155,7 +158,7 @@ impl Session {
 }
 
 impl Fetch {
-    /// Adds the session's due partitions to this request. Returns whether others are parked.
+    /// Adds the session's partitions that need a read to this request. Returns whether any others are parked.
     pub(super) fn take_due(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, header: &Header) -> bool {
         let due = std::mem::take(&mut kafka.fetch_sessions.of(header).due);
         let session = &kafka.fetch_sessions.by_conn[&header.conn];
@@ -174,7 +177,8 @@ impl Fetch {
         !session.parked.is_empty()
     }
 
-    /// Parks the idle partitions and makes the others due. Call this before the request's watches are ended.
+    /// Parks the idle partitions and queues the others for reading. Call this before the
+    /// request's watches are cancelled.
     pub(super) fn park(&mut self, kafka: &mut Kafka, header: &Header) {
         let session = kafka.fetch_sessions.of(header);
         let mut served = Vec::new();
@@ -200,7 +204,7 @@ impl Fetch {
         session.due.append(&mut served);
     }
 
-    /// Leaves out the partitions about which the response has nothing new to say.
+    /// Omits from the response the partitions that have not changed since the previous response.
     pub(super) fn drop_known(&mut self) {
         for ((topic, _), partition) in self.take_partitions().filter(|(_, partition)| !partition.is_known) {
             match self.topics.last_mut() {

@@ -1,4 +1,4 @@
-//! What a shard remembers of its fetch sessions between requests. Pure.
+//! The fetch session state that a shard keeps between requests. Pure.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub(crate) struct Sessions {
     pub(super) last_id: i32,
 }
 
-/// Between requests, each entry is either in `due` or in `parked`.
+/// One fetch session. Between requests, each entry is either in `due` or in `parked`.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     pub(super) id: i32,
@@ -25,7 +25,7 @@ pub(super) struct Session {
     pub(super) version: i16,
     pub(super) read_committed: bool,
     pub(super) rack: String,
-    /// The metadata with which the parked partitions were routed and authorized.
+    /// The metadata revision with which the parked partitions were routed and authorized.
     pub(super) revision: Revision,
     pub(super) entries: BTreeMap<Key, Entry>,
     /// The partitions to read next, in order.
@@ -38,8 +38,8 @@ pub(super) struct Entry {
     pub(super) offset: i64,
     pub(super) current_epoch: Option<LeaderEpoch>,
     pub(super) bytes_max: usize,
-    /// The high watermark, last stable offset and log start that the client knows.
+    /// The high watermark, last stable offset and log start offset that were last sent to the client.
     pub(super) told: Option<[i64; 3]>,
-    /// The token of the latest watch, which may have ended.
+    /// The token of the latest subscription to new records, which may have ended.
     pub(super) watch: Option<Token>,
 }

@@ -17,9 +17,11 @@ use crate::messages::admin::{CreatePartitionsRequest, CreateTopicsRequest, Delet
 use crate::request::{Header, KafkaConfig};
 use crate::wire::{DecodeError, Reader};
 
-/// What a request costs, in percent of a second. Shards work in batches and do not time single requests.
+/// The fixed cost charged for each request, in percent of a second. Shards work in batches and do not
+/// time individual requests.
 const REQUEST_PERCENT: f64 = 0.005;
-/// Maximum pause for the request and connection quotas. Responses do not announce it, so it stays below timeouts.
+/// Maximum throttle time for the request and connection quotas. Responses do not report this delay, so it must
+/// stay below client timeouts.
 const UNANNOUNCED_MAX: Duration = Duration::from_secs(1);
 
 /// The sender of a request.
@@ -33,7 +35,7 @@ pub(crate) struct Client<'a> {
 /// A quota that applies to a connection.
 #[derive(Clone, Copy, Debug)]
 struct Allowance {
-    /// The same for all connections that share the quota.
+    /// The account key, shared by all connections that share the quota.
     account: u64,
     per_second: f64,
 }
@@ -46,7 +48,8 @@ pub(crate) struct Meter {
     client_id: String,
     /// Indexed by [`Quota`].
     allowances: [Option<Allowance>; QUOTAS.len()],
-    /// Whether the last Fetch was throttled. The next one is served, or others that share the quota could starve it.
+    /// Whether the last Fetch was throttled. If so, the next Fetch is served; otherwise clients that share the quota
+    /// could starve this connection.
     has_waited: bool,
 }
 
@@ -85,7 +88,8 @@ impl Meter {
         }
     }
 
-    /// Charges a request whose body `r` reads, and sets its throttle time. Returns how long the connection pauses.
+    /// Charges a request to its quotas and sets its throttle time. `r` reads the request's body. Returns how long
+    /// to pause the connection.
     pub fn on_request(
         &mut self,
         config: &KafkaConfig,
@@ -127,12 +131,12 @@ impl Meter {
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))
     }
 
-    /// Whether a new connection may stay, because a short pause brings its address back within its quota.
+    /// Whether to keep a new connection: true if a short pause brings its IP address back within the connection quota.
     pub fn admits(&self, config: &KafkaConfig, now: Instant) -> bool {
         self.charge(config, now, Quota::Connections, 0.0) < UNANNOUNCED_MAX
     }
 
-    /// Returns the record bytes that one Fetch response may have: one second of the quota.
+    /// Returns the maximum record bytes in one Fetch response: one second's worth of the quota.
     pub fn fetch_bytes_max(&self) -> usize {
         self.allowances[Quota::Fetch as usize].map_or(usize::MAX, |allowance| allowance.per_second as usize)
     }

@@ -30,7 +30,7 @@ use super::wire::{DecodeError, Reader};
 const TYPES: [(EntityType, &str); 3] =
     [(EntityType::User, "user"), (EntityType::ClientId, "client-id"), (EntityType::Ip, "ip")];
 
-/// Each quota with its name, and with its largest value if it is a whole number.
+/// `(quota, name, maximum)` for each quota. Only integer quotas have a maximum.
 const QUOTAS: [(Quota, &str, Option<f64>); 5] = [
     (Quota::Produce, "producer_byte_rate", Some(i64::MAX as f64)),
     (Quota::Fetch, "consumer_byte_rate", Some(i64::MAX as f64)),
@@ -53,7 +53,8 @@ fn entity_type(name: &str) -> Result<EntityType, Refusal> {
         .ok_or_else(|| invalid(format!("entity type '{name}' is not user, client-id or ip")))
 }
 
-/// Checks that the `count` parts of an entity or a filter, which are collected in `parts`, go together.
+/// Checks that an entity or filter names each entity type at most once, and `ip` only alone. `count` is the number of
+/// components in the request, and `parts` holds them by type.
 fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), Refusal> {
     if parts.len() < count || (count > 1 && parts.contains_key(&EntityType::Ip)) {
         return Err(invalid("name each entity type once, and ip only by itself"));

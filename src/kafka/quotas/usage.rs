@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-/// Number of buckets. If more than [`WAYS`] accounts of one bucket are in use at once, the further ones share a slot.
+/// Number of hash buckets. If a bucket has more than [`WAYS`] active accounts, the extra accounts share a slot.
 const BUCKETS: usize = 8192;
 const WAYS: usize = 8;
-/// A client that was idle may use this much of its quota at once.
+/// The burst allowance: an idle client may use this much time's worth of its quota at once.
 const BURST: Duration = Duration::from_secs(1);
 /// Maximum throttle time. Debt beyond it is forgiven.
 const THROTTLE_MAX: Duration = Duration::from_secs(300);
@@ -36,7 +36,7 @@ impl fmt::Debug for QuotaUsage {
 }
 
 impl QuotaUsage {
-    /// Charges `seconds` of its quota to the account with this hash. Returns how long its clients have to pause.
+    /// Charges the account with this hash `seconds` worth of its quota. Returns the throttle time for its clients.
     pub(super) fn charge(&self, now: Instant, account: u64, seconds: f64) -> Duration {
         let buckets = self.0.get_or_init(|| (0..BUCKETS).map(|_| Default::default()).collect());
         let bucket = &buckets[account as usize % BUCKETS];

@@ -102,8 +102,8 @@ impl Kafka {
         self.authorize(image, header, operation, Resource::Topic(name))
     }
 
-    /// Passes on the result of a topic's lookup if the sender may do `operation`. Otherwise the sender does not learn
-    /// whether a topic has that name.
+    /// Returns the topic lookup `found` if the sender may do `operation` on the topic. Otherwise returns an
+    /// authorization error, which does not reveal whether a topic with that name exists.
     #[inline]
     pub(crate) fn authorize_found<'i>(
         &self,

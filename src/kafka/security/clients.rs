@@ -16,7 +16,7 @@ use highwater_metadata::security::authorizer::Subject;
 
 /// The user of a client that has neither logged in nor shown a certificate.
 pub const ANONYMOUS: &str = "ANONYMOUS";
-/// Maximum number of warnings of one kind per shard and minute. Further lines have the level `debug`.
+/// Maximum number of warnings of one kind per shard and minute. Further ones are logged at `debug` level.
 const WARNINGS_MAX: u32 = 20;
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Clients {
         self.identities.get(&conn).expect("a connection has a user from its opening to its end")
     }
 
-    /// Returns the counters of one way to log in.
+    /// Returns the login counters for one authentication mechanism.
     pub fn logins_by(&mut self, mechanism: &'static str) -> &mut LoginStats {
         self.logins.entry(mechanism).or_insert(LoginStats { mechanism, accepted: 0, failed: 0 })
     }

@@ -15,11 +15,11 @@ const ANOTHER_USER: &str = "acting as another user is not supported";
 pub(super) enum Next {
     /// Send this message, and pass the client's answer to [`Exchange::on_message`].
     Challenge(String),
-    /// Ask the node, and pass the result to [`Exchange::on_verdict`].
+    /// Submit this check to the control core, and pass the result to [`Exchange::on_verdict`].
     Check(LoginCheck),
     /// The client has logged in. `last` is the server's final message.
     Accept { user: String, last: String, valid_for: Option<Duration> },
-    /// Tell the client why it is refused. Most clients then give up.
+    /// Send the client this reason for its rejection. Most clients then stop retrying.
     Reject(String),
     /// Close the connection without an answer, so that the client tries again. The reason is logged.
     Drop(String),
@@ -37,14 +37,14 @@ pub(super) struct Exchange {
 enum State {
     #[default]
     Start,
-    /// The image lacks the user, and is catching up.
+    /// The user is not in the local metadata; waiting for the metadata to catch up.
     UnknownUser(Scram, ClientFirst),
     Challenged(ScramServer),
-    /// The proof does not fit the image's credential, and the image is catching up.
+    /// The proof does not match the credential in the local metadata; waiting for the metadata to catch up.
     WrongProof(ScramServer),
-    /// The node verifies a password or a token.
+    /// Waiting for the node to verify a password or a token.
     Checking,
-    /// The client has to acknowledge [`INVALID_TOKEN`] before it is rejected for this reason.
+    /// The token was refused for this reason. The client must acknowledge [`INVALID_TOKEN`] before it is rejected.
     InvalidToken(String),
 }
 
@@ -108,7 +108,7 @@ impl Exchange {
         }
     }
 
-    /// Returns why the token was refused, while the client has not acknowledged that.
+    /// Returns why the token was refused, until the client acknowledges the refusal.
     pub fn refusal(&self) -> Option<&str> {
         if let State::InvalidToken(why) = &self.state { Some(why) } else { None }
     }
@@ -155,7 +155,8 @@ fn is_outdated(server: &ScramServer, security: &Security) -> bool {
     security.credential(&server.client.user, server.scram) != Some(&server.credential)
 }
 
-/// The client has been sent the old salt, so only a new exchange can tell whether its password is right.
+/// Drops the connection after a password change. The client already has the old salt, so only a new exchange
+/// can verify its password.
 fn password_changed() -> Next {
     Next::Drop("the password was changed during the login".to_owned())
 }

@@ -6,7 +6,7 @@ use highwater_metadata::groups::consumer::ConsumerMember;
 use highwater_metadata::groups::request::{GroupError, GroupReply, GroupRequest};
 use highwater_metadata::image::Image;
 
-/// Checks the sender's right to the group of `request`. An error refuses the whole request.
+/// Authorizes the sender for the group that `request` names. An error refuses the whole request.
 pub(crate) fn authorize(
     kafka: &Kafka,
     image: &Image,
@@ -64,7 +64,7 @@ pub(crate) fn permitted(
     allowed
 }
 
-/// Continues the results of the [`permitted`] groups with refusals for the others.
+/// Returns the results of the [`permitted`] groups, followed by authorization errors for the remaining groups.
 pub(crate) fn then_denied<T>(
     results: Vec<Result<T, GroupError>>,
 ) -> impl Iterator<Item = Result<T, GroupError>> {

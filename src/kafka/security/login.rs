@@ -1,7 +1,7 @@
 //! Authenticates one connection: by its TLS certificate, or by SaslHandshake and SaslAuthenticate (KIP-152), which a
 //! client repeats before its login expires (KIP-368).
 //!
-//! Pure. A client that has not logged in gets a few small requests, one attempt and a deadline.
+//! Pure. An unauthenticated client is limited to a few small requests and one login attempt, within a deadline.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ const FOREVER: Instant = Instant::from_nanos(u64::MAX);
 #[derive(Debug)]
 pub(crate) struct Login {
     peer: SocketAddr,
-    /// From this time on, only the requests of a login pass.
+    /// When the login expires. After that, only the requests needed to log in are accepted.
     authenticated_until: Instant,
     /// The mechanism of the first successful login.
     mechanism: Option<Mechanism>,
@@ -109,7 +109,7 @@ impl Login {
         self.phase == Phase::Failed
     }
 
-    /// Takes the user from the certificate, unless the listener has SASL.
+    /// Derives the user from the client certificate, unless the listener uses SASL.
     pub fn on_certificate(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, certificate: &ClientCertificate) {
         if has_sasl(kafka, cx.conn) {
             return;
@@ -128,7 +128,8 @@ impl Login {
         }
     }
 
-    /// Whether the frame may start as a request. Otherwise the login has consumed it, or has failed.
+    /// Whether the frame may be handled as a request. If not, it was consumed as a SASL
+    /// message, or the login has failed.
     #[inline]
     pub fn admits(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, frame: &Bytes) -> bool {
         cx.now < self.authenticated_until || self.admits_without_login(kafka, cx, frame)

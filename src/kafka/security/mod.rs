@@ -1,6 +1,6 @@
-//! Who a client is, and what it may do. Pure. Runs on the shard core that has the client's connection.
+//! Client authentication and authorization. Pure. Runs on the shard core that has the client's connection.
 //!
-//! - `login`: a connection's way through SaslHandshake and SaslAuthenticate
+//! - `login`: the login state of a connection, driven by SaslHandshake and SaslAuthenticate
 //! - `exchange`, [`scram`]: the messages of the SASL mechanisms
 //! - [`principal`]: maps the subject of a TLS certificate to a user
 //! - `clients`, `access`: the user of each connection, and the checks that API handlers call
@@ -26,7 +26,7 @@ use self::principal::MappingRules;
 pub use highwater_metadata::security::acl::{Operation, Resource};
 pub use highwater_metadata::security::users::Scram;
 
-/// What a client is told about a wrong password, and also about an unknown user.
+/// The error message for both a wrong password and an unknown user.
 pub const WRONG_PASSWORD: &str = "the user name or the password is wrong";
 
 /// A SASL mechanism.

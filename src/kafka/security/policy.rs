@@ -1,6 +1,6 @@
-//! Decides for every API how it is authorized, so that an API without a decision does not compile. Pure.
+//! The authorization rule of every API. The match is exhaustive, so an API without a rule does not compile. Pure.
 //!
-//! `tests/rights.rs` checks each decision, and `README.md` lists them.
+//! `tests/rights.rs` checks each rule, and `README.md` lists them.
 
 use super::{Operation, Resource};
 use crate::api::ApiKey;

@@ -20,7 +20,7 @@ pub enum ScramError {
     /// A message breaks the syntax, or does not continue the exchange.
     #[error("a SCRAM message is malformed")]
     Malformed,
-    /// The client asked for the named feature.
+    /// The client requested this unsupported feature.
     #[error("{0} is not supported")]
     Unsupported(&'static str),
     /// The client's proof is wrong.
@@ -57,7 +57,7 @@ fn xor(one: &[u8], other: &[u8]) -> Key {
     Key::new(one.iter().zip(other).map(|(a, b)| a ^ b).collect())
 }
 
-/// Compares in a time that does not depend on where the bytes differ.
+/// Compares two byte strings in a time that does not depend on where they differ.
 fn same(one: &[u8], other: &[u8]) -> bool {
     one.len() == other.len()
         && xor(one, other).iter().fold(0, |all, byte| std::hint::black_box(all | byte)) == 0
@@ -75,7 +75,7 @@ fn client_key(scram: Scram, salted_password: &[u8]) -> Key {
     mac(scram, salted_password, b"Client Key")
 }
 
-/// Derives what the cluster stores from the result of [`salt_password`].
+/// Derives the stored credential from the result of [`salt_password`].
 pub fn credential(scram: Scram, salted_password: &[u8], salt: &[u8], iterations: u32) -> Credential {
     Credential {
         salt: salt.to_vec(),
@@ -85,8 +85,8 @@ pub fn credential(scram: Scram, salted_password: &[u8], salt: &[u8], iterations:
     }
 }
 
-/// Whether `password` fits one of the user's credentials. This runs PBKDF2, for an unknown user too, so a shard must
-/// not call it.
+/// Whether `password` matches one of the user's credentials. This runs PBKDF2 even for an unknown user, so
+/// a shard must not call it.
 pub fn verify_password(image: &Image, user: &str, password: &[u8]) -> bool {
     let unknown = Credential {
         salt: vec![0],

@@ -52,7 +52,7 @@ pub(crate) fn describe(
         .answer(&DescribeUserScramCredentialsResponse { results: results.collect(), ..Default::default() }))
 }
 
-/// The number of a mechanism, and its new credential unless it is deleted.
+/// A SCRAM mechanism's wire number and its new credential; `None` deletes the credential.
 type Alteration<'a> = (i8, Option<&'a ScramCredentialUpsertion>);
 
 pub(crate) fn alter(

@@ -1,5 +1,5 @@
-//! Tests of pipelined changes of metadata: they start without delay,
-//! are answered in order, and have no other requests beside them.
+//! Tests of pipelined metadata changes: they start without delay, are answered in order, and never run concurrently
+//! with other kinds of requests.
 
 use std::collections::VecDeque;
 
@@ -12,8 +12,8 @@ use crate::messages::cluster::{AlterConfigsResource, IncrementalAlterConfigsRequ
 use crate::messages::tests::Random;
 use highwater_metadata::request::{Refusal, Why};
 
-/// Returns a request that changes settings of one resource. If such resources
-/// have no settings, the session refuses it without asking the control core.
+/// Returns a request that changes the settings of one resource. If the resource type has no settings, the session
+/// refuses the request without involving the control core.
 fn alteration(resource_type: i8, name: &str) -> IncrementalAlterConfigsRequest {
     let resource =
         AlterConfigsResource { resource_type, resource_name: name.into(), ..AlterConfigsResource::default() };

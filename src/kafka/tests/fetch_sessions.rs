@@ -6,7 +6,7 @@ use super::*;
 use crate::messages::fetch::{FetchRequest, FetchResponse, ForgottenTopic};
 use crate::messages::tests::Random;
 
-/// Another node leads partition 4.
+/// The partitions that the tests fetch. They start at 5, because another node leads partition 4.
 const WIDE: std::ops::Range<i32> = 5..45;
 
 struct World {

@@ -1,5 +1,5 @@
-//! Sessions of group members and tools. A name that begins with `g` and a number is that of a rule in Kafka's group
-//! protocol.
+//! Sessions of group members and tools. A name prefix of `g` and a number identifies the rule of Kafka's group
+//! protocol that the test checks.
 
 use super::*;
 use crate::heartbeats::{UNHELD_MAX, WINDOW};

@@ -62,7 +62,7 @@ impl Client {
         self.response::<C>(C::API.version_max()).1
     }
 
-    /// Sends a request, and lets the coordinator answer it with `reply`. Also returns what the coordinator was asked.
+    /// Sends a request and has the coordinator answer with `reply`. Returns the coordinator's request and the response.
     fn ask_group<C: Call>(&mut self, body: &C, reply: GroupReply) -> (GroupRequest, C::Response) {
         self.request(C::API.version_max(), 1, body);
         let (token, Request::Group(request)) = self.asks.remove(0) else { panic!() };
@@ -81,7 +81,7 @@ impl Client {
     }
 }
 
-/// Checks that `rights` are enough for the request, and that no other operation replaces one of them.
+/// Checks that `rights` are sufficient for the request, and that each is necessary even with all other operations.
 fn needs<C: Call<Response: Debug>>(version: i16, rights: &[Right], body: C) -> ApiKey {
     let api = C::API;
     assert!(!Client::with_rights(rights).gets_denied(version, &body), "{api:?} {version} with {rights:?}");

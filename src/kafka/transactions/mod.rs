@@ -24,7 +24,8 @@ use super::request::{Header, Kafka, Parts, Step};
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
-/// The version of EndTxn and TxnOffsetCommit from which a producer follows the second part of KIP-890.
+/// The first version of EndTxn and TxnOffsetCommit with the second part of KIP-890: EndTxn bumps the producer epoch,
+/// and TxnOffsetCommit adds its partition to the transaction.
 const BUMPS_EPOCH_FROM: i16 = 5;
 
 /// A request that waits for the control core.
@@ -46,7 +47,7 @@ pub(super) enum Response {
     End,
 }
 
-/// A response with its request for the control core, or with the error that makes one unnecessary.
+/// An unfinished response, with either the request for the control core or the error to return immediately.
 type Planned = (Response, Result<Request, ErrorCode>);
 
 /// The client that sent a request, for authorization.
@@ -112,7 +113,7 @@ fn ask(
     }
 }
 
-/// Converts a producer's identity. Negative numbers become ones that no producer has.
+/// Converts a producer id and epoch from the wire. Negative numbers map to values that no producer has.
 fn producer_of(id: i64, epoch: i16) -> Producer {
     Producer { id: ProducerId(id.cast_unsigned()), epoch: ProducerEpoch(epoch.cast_unsigned()) }
 }
@@ -273,7 +274,7 @@ pub(super) fn on_reply(
     Step::Answer(respond(kafka, header, response, result))
 }
 
-/// Returns the code under which this version of the request knows an error (KIP-588, KIP-890).
+/// Maps an error to the code that this version of the request uses for it (KIP-588, KIP-890).
 pub(super) fn for_version(header: &Header, code: ErrorCode) -> ErrorCode {
     match (code, header.api, header.v.number) {
         (ErrorCode::ProducerFenced, ApiKey::InitProducerId, ..4)
@@ -285,7 +286,7 @@ pub(super) fn for_version(header: &Header, code: ErrorCode) -> ErrorCode {
     }
 }
 
-/// Counts an error, and returns it as the response has it.
+/// Counts an error, and returns its wire code for this version of the request.
 fn wire_code(kafka: &mut Kafka, header: &Header, code: impl Into<ErrorCode>) -> i16 {
     let code = for_version(header, code.into());
     kafka.stats.error(header.api, code);

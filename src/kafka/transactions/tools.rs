@@ -22,7 +22,7 @@ use crate::request::{Header, Kafka, Step};
 use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, Reader};
 
-/// States that Kafka has in addition. A filter may name them.
+/// Transaction states that Kafka has and Highwater never enters. A ListTransactions filter may still name them.
 const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 #[derive(Debug)]
@@ -77,7 +77,8 @@ fn list(request: ListTransactionsRequest) -> (Waiting, TxnRequest) {
     )
 }
 
-/// Starts a WriteTxnMarkers request. Only coordinators commit, and they use the cluster port.
+/// Starts a WriteTxnMarkers request, which may only abort. Commit markers come only from
+/// coordinators, over the cluster port.
 fn abort(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,

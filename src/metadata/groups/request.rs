@@ -161,7 +161,7 @@ pub struct ConsumerHeartbeat {
     pub assignor: Option<Assignor>,
     /// The partitions that the member currently owns; `None` if unchanged.
     pub owned: Option<Partitions>,
-    /// The sender, if ACLs apply to it. Its pattern matches only the topics that it may describe.
+    /// The sender, if ACLs apply to it. `pattern` then matches only topics that the sender may describe.
     pub subject: Option<Arc<Subject>>,
 }
 
@@ -239,7 +239,7 @@ pub enum GroupReply {
     CommitOffsets(Result<(), GroupError>),
     /// The committed offsets, or an error for the whole group.
     FetchOffsets(Result<FetchedOffsets, GroupError>),
-    /// The committed offsets, and the partitions for which an open transaction has another one.
+    /// The committed offsets, and the partitions that have a pending offset in an open transaction.
     UnstableOffsets(FetchedOffsets, BTreeSet<(String, i32)>),
     /// One result per requested partition, or an error for the whole request.
     DeleteOffsets(Result<Vec<Result<(), GroupError>>, GroupError>),

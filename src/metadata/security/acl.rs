@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The resource name or host that matches every other.
+/// The resource name or host that matches any name or host.
 pub const WILDCARD: &str = "*";
 /// The name of the only resource of the type [`ResourceType::Cluster`].
 pub const CLUSTER_NAME: &str = "kafka-cluster";
@@ -48,7 +48,7 @@ numbered! {
         User = 7 "user",
     }
 
-    /// Whether an ACL has the whole name of a resource or its beginning.
+    /// Whether an ACL's name is a literal resource name or a prefix.
     enum Pattern {
         Literal = 3 "literal",
         Prefixed = 4 "prefixed",
@@ -159,7 +159,7 @@ impl Acl {
         self.pattern == Pattern::Literal && self.name == WILDCARD
     }
 
-    /// Whether the ACL applies to the resource of its type that has this name.
+    /// Whether the ACL applies to the resource `name`, assuming that the resource type matches.
     pub fn covers(&self, name: &str) -> bool {
         match self.pattern {
             Pattern::Literal => self.name == name || self.is_wildcard(),
@@ -175,7 +175,7 @@ pub struct AclFilter {
     pub principal: Option<String>,
     /// The type of the resources.
     pub resource_type: Option<ResourceType>,
-    /// The name, which is compared as `pattern` says.
+    /// The resource name; `pattern` determines how it is compared.
     pub name: Option<String>,
     /// How `name` is compared.
     pub pattern: PatternFilter,

@@ -1,4 +1,4 @@
-//! All ACLs of a cluster, and the decision whether a client may do something. Pure.
+//! The ACLs of a cluster, and the authorization of clients against them. Pure.
 //!
 //! The rules are those of Kafka's StandardAuthorizer (KIP-801): a matching DENY refuses, otherwise a matching ALLOW
 //! permits, and the default applies only to a resource that no ACL covers. A decision walks the resource's name once,
@@ -16,7 +16,7 @@ use super::trie::Trie;
 
 /// The principal that matches every client.
 const EVERYONE: &str = "User:*";
-/// The key of [`EVERYONE`] and of no other principal. It sorts first.
+/// The hash key reserved for [`EVERYONE`]. It sorts before all other keys.
 const EVERYONE_KEY: u64 = 0;
 
 /// A client to which ACLs apply.
@@ -52,13 +52,13 @@ fn key_of(principal: &str) -> u64 {
     hasher.finish() | 1
 }
 
-/// An ACL, prepared for decisions.
+/// An ACL, preprocessed for authorization checks.
 #[derive(Clone, PartialEq)]
 struct Rule {
     key: u64,
     /// `None` matches every host.
     host: Option<IpAddr>,
-    /// The set of operations that the ACL decides, with those that it implies.
+    /// Bit set of the operations that the ACL allows or denies, including implied operations.
     operations: u16,
     acl: Arc<Acl>,
 }
@@ -78,14 +78,14 @@ impl Rule {
     }
 }
 
-/// The rules that have one name. Both lists are sorted by key.
+/// The rules for one resource name or prefix. Both lists are sorted by the principal's hash key.
 #[derive(Clone, PartialEq, Default)]
 struct Rules {
     literal: Vec<Rule>,
     prefixed: Vec<Rule>,
 }
 
-/// A decision in progress. The numbers are sets of operations.
+/// An authorization check in progress. The `u16` fields are bit sets of operations.
 struct Decision<'a> {
     subject: &'a Subject,
     wanted: u16,

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// A check that a session requests from the node.
 #[derive(Clone, PartialEq, Eq)]
 pub enum LoginCheck {
-    /// Waits until this node knows all users that the cluster has acknowledged.
+    /// Waits until this node has applied all user changes that the cluster has acknowledged.
     CatchUp,
     /// Verifies a password against the user's SCRAM credentials.
     Password {
@@ -32,7 +32,7 @@ pub enum Verdict {
     CaughtUp,
     /// The password or token is valid.
     Accepted {
-        /// The user to whom it belongs.
+        /// The authenticated user.
         user: String,
         /// The time until the token expires; `None` for a password.
         valid_for: Option<Duration>,

@@ -35,7 +35,7 @@ pub struct Security {
 }
 
 impl Security {
-    /// Whether none of `superusers` has a password or, if that set is empty, nobody has one.
+    /// Whether no user in `superusers` has a password. If `superusers` is empty, whether no user at all has one.
     pub fn lacks_first_user(&self, superusers: &BTreeSet<String>) -> bool {
         if superusers.is_empty() {
             self.users.is_empty()
@@ -73,7 +73,7 @@ impl From<Stored> for Security {
 /// A change of users or ACLs. This is a file format: variants are added only at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SecurityChange {
-    /// Changes nothing. A node that has applied it knows all changes that were acknowledged before it was proposed.
+    /// A no-op read barrier. A node that has applied it has also applied all changes acknowledged before its proposal.
     Barrier,
     /// Adds an ACL, unless it exists.
     CreateAcl(Acl),

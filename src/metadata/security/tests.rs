@@ -23,12 +23,12 @@ fn acl(permission: Permission, pattern: Pattern, name: &str) -> Acl {
     }
 }
 
-/// Returns Ann at 10.0.0.1, as a socket for both IPv4 and IPv6 shows her.
+/// Returns the user Ann at 10.0.0.1, in the IPv4-mapped form that a dual-stack socket reports.
 fn ann(allow_if_no_acl: bool) -> Subject {
     Subject::new("ann", "::ffff:10.0.0.1".parse().unwrap(), allow_if_no_acl)
 }
 
-/// Decides for [`ann`] by reading every ACL.
+/// A reference authorizer for [`ann`] that scans every ACL.
 fn by_the_book(all: &[Acl], default: bool, wanted: Operation, topic: &str) -> bool {
     use Operation::*;
     let covering = || all.iter().filter(|acl| acl.resource_type == ResourceType::Topic && acl.covers(topic));

@@ -7,10 +7,10 @@ use std::sync::Arc;
 /// A node of the trie. Keys without a value have `V::default()`.
 #[derive(Clone, Default)]
 pub(super) struct Trie<V> {
-    /// The bytes of this node's key that follow the byte by which its parent finds it.
+    /// The compressed path to this node: the key bytes after the byte that selects it in its parent's `children`.
     label: Vec<u8>,
     value: V,
-    /// Sorted by the byte that follows this node's key.
+    /// The child nodes, each with the next key byte, sorted by that byte.
     children: Vec<(u8, Arc<Self>)>,
 }
 

@@ -227,7 +227,7 @@ pub fn feature_level(name: &str) -> FeatureLevel {
     }
 }
 
-/// Like [`feature_level`], but also for the settings of which older releases accept only the default value.
+/// Like [`feature_level`], but also considers `value`: for some settings, older releases accept only the default.
 pub fn feature_level_of_value(name: &str, value: Option<&str>) -> FeatureLevel {
     let is_new = matches!(name, COMPRESSION | TIMESTAMP_TYPE | TIMESTAMP_BEHIND_MS)
         && value.is_some_and(|value| setting(name).is_ok_and(|setting| setting.default != value));
@@ -239,7 +239,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     SETTINGS.iter().map(|setting| setting.name)
 }
 
-/// Returns the name that a topic setting has as a setting of brokers, such as `log.retention.ms` for `retention.ms`.
+/// Returns the broker-level name of a topic setting, such as `log.retention.ms` for `retention.ms`.
 pub fn broker_name(name: &str) -> Option<&'static str> {
     setting(name).ok()?.broker_name
 }
@@ -413,7 +413,7 @@ fn intake<'a>(value: impl Fn(&'static str) -> &'a str) -> Intake {
     }
 }
 
-/// Parses a setting whose largest value means that there is no limit.
+/// Parses a limit. Returns `None` for `i64::MAX`, which means no limit, and for invalid text.
 fn limit(value: &str) -> Option<i64> {
     value.parse().ok().filter(|&number| number < i64::MAX)
 }

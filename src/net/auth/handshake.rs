@@ -296,7 +296,7 @@ impl Dialer {
         Ok(self.proof)
     }
 
-    /// Returns the proof that goes with the hello on a QUIC stream.
+    /// Returns the proof that is sent together with the hello on a QUIC stream.
     #[cfg(feature = "quic")]
     pub(crate) fn prove_over_quic(&mut self, secret: &Secret) -> [u8; PROOF_LEN] {
         self.proof =

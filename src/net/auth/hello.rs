@@ -84,7 +84,7 @@ pub enum Purpose {
 pub(crate) struct Offer {
     /// `None` if the node cannot use TLS.
     pub encryption: Option<Encryption>,
-    /// Whether the node has a certificate of a private CA.
+    /// Whether the node has a certificate issued by a private CA.
     pub has_certificate: bool,
     pub quic_port: Option<u16>,
 }

@@ -13,14 +13,14 @@ use super::{Encryption, HELLO_LEN, Refusal, Secret, TLS_BINDING};
 pub(crate) enum Credential {
     /// The key that is derived from the cluster's secret.
     Derived = 0,
-    /// Each node's own key, with its certificate of a private CA.
+    /// Each node's own key, with a certificate issued by a private CA.
     Certificate = 1,
 }
 
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "quic"), expect(dead_code, reason = "only TLS and QUIC read all terms"))]
 pub(crate) struct Terms {
-    /// `None` if the connection is not encrypted.
+    /// The credential for TLS; `None` if the connection is not encrypted.
     pub tls: Option<Credential>,
     /// Index of the handshake's secret among this node's secrets.
     pub secret: usize,

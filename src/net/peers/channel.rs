@@ -30,7 +30,7 @@ impl Channel {
         Self { stream, keys: Keys::untagged(), transport, early_kinds: None }
     }
 
-    /// Makes the TLS handshake, if the nodes agreed on one. Otherwise frames are tagged with `keys`.
+    /// Runs the TLS handshake, if the nodes agreed on TLS. Otherwise frames are authenticated with `keys`.
     pub async fn over_tcp(stream: TcpStream, tls: Option<Tls>, keys: Keys) -> io::Result<Self> {
         Ok(match tls {
             None => Self::plain(stream, keys),

@@ -89,11 +89,12 @@ impl Default for Config {
 
 /// Encryption and TCP settings for [`Peers::start_with`](super::Peers::start_with).
 pub struct Options {
-    /// A secret that is accepted as well, see [`Peers::set_secrets`](super::Peers::set_secrets).
+    /// A second cluster secret that is also accepted; see [`Peers::set_secrets`](super::Peers::set_secrets).
     pub next_secret: Option<Secret>,
     /// When connections are encrypted. `None` means never, and is the only choice without the feature `tls`.
     pub encryption: Option<Encryption>,
-    /// Number of TCP connections for calls to each peer, 1 to 3. Bulk calls get the second, and appends the third.
+    /// Number of TCP connections for calls to each peer, 1 to 3. With 2, bulk calls get their own connection;
+    /// with 3, append calls do too.
     pub connections_per_peer: usize,
     /// The kernel's name for the congestion control of all TCP connections. `None` means the host's default.
     pub congestion: Option<&'static str>,

@@ -23,7 +23,7 @@ type Verdict = Result<(Judged, [u8; VERDICT_LEN]), HandshakeError>;
 
 #[derive(Clone, Default)]
 pub(super) struct Credentials {
-    /// The secret with which this node dials, followed by the one that it accepts as well, if any.
+    /// The secret with which this node dials, optionally followed by a second secret that it also accepts.
     pub secrets: Rc<[Secret]>,
     pub offer: Offer,
     /// The TLS key of each secret.
@@ -34,7 +34,7 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Returns the verdict under the first secret that the dialer's proof fits.
+    /// Calls `under` with each secret, and returns the verdict for the first one that verifies the dialer's proof.
     pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
         for (index, secret) in self.secrets.iter().enumerate() {
             if let Ok((mut judged, verdict)) = under(secret) {
@@ -45,7 +45,7 @@ impl Credentials {
         Err(HandshakeError::WrongSecret)
     }
 
-    /// Returns `None` if this node does not have the credential.
+    /// Returns the TLS key and peer verification for `credential`, or `None` if this node lacks that credential.
     #[cfg(feature = "tls")]
     pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
         Some(match credential {

@@ -60,7 +60,8 @@ impl Peers {
         receiver
     }
 
-    /// Opens a Kafka connection to another node. Returns `None` if that node's release does not have them.
+    /// Opens a Kafka connection to another node. Returns `None` if that node's release does not
+    /// support such connections.
     ///
     /// # Errors
     /// When the other node cannot be reached or refuses the connection.

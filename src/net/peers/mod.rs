@@ -79,7 +79,7 @@ struct Inner {
     addresses: RefCell<BTreeMap<NodeId, Endpoint>>,
     /// Each node's disk id in the committed metadata.
     disks: RefCell<BTreeMap<NodeId, DiskId>>,
-    /// The links by peer and by the most urgent class that uses them.
+    /// The outbound links, keyed by peer and by the most urgent class that uses the link.
     links: RefCell<BTreeMap<(NodeId, Class), Kept>>,
     inbound: RefCell<Inbound>,
     streams: RefCell<Streams>,

@@ -1,4 +1,4 @@
-//! A node's certificate of a private CA, and the check of other nodes' certificates.
+//! A node's certificate, issued by a private CA, and the verification of other nodes' certificates.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Checks that other nodes with these authorities would accept `key` from `node`.
+    /// Creates the certificate, after checking that peers that trust `authorities` would accept `key` from `node`.
     ///
     /// # Errors
     /// When the certificate does not name the node, is not valid now, or is not signed by one of the authorities.

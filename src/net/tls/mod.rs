@@ -1,7 +1,8 @@
 //! The TLS 1.3 settings between nodes.
 //!
-//! Both ends authenticate. By default they show the same Ed25519 key as a raw public key (RFC 7250). It is derived from
-//! the cluster's secret, so no CA, host name or clock is needed. With a private CA, each node shows its [`Certificate`].
+//! Both ends authenticate. By default they present the same Ed25519 key as a raw public key (RFC 7250). It is
+//! derived from the cluster's secret, so no CA, host name or clock is needed. With a private CA, each node
+//! presents its [`Certificate`].
 
 mod certificate;
 mod verifier;
@@ -31,7 +32,7 @@ pub(crate) fn server_name() -> ServerName<'static> {
     SERVER_NAME.try_into().expect("it is a valid name")
 }
 
-/// Derives the key that all nodes with this secret show.
+/// Derives the TLS key that all nodes with this secret present.
 pub(crate) fn derive_key(secret: &Secret) -> Arc<CertifiedKey> {
     let encoded = Zeroizing::new([PKCS8_PREFIX, &secret.derive(TLS_KEY)[..]].concat());
     let key = sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(&encoded[..])).expect("any 32 bytes are a seed");
@@ -39,12 +40,12 @@ pub(crate) fn derive_key(secret: &Secret) -> Arc<CertifiedKey> {
     Arc::new(CertifiedKey::new(vec![public.into()], key))
 }
 
-/// What one end of a session shows, and what it expects of the other end.
+/// The credential that one end of a TLS session presents, and the one that it expects from the peer.
 #[derive(Clone, Debug)]
 pub(crate) enum Trust {
-    /// Both ends show this key.
+    /// Both ends present this key.
     Derived(Arc<CertifiedKey>),
-    /// Both ends show certificates of the same cluster. The other one must name `peer`, if that is known.
+    /// Both ends present certificates of the same cluster. The peer's certificate must name `peer`, if that is given.
     Certified { own: Arc<Certificate>, peer: Option<NodeId> },
 }
 

@@ -14,7 +14,7 @@ use super::Trust;
 type Verified = Result<HandshakeSignatureValid, Error>;
 
 impl Trust {
-    /// Checks the public key or the certificates that the other end shows.
+    /// Verifies the public key or certificate chain that the peer presents.
     pub fn verify(
         &self,
         leaf: &CertificateDer<'_>,

@@ -147,7 +147,7 @@ struct State {
     purged: Option<LogId>,
     /// Index of the first entry, or the next index to append if the log is empty. `purged < first <= last + 1`.
     first: u64,
-    /// The last entry, or the last purged one if the log is empty. purged <= last
+    /// The last entry, or the last purged one if the log is empty. `purged <= last`.
     last: Option<LogId>,
     /// Copies of the latest entries, up to `last` and without gaps.
     tail: VecDeque<Kept>,

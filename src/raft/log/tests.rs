@@ -173,7 +173,7 @@ fn what_was_promised_and_is_damaged_is_refused() {
     });
 }
 
-/// What was given to the log: entries by index, how many of them are acknowledged as durable, and the vote.
+/// The entries written to the log, by index, the number of them acknowledged as durable, and the vote.
 #[derive(Clone, Debug, Default)]
 struct Promised {
     entries: Vec<LogEntry>,

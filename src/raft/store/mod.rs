@@ -1,7 +1,7 @@
 //! A Raft group for an application's state machine. It uses the same log, snapshot and network code as a node.
 //!
-//! This file is the handle that any thread uses. Each member has a thread, which runs `founding` and then `member`.
-//! `replica` is the state machine on that thread.
+//! This file defines the handle, which any thread can use. Each member has its own thread, which runs the `founding`
+//! module and then `member`. The `replica` module holds the state machine on that thread.
 
 mod founding;
 mod member;

@@ -32,8 +32,8 @@ use crate::store::crash_disk::resize;
 /// Time limit of a scenario. None takes this long in virtual time unless something is stuck.
 pub(super) const STUCK: Duration = Duration::from_secs(120);
 
-/// A file in memory that outlives the database on it. Its operations fail while
-/// the first flag is set, and find the disk full while the second one is set.
+/// An in-memory file that outlives the database on it. While the first flag is set, its operations fail; while the
+/// second is set, they report a full disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemoryDisk(Arc<RwLock<Vec<u8>>>, pub Arc<AtomicBool>, pub Arc<AtomicBool>);
 
@@ -94,7 +94,7 @@ pub(super) struct HubState {
     pub running: BTreeMap<NodeId, Raft>,
     /// For each pair in this set, messages from the first node to the second are lost.
     pub cut: BTreeSet<(NodeId, NodeId)>,
-    /// Number of calls out of 1000 that are lost, and also the number of answers out of 1000.
+    /// How many of every 1000 calls are lost. Answers are lost at the same rate.
     pub lost: u32,
     /// Number of answers to proposals out of 1000 that are lost.
     pub lost_answers: u32,
@@ -196,7 +196,7 @@ pub(super) struct Seen {
 
 pub(super) struct Node {
     pub disk: MemoryDisk,
-    /// `records` and `journal` fail when `disk` does.
+    /// The database's write-ahead file. Like `journal`, it fails when `disk` does.
     pub records: MemoryDisk,
     pub journal: MemoryDisk,
     pub folder: PathBuf,

@@ -70,22 +70,22 @@ impl Files {
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS never has one"))]
 struct Loaded {
     tls: Arc<ListenerTls>,
-    /// The certificate in the form for other nodes, if it is meant for them.
+    /// The certificate as used for connections between nodes, if it is meant for them.
     #[cfg(feature = "tls")]
     for_peers: Option<Arc<crate::net::tls::Certificate>>,
     /// The certificate's validity, in seconds since 1970.
     valid_s: Range<i64>,
-    /// Faults that do not prevent its use.
+    /// Problems that do not prevent the certificate's use.
     warnings: Vec<String>,
 }
 
-/// What a certificate should name.
+/// The identity that a certificate is expected to be issued for.
 #[derive(Clone)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS checks no certificate"))]
 enum Subject {
     /// The host that is advertised to clients.
     Host(String),
-    /// This node, towards other nodes.
+    /// This node's id, for connections to other nodes.
     Node(NodeId),
 }
 
@@ -148,7 +148,8 @@ impl Site {
         Ok(())
     }
 
-    /// Logs the faults of a new certificate once, and an expiry within a tenth of the lifetime every hour.
+    /// Logs a new certificate's problems once. Warns hourly while the certificate is not yet valid, is in the last
+    /// tenth of its lifetime, or has expired.
     fn warn(&mut self) {
         let (name, now) = (&self.name, now_s());
         for warning in self.loaded.warnings.drain(..) {
@@ -176,12 +177,12 @@ pub(crate) struct Certificates {
     sender: watch::Sender<Vec<Site>>,
     sites: watch::Receiver<Vec<Site>>,
     interval: Duration,
-    /// The digest of the files that the shards have, by the index of their address.
+    /// The digest of the certificate files last passed to the shards, by listen address index.
     handed_out: BTreeMap<u8, [u8; 32]>,
 }
 
 impl Certificates {
-    /// Loads the certificates of all listeners. The embedding program's `protocols` get that of `security.tls`.
+    /// Loads the certificates of all listeners. The embedding program's `protocols` use the `security.tls` certificate.
     pub fn load(config: &Config, protocols: usize) -> Result<Self, String> {
         let (shared, all) = (&config.security.tls, listeners::of_sessions(config));
         let mut sites = Vec::new();
@@ -243,12 +244,12 @@ impl Certificates {
         });
     }
 
-    /// Waits until there may be [`Self::news`].
+    /// Waits until a certificate may have changed; [`Self::news`] then returns the changes.
     pub async fn changed(&mut self) {
         self.sites.changed().await.expect("this holds a sender");
     }
 
-    /// Returns the settings that the shards do not have yet, each with the index of its address.
+    /// Returns the TLS settings not yet passed to the shards, each with its listen address index.
     pub fn news(&mut self) -> Vec<(u8, Arc<ListenerTls>)> {
         let sites = self.sites.borrow();
         let all = sites.iter().flat_map(|site| site.indexes.iter().map(move |&index| (index, site)));
@@ -257,7 +258,7 @@ impl Certificates {
         new.map(|(index, site)| (index, Arc::clone(&site.loaded.tls))).collect()
     }
 
-    /// Returns the certificate that this node shows to other nodes, if it has one.
+    /// Returns the certificate that this node presents to other nodes, if it has one.
     #[cfg(feature = "tls")]
     pub fn for_peers(&self) -> Option<Arc<crate::net::tls::Certificate>> {
         self.sites.borrow().iter().find_map(|site| site.loaded.for_peers.clone())

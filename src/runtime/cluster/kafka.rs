@@ -20,13 +20,13 @@ use crate::net::peers::KafkaStream;
 /// A blocking client of one node.
 pub(crate) type NodeClient = Client<Box<dyn Transport>>;
 
-/// The way to the Kafka front of a node.
+/// How to reach a node's Kafka protocol handler.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum KafkaRoute {
     /// An open, authenticated connection.
     Stream(KafkaStream),
-    /// The plain port for clients, because the node runs a release that offers nothing else.
+    /// The node's plaintext client port, used when its release offers no other route.
     Port(Endpoint),
     /// The node cannot be reached, for this reason.
     Failed(String),

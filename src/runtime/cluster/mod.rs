@@ -58,7 +58,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Capacity of the queue for the results of tasks. Tasks wait while it is full, but there are few of them.
 const TOLD_MAX: usize = 256;
 
-/// The type of the calls with which a node gathers figures for its admin page.
+/// The call type with which a node gathers statistics from other nodes for its admin page.
 pub(in crate::runtime) const CALL_QUERY: u16 = 0x0340;
 
 /// The settings for forming or joining a cluster.
@@ -105,9 +105,9 @@ pub(in crate::runtime) struct Cluster {
     waits_for: String,
     tell: mpsc::Sender<TaskResult>,
     told: mpsc::Receiver<TaskResult>,
-    /// Takes the orders of operators. `None` if the program that runs this node takes none.
+    /// Passes operator requests, such as reload, to the program that runs this node. `None` if it accepts none.
     program: Option<mpsc::Sender<Order>>,
-    /// Counts the calls about transactions that are in flight to each node: markers (`true`) and others.
+    /// Counts the transaction calls in flight to each node, separately for markers (`true`) and other calls.
     txn_calls: std::collections::BTreeMap<(NodeId, bool), Slots>,
     pin: Pin,
 }

@@ -1,7 +1,7 @@
-//! Carries an operator's orders, such as a reload or a restart, to the process of any node in the cluster.
+//! Routes orders (operator requests such as reload or restart) to the process of any node in the cluster.
 //!
-//! This code runs on the control core, which does not look into an order. The program's main thread carries it out,
-//! because that reads files and starts processes.
+//! This code runs on the control core, which treats an order as opaque. The program's main thread executes it, because
+//! an order may read files and start processes.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl Cluster {
         self.program = Some(program);
     }
 
-    /// Passes an order to the program of `node`, or of this node.
+    /// Passes an order to the program that runs `node`; `None` means this node.
     pub fn order(&self, node: Option<NodeId>, order: Order) {
         let (why, order) = match (node.filter(|node| *node != self.member.node), &self.peers, &self.program) {
             (Some(node), Some(peers), _) => {

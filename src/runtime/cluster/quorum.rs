@@ -1,4 +1,4 @@
-//! Describes the Raft group of the metadata log. Only the leader knows every member's progress, so others ask it.
+//! Describes the metadata Raft group. Only the leader knows every member's progress, so other nodes query the leader.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ const QUORUM: Schema = Schema { name: "description of the quorum", kind: CALL_QU
 const CALL_TIME_MAX: Duration = Duration::from_secs(5);
 
 impl Cluster {
-    /// Returns the leader's view, or this node's own if the leader gives none. `None` if this node is in no cluster.
+    /// Returns the leader's view of the Raft group, or this node's own view if the leader is unknown or does not
+    /// respond. Returns `None` if this node is in no cluster.
     pub fn quorum(&self) -> impl Future<Output = Option<Quorum>> + use<> {
         let status = match &self.state {
             State::Running(running) => Some(running.raft.status()),

@@ -1,4 +1,4 @@
-//! Carries verifications and transaction markers between nodes, as authenticated calls of the cluster port.
+//! Carries transaction verification requests and markers between nodes, as authenticated calls on the cluster port.
 //!
 //! This code runs on the control core.
 

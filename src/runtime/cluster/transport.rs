@@ -74,7 +74,7 @@ impl PeersSetup {
         Ok(Self { listener, secret: current, next, gossip, settings: cluster.clone() })
     }
 
-    /// Begins to accept connections. Returns them, the receiver of calls, and what gossip needs later.
+    /// Starts accepting peer connections. Returns their handle, the receiver of incoming calls, and the gossip setup.
     pub(super) fn start(
         self,
         me: PeerIdentity,
@@ -123,8 +123,8 @@ fn warn_of_gaps(peer: &PeerSecurity) {
 }
 
 impl Cluster {
-    /// Reads the secrets again, and applies them to new connections and to gossip. Returns whether they have changed.
-    /// After an error the old ones stay in use.
+    /// Reloads the secrets, and applies them to new connections and to gossip. Returns whether they changed. On error,
+    /// the old secrets stay in use.
     pub fn reload_secrets(&mut self, security: &Security) -> Result<bool, String> {
         let Some(peers) = &self.peers else { return Ok(false) };
         let Secrets { current, next, gossip: keys } = Secrets::read(security)?;

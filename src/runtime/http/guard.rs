@@ -40,11 +40,12 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether the port is on loopback and needs a login only because clients have rights. Passwords need no TLS there.
+    /// Whether the port is on loopback and requires a login only because the node has ACLs, or SASL with a superuser.
+    /// Passwords then need no TLS.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,
-    /// One password is hashed at a time.
+    /// Limits password hashing to one at a time.
     hashing: Arc<Semaphore>,
     failures: Mutex<LogLimit>,
     images: watch::Receiver<Arc<Image>>,
@@ -85,7 +86,7 @@ impl Guard {
         }
     }
 
-    /// Makes the TLS handshake if the port has a certificate and the client begins one. Returns whether it did.
+    /// Performs the TLS handshake if the port has a certificate and the client starts one. The flag is true for TLS.
     pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<(Box<dyn Stream>, bool)> {
         let mut first = [0];
         socket.peek(&mut first).await?;
@@ -104,7 +105,7 @@ impl Guard {
         }
     }
 
-    /// Returns the refusal of a request, or `None` if the request may go on.
+    /// Returns the response that rejects a request, or `None` if the request is allowed.
     pub(super) async fn refuse<B>(
         &self,
         request: &mut Request<B>,

@@ -156,7 +156,7 @@ pub(super) async fn layout(only_moving: bool, commands: &mpsc::Sender<Command>) 
     respond(aside(render).await)
 }
 
-/// Runs work that grows with the metadata on another thread, so that the control core stays responsive.
+/// Runs `work` on another thread, so that large metadata does not stall the control core.
 async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Unchanged> {
     tokio::task::spawn_blocking(work).await.map_err(|_| stopping())
 }
@@ -168,7 +168,7 @@ fn respond(result: Result<String, Unchanged>) -> Answer {
     }
 }
 
-/// Puts the partition's name before a refusal, which has only its id.
+/// Prefixes a refusal with the partition's name, because the refusal has only the partition's id.
 fn named((at, result): (PartitionRef, Result<(), Refusal>)) -> Result<(), Refusal> {
     result.map_err(|refusal| Refusal::new(refusal.why, format!("{}:{}: {refusal}", at.topic, at.index)))
 }

@@ -1,6 +1,6 @@
-//! Keeps the public keys of the token issuer up to date, from a file or a URL. Control core.
+//! Keeps the token issuer's public keys up to date, from a file or a URL. Runs on the control core.
 //!
-//! The keys are loaded periodically, and whenever a token names none of them. If that fails, the old keys stay.
+//! The keys are reloaded periodically, and whenever a token names an unknown key. If a reload fails, the old keys stay.
 
 use std::cell::RefCell;
 use std::error::Error;

@@ -20,7 +20,7 @@ enum Key {
     P256(UnparsedPublicKey<Vec<u8>>),
 }
 
-/// Why a token is refused. The client is told.
+/// Why a token is refused. The reason is sent to the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Invalid {
     #[error("the token is not a signed JSON Web Token")]
@@ -52,7 +52,7 @@ fn json(part: &str) -> Result<Value, Invalid> {
 }
 
 impl Key {
-    /// Returns `None` for a key of another type or purpose.
+    /// Parses a JSON Web Key. Returns `None` if its type or purpose is unsupported.
     fn parse(jwk: &Value) -> Option<Self> {
         let field = |name: &str| decode(jwk[name].as_str()?);
         // Some issuers write a sign byte, which ring refuses.

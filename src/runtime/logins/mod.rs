@@ -115,7 +115,8 @@ impl Logins {
         Self { checker, checks: JoinSet::new() }
     }
 
-    /// Begins a check. Returns a verdict only if there are too many; otherwise [`Self::next`] returns it.
+    /// Starts a login check, whose verdict [`Self::next`] returns. If too many checks are in progress, returns a
+    /// verdict at once instead.
     pub fn begin(&mut self, asker: Asker, check: LoginCheck) -> Option<Verdict> {
         if self.checks.len() >= CHECKS_MAX {
             return Some(Verdict::Unavailable(format!("{CHECKS_MAX} logins are in progress already")));
@@ -156,7 +157,7 @@ struct Checker {
 }
 
 impl Checker {
-    /// An error says why there is no verdict at the moment.
+    /// Runs a login check. An error explains why no verdict is possible at the moment.
     async fn check(&self, check: LoginCheck) -> Result<Verdict, String> {
         match check {
             LoginCheck::CatchUp => self.catch_up().await.map(|()| Verdict::CaughtUp),

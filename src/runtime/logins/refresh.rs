@@ -1,11 +1,11 @@
-//! Lets many logins share one expensive update, and limits how often it runs. Control core.
+//! Lets many logins share one expensive update, and limits how often it runs. This code runs on the control core.
 
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// An update fails if it takes longer.
+/// Timeout of one update.
 const TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of waiting callers. Further ones fail at once, which leaves room for logins that need no update.
 const WAITERS_MAX: usize = 256;
@@ -23,7 +23,8 @@ impl Refresh {
         Self { gap, waiters: Semaphore::new(WAITERS_MAX), last: Mutex::default() }
     }
 
-    /// Returns the result of an update that began after this call. It runs `update` unless another caller's will do.
+    /// Returns the result of an update that began after this call. Runs `update` unless another caller ran such an
+    /// update.
     pub async fn run(&self, update: impl Future<Output = Result<(), String>>) -> Result<(), String> {
         let _place =
             self.waiters.try_acquire().map_err(|_| format!("{WAITERS_MAX} logins wait for it already"))?;

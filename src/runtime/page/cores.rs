@@ -1,4 +1,4 @@
-//! The view of all cores: their busiest partitions, and the time of their appends.
+//! The admin page's view of all cores: their busiest partitions and append latencies.
 
 use highwater_shards::observation::Trace;
 use serde_json::{Value, json};

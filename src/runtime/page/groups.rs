@@ -1,4 +1,4 @@
-//! The views of consumer groups. Lag is a leader's high watermark minus the offset that the coordinator has.
+//! The admin page's views of consumer groups. Lag is the leader's high watermark minus the committed offset.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -20,7 +20,7 @@ use crate::runtime::{Command, ask};
 
 /// Maximum number of queries in progress. Further ones are refused.
 const QUERIES_MAX: usize = 64;
-/// Once an answer has this many committed offsets, further groups are listed without theirs.
+/// Once an answer has this many committed offsets, further groups are listed without their offsets.
 const OFFSETS_MAX: usize = 20_000;
 /// Maximum number of messages in one answer.
 const MESSAGES_MAX: u64 = 50;

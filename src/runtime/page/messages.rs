@@ -20,7 +20,7 @@ const READS_MAX: usize = 8;
 const UNPACKED_BYTES_MAX: usize = 32 << 20;
 /// How much of a value is shown.
 const VALUE_BYTES_MAX: usize = 4096;
-/// How much of a key, and of the name and the value of a header, is shown.
+/// Maximum number of bytes shown of a key, a header name or a header value.
 const KEY_BYTES_MAX: usize = 256;
 const HEADERS_MAX: usize = 16;
 
@@ -112,8 +112,8 @@ impl Reader<'_> {
     }
 }
 
-/// Adds the records of `batches` in `excerpt.next..end` until the excerpt has `count`. After an error, `excerpt.next`
-/// is behind the unreadable batch, so that the viewer can continue there.
+/// Appends the records in the offset range `excerpt.next..end` until the excerpt holds `count` records. After an error,
+/// `excerpt.next` points past the unreadable batch, so that the viewer can continue there.
 fn decode(batches: &[Bytes], end: u64, count: u64, excerpt: &mut Excerpt) -> Result<(), String> {
     let mut unpacked = Vec::new();
     for bytes in batches {

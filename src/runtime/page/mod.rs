@@ -58,7 +58,7 @@ pub(super) struct Page {
     overview: Mutex<Option<(Instant, String)>>,
 }
 
-/// Carries a page's queries to and from the connections to other nodes, which cannot leave the control core's thread.
+/// Carries queries between the admin page and the peer connections, which are confined to the control core's thread.
 pub(super) struct Relay {
     local: Arc<Local>,
     calls: mpsc::Receiver<Call>,

@@ -1,4 +1,4 @@
-//! Says what is wrong with a cluster, in sentences, each with the commands that mend it. Pure.
+//! Describes a cluster's problems in sentences, each with the commands that fix it. Pure.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -12,9 +12,9 @@ use crate::metadata::image::{Image, PartitionState, Topic};
 
 /// An in-sync follower that has lagged for this long is slow.
 const SLOW_US: u64 = 1_000_000;
-/// A core with this busy share is saturated.
+/// A core that is busy for this fraction of the time is saturated.
 const SATURATED: f32 = 0.9;
-/// Shares of free disk space below which a disk is a warning, and critical.
+/// Fraction of free disk space below which a warning is shown. Below `DISK_CRITICAL`, the problem is critical.
 const DISK_LOW: f64 = 0.10;
 const DISK_CRITICAL: f64 = 0.03;
 const READ_LOG: &str = "journalctl -u highwater -n 100";

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::net::body::Schema;
 use crate::runtime::cluster::CALL_QUERY;
 
-/// The schema of queries and answers. It changes with any type in them; a node of another schema shows no figures.
+/// The schema of queries and answers. Bump it when any of their types changes. The page shows no statistics for a node
+/// with a different schema.
 pub const SCHEMA: Schema = Schema { name: "page query", kind: CALL_QUERY, schema: 1 };
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -18,11 +19,12 @@ pub enum Query {
     Cores,
     /// Answered with a map of [`TopicFigures`] by topic id.
     Topics,
-    /// Answered with the [`ReplicaFigures`] of those of these partitions that the node has.
+    /// Answered with the [`ReplicaFigures`] of each listed partition that has a replica on the node.
     Replicas(Vec<PartitionId>),
     /// Answered with the [`GroupFigures`] of all groups that the node coordinates, or only of the named one.
     Groups(Option<String>),
-    /// Answered with an [`Excerpt`] of the partition if the node leads it, or without one, of its busiest partitions.
+    /// Answered with an [`Excerpt`] of `partition` if the node leads it. If `partition` is `None`, answered with
+    /// excerpts of the topic's busiest partitions that the node leads.
     Messages { topic: TopicId, partition: Option<PartitionIndex>, position: Position },
 }
 
@@ -59,7 +61,7 @@ pub struct CoreFigures {
     pub bytes_out: f32,
     /// Rate of bytes into the logs, as leader and as follower.
     pub bytes_written: f32,
-    /// Median time of the sampled appends from their arrival to the high watermark.
+    /// Median latency of the sampled appends, from arrival until the high watermark covers them.
     pub ack_us: Option<u64>,
 }
 
@@ -79,7 +81,7 @@ pub struct CoreDetail {
     pub busiest: Vec<ReplicaFigures>,
     /// Number of sampled appends.
     pub samples: usize,
-    /// The sampled appends with the median and with the longest time.
+    /// Traces of the median and the slowest sampled append.
     pub traces: Option<(Trace, Trace)>,
 }
 
@@ -168,6 +170,6 @@ pub struct Preview {
     /// Whether the bytes are not text, so that `text` has them in hexadecimal.
     pub is_hex: bool,
     pub is_cut: bool,
-    /// The whole length.
+    /// Length of the untruncated data.
     pub bytes: usize,
 }

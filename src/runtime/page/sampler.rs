@@ -20,7 +20,7 @@ use super::query::{CoreDetail, CoreFigures, ReplicaFigures, StreamFigures};
 const FRESH: Duration = Duration::from_millis(900);
 /// Rates are taken over this many samples.
 const HISTORY_MAX: usize = 4;
-/// Older observations are no base for a rate.
+/// Observations older than this are not used to compute rates.
 const STALE: Duration = Duration::from_secs(10);
 /// Time between the two observations of a first sample.
 const FIRST_SPAN: Duration = Duration::from_millis(150);
@@ -45,13 +45,13 @@ pub struct Sampler {
 struct Watched {
     gate: Gate,
     cpu: Option<u16>,
-    /// The unanswered request. A stuck shard gets no second one.
+    /// The outstanding observation request. A stuck shard is not sent a second request.
     pending: Option<oneshot::Receiver<Observation>>,
     history: VecDeque<Arc<Observation>>,
 }
 
 impl Sampler {
-    /// Takes each shard's gate and the processor to which it is pinned.
+    /// Creates a sampler from each shard's `Gate` and the CPU to which the shard is pinned.
     pub fn new(shards: impl Iterator<Item = (Gate, Option<u16>)>) -> Self {
         let watched = |(gate, cpu)| Watched { gate, cpu, pending: None, history: VecDeque::new() };
         Self { shards: shards.map(watched).collect(), latest: None }
@@ -164,7 +164,7 @@ impl Sample {
 mod tests {
     use super::*;
 
-    /// Returns an observation at `seconds` of a shard that was always a quarter busy.
+    /// Returns an observation at time `seconds` of a shard with a constant 25% utilization.
     fn observation(seconds: u64, bytes_written: &[(u32, u64)]) -> Observation {
         let mut observation = Observation::default();
         observation.at = observation.at + Duration::from_secs(seconds);

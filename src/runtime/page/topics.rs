@@ -12,7 +12,8 @@ use super::{Answers, Page, ROWS_MAX, Replicas, off_core, topic_name};
 use crate::metadata::image::{Image, PartitionState, Topic};
 use crate::metadata::topic_config::{self, ConfigSource};
 
-/// Numbers of partitions that need attention. A partition counts only in the worst of the first three.
+/// Counts of partitions that need attention. A partition counts in only the most severe of `offline`, `under_min_isr`
+/// and `under_replicated`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Health {
     pub offline: usize,
@@ -167,7 +168,7 @@ impl Page {
     }
 }
 
-/// Returns the number of partitions that are to be listed, and one page of them.
+/// Returns the number of partitions that match `is_listed`, and one page of them.
 async fn select(
     topics: Vec<Arc<Topic>>,
     skip: usize,

@@ -26,7 +26,7 @@ fn forged(net: &mut Net, from: usize, to: usize, number: u64, body: &[u8]) -> Ve
     bytes
 }
 
-/// Returns a datagram that the receiver takes for the sender's next one.
+/// Returns a datagram that the receiver accepts as the sender's next one.
 fn next(net: &mut Net, from: usize, to: usize, body: &[u8]) -> Vec<u8> {
     let slot = net.node(from).members.find(Id::of(&format!("n{to}"))).unwrap();
     let session = &mut net.node(from).members.get_mut(slot).session;

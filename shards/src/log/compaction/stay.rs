@@ -24,7 +24,7 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
-    /// The producers of whom the second pass has kept transactional records since their last marker.
+    /// Producers with transactional records that the second pass has kept since the producer's last transaction marker.
     pub unmarked: BTreeSet<ProducerId>,
 }
 
@@ -141,7 +141,7 @@ impl Rule {
         self.try_fate(frame, batch, header_stays, is_behind_whole, scratch).unwrap_or(Fate::Whole)
     }
 
-    /// Registers that the second pass has kept a batch, with `records` of its records.
+    /// Registers that the second pass has kept a batch. `records` is the number of records left in it.
     pub fn on_kept(&mut self, header: &BatchHeader, records: u32) {
         let Some(producer) = header.transactional() else { return };
         if header.attributes.is_control() {

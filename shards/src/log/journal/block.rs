@@ -14,8 +14,8 @@ use crate::log::disk::SECTOR;
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
 /// Minimum free space in a block for a new chunk to start there, in bytes. It avoids undersized chunks.
 const BLOCK_REST_MIN: usize = 64 * 1024;
-/// Maximum number of used-up blocks that are kept for reuse. Their pages are already mapped, and mapping the pages of a
-/// new block costs more than copying the batches into it.
+/// Maximum number of used-up blocks kept for reuse. Reuse saves mapping a new block's pages, which costs more than
+/// copying the batches into it.
 const USED_MAX: usize = 1024;
 /// Number of pooled blocks above which the pool shrinks: each switch to a new block then frees one unreferenced block.
 const FREE_MAX: usize = 32;

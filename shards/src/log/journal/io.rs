@@ -11,7 +11,7 @@ use crate::log::{FatalReason, Lsn, Note};
 /// Where the recovery of a journal begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum JournalStart {
-    /// There is no checkpoint, so recovery replays all files that were still needed.
+    /// There is no checkpoint, so recovery replays all files that had not been released.
     Begin,
     /// Recovery begins at the position that a checkpoint recorded.
     At {

@@ -36,8 +36,8 @@
 //! number, the incarnation and the sequence. The CRCs of its entries start from the incarnation and the sequence.
 //!
 //! After a clean stop, nothing past the end has to be read. The incarnation that stopped had made all its chunks
-//! durable, and every other chunk in the files had an earlier incarnation. So the checkpoint names the highest
-//! incarnation of all. A later incarnation writes its barrier exactly at the end, and writes nothing else until the
+//! durable, and every other chunk in the files had an earlier incarnation. So the checkpoint records the highest
+//! incarnation on disk. A later incarnation writes its barrier exactly at the end, and writes nothing else until the
 //! barrier is durable. A torn barrier is written again with the same bytes. If there is anything at the end other than
 //! zeros, a leftover or a whole barrier, the barrier may be damaged, and recovery reads everything after it as usual.
 //! This is rare, since a clean stop writes zeros after its last chunk.
@@ -110,7 +110,7 @@ pub(super) struct Recovery {
     files: Vec<(FileNo, u64)>,
     /// Files before the one in which the log begins, with their sizes in bytes.
     spares: Vec<(FileNo, u64)>,
-    /// Files that have a second name.
+    /// Files that have another hard link.
     linked: Vec<FileNo>,
     /// The file in which the log begins. It may be missing.
     first: FileNo,
@@ -209,7 +209,7 @@ impl Recovery {
         Lsn { chunk: self.last.sequence, entry: u32::MAX }
     }
 
-    /// Returns the sequence up to which every chunk is durable according to later chunks.
+    /// Returns the highest sequence that a later chunk records as durable. All earlier chunks are durable too.
     pub fn confirmed(&self) -> u64 {
         self.confirmed
     }
@@ -409,7 +409,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Reads the header of the file before index `above`, to find the file where the log begins.
+    /// Reads the header of the file at index `above - 1`, to find the file where the log begins.
     fn read_headers(&mut self, above: usize) -> Result<(), FatalReason> {
         let Some(index) = above.checked_sub(1) else {
             return self.begin_without_checkpoint();
@@ -453,8 +453,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// Reads the start of the file in which the log ended, to learn the file's first chunk. Recovery
-    /// then continues at `end`.
+    /// After a clean stop, reads the start of the file that holds `end` to get the sequence of that file's first chunk.
+    /// Recovery then skips to `end`.
     fn read_front(&mut self, end: LogPosition) -> Result<(), FatalReason> {
         let start = Place { index: 0, position: 0 };
         if self.size(0) < PEEK_BYTES {

@@ -66,7 +66,8 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// Position and sequence of the chunk at which recovery must start while no file in use has a durable chunk.
+    /// Position and sequence of the chunk at which recovery must start, as long as no unreleased file has a durable
+    /// chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
     /// into the file. At position 0, the file's header has to be written first.
@@ -569,7 +570,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Reports as flushed all chunks before the first one that is not durable.
+    /// Reports the longest durable prefix of `chunks` as flushed.
     fn advance(&mut self, events: &mut VecDeque<JournalEvent>) {
         let before = self.flushed;
         while self.chunks.front().is_some_and(|c| matches!(c.state, State::Durable)) {

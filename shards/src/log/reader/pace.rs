@@ -94,8 +94,8 @@ impl Pace {
         self.ready_at = now + if is_long { self.pause_max } else { Duration::from_secs_f64(pause) };
     }
 
-    /// Returns the time at which a waiting bulk read may begin if nothing
-    /// else happens, or `None` if another disk operation must end first.
+    /// Returns the earliest time at which a waiting bulk read may begin, or `None` if another disk operation must end
+    /// first. Later events may change this time.
     pub fn due(&self, now: Instant) -> Option<Instant> {
         let after_writes = self.written_at.filter(|_| self.writes == 0).map(|at| at + WRITES_GO_ON);
         let after_pause = Some(self.ready_at).filter(|_| self.reads == 0);

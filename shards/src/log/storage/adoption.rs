@@ -26,8 +26,8 @@ use crate::log::segment::format::SegmentHeader;
 use crate::log::{Lsn, Slot};
 use crate::time::Instant;
 
-/// A log must fill at least 1 / `SHARES_MAX` of a journal file to use it as a segment. This also bounds the read
-/// amplification of uncached reads.
+/// Maximum number of logs that share one journal file as a segment. Each must own at least 1 / `SHARES_MAX` of the
+/// file, because an uncached read also reads the other logs' batches.
 const SHARES_MAX: u64 = 16;
 /// Maximum time that logs wait to link the next journal file as a segment, counted from when the previous file filled.
 /// Slower traffic is cheap to copy.
@@ -77,8 +77,8 @@ impl Adoptions {
         }
     }
 
-    /// Returns the journal chunk after which batches are held back until their file is full, or `None` if none are. It
-    /// is the last chunk of the last full file.
+    /// Returns the last chunk of the last full journal file if later batches are being held in memory until their file
+    /// is full, and `None` otherwise.
     pub fn waits_after(&self) -> Option<u64> {
         (!self.hot.is_empty()).then_some(self.full)
     }

@@ -25,9 +25,9 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// Encoding this many segments costs about as much as one more log.
+/// Encoding this many segments counts as one more log against `LOGS_PER_TURN`.
 const SEGMENTS_AS_LOG: usize = 16;
-/// Up to this many segments, a checkpoint is small enough to be written more often.
+/// Up to this many segments, checkpoints are made twice as often while journal files are being hard-linked as segments.
 const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on concurrent syncs while the journal has enough room, so that journal writes do not queue behind them at the
 /// disk. With 10,000 files, a journal flush took 5 times as long with 32 concurrent syncs as with none, but only 1.5
@@ -124,8 +124,8 @@ struct Encoded {
 }
 
 impl Checkpoints {
-    /// Returns the last entry that must be applied to the segments before
-    /// the checkpoint can go on, or `None` if no checkpoint waits for that.
+    /// Returns the last journal entry that must be applied to the segments before the checkpoint can proceed, or `None`
+    /// if no checkpoint is waiting for entries.
     pub fn target(&self) -> Option<Lsn> {
         match self.state {
             State::Moving { target } => Some(target),
@@ -133,7 +133,8 @@ impl Checkpoints {
         }
     }
 
-    /// Whether a checkpoint holds lists of segments for which it has not yet noted the replication state.
+    /// Whether a checkpoint is syncing segments. In this phase, it may hold a snapshot of a log's segments whose
+    /// replication state it has yet to encode.
     pub fn is_syncing(&self) -> bool {
         matches!(self.state, State::Syncing(_))
     }

@@ -148,8 +148,8 @@ impl Compactions {
         self.is_turn_over = false;
     }
 
-    /// Removes a dropped log from the schedule. If a job is compacting
-    /// it, the job continues until the folder is to be removed.
+    /// Removes a dropped log from the schedule. A job that is compacting the log continues until the log's folder is
+    /// due for removal.
     pub fn on_dropped(&mut self, slot: Slot) {
         self.forget(slot);
         self.damaged.remove(&slot);
@@ -184,7 +184,8 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Returns an offset before which the log has no aborted records, now and in every checkpoint that is encoded later.
+    /// Returns an offset before which compaction has removed all aborted records from the log. This also holds for
+    /// every checkpoint that is encoded later.
     pub fn compacted_before(&self, slot: Slot) -> Offset {
         // A pending truncation may lower `cleaned`.
         let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());
@@ -440,7 +441,7 @@ impl Storage {
         }
     }
 
-    /// Cancels the running job, if there is one. It ends when its files are removed.
+    /// Cancels the running job, if there is one. The job ends once it has removed its output files.
     pub(super) fn cancel_compaction(&mut self) {
         if let Some(job) = &mut self.compactions.job {
             job.cleaning.cancel();

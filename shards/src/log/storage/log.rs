@@ -123,7 +123,8 @@ pub(super) enum Tidy {
     AsLeft,
     /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
-    /// Like `Unknown`, but stray files may be the only durable copy of what a killed compaction has rewritten.
+    /// Like `Unknown`, after a rebuild. If a compaction was killed before it synced its output, the stray files may be
+    /// the only durable copy of the rewritten records.
     Rebuilt,
     /// The folder has no stray files.
     Tidied,
@@ -186,7 +187,7 @@ impl Log {
         self.unmoved_bytes >= move_bytes.min(u64::from(self.config.segment_bytes))
     }
 
-    /// Whether the log has a maximum compaction lag, and its batches in memory would begin a new segment.
+    /// Whether the log has a maximum compaction lag, and writing its pending batches would roll a new segment.
     pub fn is_due_to_roll(&self, wall_ms: impl FnOnce() -> i64) -> bool {
         self.config.compaction_lag_ms_max.is_some()
             && self.unmoved_bytes > 0
@@ -291,8 +292,8 @@ impl Log {
         bytes
     }
 
-    /// Removes the oldest batch from memory if it is the one at `lsn`. Returns
-    /// `None` if it must stay, because it is not yet written to a segment.
+    /// Evicts the log's oldest batch from memory if its journal position is `lsn`. Returns `None` if the batch must
+    /// stay because it is not yet written to a segment.
     pub fn evict(&mut self, lsn: Lsn) -> Option<()> {
         match self.tail.front() {
             Some(front) if front.lsn == lsn => {

@@ -112,8 +112,8 @@ pub struct Storage {
     parked: Vec<Slot>,
     /// Partitions whose folder is being removed.
     removing: BTreeMap<PartitionId, Removing>,
-    /// Dropped partitions, each with the last journal entry of its old log.
-    /// A partition stays here as long as the journal may hold such entries.
+    /// Dropped partitions, each with the last journal entry of its dropped log. A partition stays here as long as the
+    /// journal may hold entries of that log.
     tombs: BTreeMap<PartitionId, Lsn>,
     /// Dropped logs whose [`Note::Dropped`] the journal has not accepted yet.
     undropped: VecDeque<Slot>,

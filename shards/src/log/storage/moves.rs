@@ -24,8 +24,8 @@ use crate::log::{Lsn, Note, Slot};
 
 /// Size of one read in the search for a position in a segment, in bytes.
 pub(super) const SEEK_BYTES: usize = 256 * 1024;
-/// Maximum number of logs whose files are worked on at the same time, unless segments are far
-/// behind the journal. More work would only delay urgent operations at the disk and on this core.
+/// Maximum number of logs with file work in progress, unless segments lag far behind the journal. More concurrency
+/// would only delay urgent operations on the disk and on this core.
 const WORKS_AT_EASE: usize = 4;
 
 impl Storage {
@@ -200,9 +200,9 @@ impl Storage {
         false
     }
 
-    /// Whether free disk space is reserved for the journal, which failed to create its next file. Otherwise segments
-    /// might use up the space freed by a topic deletion, and appends would be refused permanently: the journal can
-    /// recycle a released file only after it has started writing the next file.
+    /// Whether free disk space is reserved for the journal, because it failed to create its next file. The journal can
+    /// recycle a released file only after it has started writing the next one. So if segments used up the space that a
+    /// topic deletion frees, appends would be refused permanently.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
             && self.stop == Stop::No
@@ -284,8 +284,8 @@ impl Storage {
         self.amend(slot, &removed, VecDeque::new(), then)
     }
 
-    /// Removes the files of the segments in `removed` and makes the changes in `todo`. When this is done, the effect
-    /// `then` is applied in memory. Returns `true` if no file had to be changed, so that the effect is already applied.
+    /// Removes the files of the segments in `removed`, makes the file changes in `todo`, and afterwards applies `then`
+    /// to the log in memory. Returns `true` if no file had to be changed, so `then` is already applied.
     pub(super) fn amend(
         &mut self,
         slot: Slot,

@@ -108,8 +108,8 @@ impl Rebuilding {
         }
     }
 
-    /// Goes on to the next segment that does not overlap the one before. Returns
-    /// its file and the position to read from, or `None` after the last segment.
+    /// Advances to the next segment that does not overlap the previous one. Returns its file and the position to read
+    /// from, or `None` after the last segment.
     fn next_segment(&mut self) -> Option<(FileName, u64)> {
         while let Some((name, file_bytes)) = self.files.pop_front() {
             if self.state.segments.last().is_some_and(|last| name.base < last.end) {

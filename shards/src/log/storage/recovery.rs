@@ -189,7 +189,7 @@ impl Storage {
         self.journal = Some(Box::new(Journal::new(self.config.journal, start)));
     }
 
-    /// Creates a log from the state that the checkpoint or the rebuild gives for its segments.
+    /// Creates a log from `state`, which comes from the checkpoint or from a scan of the segment files.
     pub(super) fn restore(&mut self, mut state: LogState, holes: Vec<Hole>) {
         if is_tomb(&state) {
             self.tombs.insert(state.partition, state.moved);
@@ -435,9 +435,8 @@ impl Storage {
         self.flushed = self.flushed.max(sealed);
     }
 
-    /// Decides what to do about logs with gaps. Reports an error for each of these logs,
-    /// and returns the offsets to which they must be truncated. Returns `None` if the
-    /// configuration does not allow the loss of records. In this case the shard has failed.
+    /// Handles logs with gaps: reports an error for each, and returns the offsets to truncate them to. If the
+    /// configuration does not allow losing records, fails the shard and returns `None`.
     fn judge(&mut self, holes: &BTreeMap<Slot, Vec<Hole>>) -> Option<Vec<(Slot, Offset)>> {
         let mut damaged = Vec::new();
         for (&slot, holes) in holes {
@@ -464,7 +463,7 @@ impl Storage {
     }
 }
 
-/// Whether the state is that of a dropped partition, whose entries up to `moved` are obsolete.
+/// Whether `state` is the checkpoint's record of a dropped partition, whose entries up to `moved` are obsolete.
 fn is_tomb(state: &LogState) -> bool {
     state.segments.is_empty()
         && state.end == Offset::ZERO

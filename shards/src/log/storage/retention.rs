@@ -108,8 +108,8 @@ impl Storage {
         Clocks { now: self.now, wall_ms: self.wall_ms() }
     }
 
-    /// Returns the log's first `count` segments. Their largest timestamp
-    /// is replaced by the time from which their age is computed.
+    /// Returns the log's first `count` segments, each with `max_timestamp_ms` replaced by the time from which its age
+    /// is computed.
     pub(super) fn aged(&self, log: &Log, count: usize) -> Vec<SegmentMeta> {
         let clocks = self.clocks();
         let aged = |at| SegmentMeta { max_timestamp_ms: newest_ms(log, at, clocks), ..log.segments[at] };

@@ -105,8 +105,7 @@ impl Storage {
         [journal, self.no_space_until, turn, self.adoptions.due()].into_iter().chain(others).flatten().min()
     }
 
-    /// Continues after an input. Handles the events of the journal and the reader, and advances any
-    /// shutdown in progress.
+    /// Runs after each input: handles the events of the journal and the reader, and advances any shutdown in progress.
     pub(super) fn go_on(&mut self) {
         if self.no_space_until.is_some_and(|at| at <= self.now) {
             self.no_space_until = None;
@@ -159,7 +158,8 @@ impl Storage {
         self.events.push_back(StorageEvent::Room);
     }
 
-    /// Writes the log deletion entries for which the journal had no room earlier. Fails if it still refuses an entry.
+    /// Appends the log deletion entries that the journal had no room for earlier. Fails if the journal still refuses
+    /// one.
     pub(super) fn write_drops(&mut self) -> Result<(), AppendRefused> {
         while let Some(&slot) = self.undropped.front() {
             let Some(log) = self.log_mut(slot) else {

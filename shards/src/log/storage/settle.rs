@@ -357,8 +357,8 @@ impl Storage {
         }
     }
 
-    /// Whether a pending truncation or deletion ([`Note`]) removes data before `end`. If so, that data may already have
-    /// been removed from the files before the restart.
+    /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, they may
+    /// already have been removed from the files before the restart.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -400,7 +400,7 @@ impl Storage {
         }
     }
 
-    /// Repeats the search for a position from the beginning of the segment, since the index entry was wrong.
+    /// Restarts the search for the truncation position at the start of the segment, since the index entry was wrong.
     fn seek_without_hint(&mut self, slot: Slot) {
         let Work::Seek(seek) = self.work_mut(slot) else { unreachable!("the caller saw it") };
         seek.hint = None;

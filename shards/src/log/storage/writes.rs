@@ -55,7 +55,7 @@ impl Gather {
         }
     }
 
-    /// Whether another frame and the rest of the buffer fit in one write.
+    /// Whether the write has enough parts left for another frame and the remaining buffer.
     fn has_room(&self) -> bool {
         self.parts.len() + 3 <= PUT_PARTS_MAX
     }

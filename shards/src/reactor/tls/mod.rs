@@ -37,7 +37,8 @@ pub struct ListenerTls {
 
 #[cfg(feature = "tls")]
 impl ListenerTls {
-    /// Creates the settings. `verifier` is the one inside `config`: the shard also applies it to open connections.
+    /// Creates the settings. `verifier` must be the client verifier of `config`; the shard uses it to verify open
+    /// connections again.
     pub fn new(
         config: Arc<rustls::ServerConfig>,
         verifier: Arc<dyn rustls::server::danger::ClientCertVerifier>,
@@ -57,7 +58,7 @@ impl Tls {
     }
 }
 
-/// One end of a TLS connection, without I/O. Errors are sentences for the log.
+/// One end of a TLS connection, without I/O. Errors are returned as log messages.
 pub(super) trait Session {
     fn is_handshaking(&self) -> bool;
 
@@ -68,7 +69,7 @@ pub(super) trait Session {
     /// Returns `false` if the keys are used up, which happens with TLS 1.2 after 2^24 records.
     fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> bool;
 
-    /// Returns the client's certificate and its expiry in ms since 1970, if the client has shown one.
+    /// Returns the client's certificate and its expiry in ms since 1970, if the client has presented one.
     fn certificate(&self) -> Result<Option<(ClientCertificate, i64)>, String>;
 
     /// Verifies the client's certificate again, now against `listener`.

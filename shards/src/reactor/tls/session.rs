@@ -17,8 +17,8 @@ use x509_cert::der::Decode as _;
 use super::{ListenerTls, Session};
 use crate::front::ClientCertificate;
 
-/// Returns the cryptography of all TLS in a node: ring, with the fastest ciphers first. The key exchange on P-384 is left
-/// out: rustls would prefer it, and it takes six times as long as X25519.
+/// Returns the crypto provider for all TLS in a node: the `ring` crate, with the fastest ciphers first. The key
+/// exchange on P-384 is left out: rustls would prefer it, and it takes six times as long as X25519.
 pub fn provider() -> Arc<CryptoProvider> {
     let fastest = [
         cipher_suite::TLS13_AES_128_GCM_SHA256,
@@ -104,7 +104,7 @@ impl Session for Connection {
     }
 }
 
-/// Describes what the other end did wrong, and the remedy.
+/// Turns a TLS error into a log message that names the remote end's mistake and the remedy.
 fn explain(error: Error) -> String {
     let cause = match &error {
         Error::NoCertificatesPresented => {

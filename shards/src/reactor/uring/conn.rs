@@ -261,7 +261,8 @@ impl Conn {
         missing < BULK || self.whose == Whose::Peer || intake.reserve(slot, &mut self.reserved, missing)
     }
 
-    /// Starts a receive in the form that suits the expected bytes. No other receive may be in flight.
+    /// Starts a receive: straight into the body of a large plaintext frame, and otherwise into the shared buffers.
+    /// No other receive may be in flight.
     pub fn start_receive(&mut self, ring: &mut Ring, with: RecvWith<'_>) {
         let fd = types::Fd(self.socket.as_raw_fd());
         let missing = self.frames.missing();
@@ -296,9 +297,9 @@ impl Conn {
         }
     }
 
-    /// Sends the queued parts unless a send is in flight. If `may_at_once` is set, a small send is made by
-    /// a system call before this returns. The result is the number of bytes that were sent in this way.
-    /// With TLS, the result is the plaintext whose records were all sent since the last call.
+    /// Sends the queued parts unless a send is in flight. If `may_at_once` is set, a small send is made by a system
+    /// call before this returns. The result is the number of bytes that were sent in this way. With TLS, the result is
+    /// instead the plaintext size of the TLS records fully sent since the last call.
     pub fn start_send(&mut self, ring: &mut Ring, may_at_once: bool) -> usize {
         let tag = self.tag(Kind::Send);
         let socket = self.socket.as_fd();

@@ -13,8 +13,9 @@ use crate::reactor::tls::{ListenerTls, Session};
 
 /// Maximum plaintext that is encrypted for one send, in bytes. This takes about 60 us.
 const SEND_BYTES_MAX: usize = 256 * 1024;
-/// Maximum plaintext of a TLS record, and an upper bound of the bytes that the record adds.
+/// Maximum plaintext of a TLS record, in bytes.
 const RECORD_BYTES: usize = 16 * 1024;
+/// Upper bound on the bytes that a TLS record adds to its plaintext.
 const RECORD_OVERHEAD: usize = 32;
 /// An upper bound of the stack that a handshake uses, in bytes.
 const STACK_BYTES: usize = if cfg!(debug_assertions) { 256 * 1024 } else { 48 * 1024 };
@@ -25,7 +26,7 @@ pub(super) struct Layer {
     pub held: Vec<u8>,
     /// Whether any bytes were processed.
     pub has_begun: bool,
-    /// The listener's settings against which the client was last verified; `None` for other nodes.
+    /// The listener's settings against which the client was last verified; `None` on connections between nodes.
     pub listener: Option<Arc<ListenerTls>>,
     /// The expiry of the client's certificate, in ms since 1970.
     pub expiry_ms: Option<i64>,

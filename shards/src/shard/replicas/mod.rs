@@ -48,7 +48,7 @@ pub enum Timer {
     Deletions,
     /// The leadership lease has expired.
     Lease,
-    /// The verification with this number has had no answer.
+    /// The transaction verification with this number is still unanswered, and must be retried or failed.
     Verification(u64),
 }
 
@@ -73,7 +73,8 @@ pub struct Replicas {
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     excess: Excess,
-    /// `excess` as it was before the first append at this time. One turn of the loop may add only so much.
+    /// The time of the current event loop iteration, and the value of `excess` before its first append. Appends are
+    /// refused once `excess` has grown too much within one iteration.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,

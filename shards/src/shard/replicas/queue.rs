@@ -22,7 +22,8 @@ pub(super) struct AppendQueue {
 #[derive(Debug)]
 struct Queued {
     id: PartitionId,
-    /// The leader epoch in which the append arrived. Its sender may rely on what the log held then.
+    /// The leader epoch in which the append arrived. The append is refused in any other epoch, because its sender may
+    /// rely on the log's contents at that time.
     epoch: LeaderEpoch,
     terms: Terms,
     records: Bytes,

@@ -25,7 +25,8 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
     pub is_committed: bool,
-    /// The offset before which the ledger had forgotten aborted transactions when the read began.
+    /// The ledger's `forgotten` offset when the read began. If deletion or compaction advances it past the read's start
+    /// during a disk read, a `read_committed` read is repeated.
     pub forgotten: Offset,
 }
 

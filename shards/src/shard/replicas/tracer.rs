@@ -1,7 +1,7 @@
-//! Times a sample of appends on their way to the high watermark, while an operator is watching.
+//! Times a sample of appends from arrival to commit, while an operator is watching.
 //!
-//! One append is timed at once, with the clock readings that the shard gets anyway. Every other append pays one
-//! comparison for each step.
+//! Only one append is traced at a time, and tracing needs no extra clock readings. Every other append costs one
+//! comparison per step.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub struct Tracer {
-    /// An append is timed if it comes in `from..until`.
+    /// An append is traced only if it is written to the log during `from..until`.
     from: Instant,
     until: Instant,
     /// The append that last left the queue for the journal, with its arrival time.
@@ -38,7 +38,7 @@ struct Running {
     trace: Trace,
 }
 
-/// An append that the log has taken.
+/// An append that was written to the log and may be traced.
 #[derive(Clone, Copy, Debug)]
 pub struct Candidate {
     pub to: ReplyTo,
@@ -112,7 +112,7 @@ impl Tracer {
         }
     }
 
-    /// Drops the running trace if it is of this replica, which no longer leads.
+    /// Drops the running trace if it belongs to the replica in `slot`, which no longer leads.
     pub fn abandon(&mut self, slot: Slot) {
         self.running.take_if(|running| running.slot == slot);
     }

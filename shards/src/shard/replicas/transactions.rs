@@ -18,9 +18,9 @@ use crate::transaction::{Claim, Producer, Stamp, Verification, Write};
 
 /// Time after which an unanswered verification is requested again.
 const RETRY: Duration = Duration::from_millis(200);
-/// How long a batch waits for verification at most, whatever its request allows.
+/// The longest time that a batch waits for verification, even if its request has a later deadline.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Limit on the memory of the waiting batches. Further ones are refused as overload.
+/// Memory limit for the batches that wait for verification. Further batches are refused with `Overloaded`.
 const BYTES_MAX: usize = 64 << 20;
 /// The memory that a waiting batch needs besides its bytes and its transactional id, roughly.
 const OVERHEAD_BYTES: usize = 512;
@@ -118,7 +118,7 @@ impl Replicas {
         Some((partition, appends))
     }
 
-    /// Repeats an unanswered verification, or fails its appends.
+    /// Requests an unanswered verification again, or fails its appends if they timed out or leadership was lost.
     pub(super) fn on_verification_overdue(&mut self, number: u64) {
         let parked = &self.unverified.by_number[&number];
         let error = if self.is_lease_over() || self.leading_epoch(parked.request.partition) != parked.epoch {
@@ -137,7 +137,8 @@ impl Replicas {
         self.answer(to, Answer::Appended(Err(error)));
     }
 
-    /// Runs an [`Op::WriteTransactional`]. The answer to a repeated marker waits for the whole log, which has the marker.
+    /// Runs an [`Op::WriteTransactional`]. A repeated marker is not appended again, but its answer waits until the
+    /// whole log is committed, because the log holds the original marker.
     pub(super) fn write_transactional(
         &mut self,
         slot: Slot,

@@ -57,8 +57,8 @@ pub(super) struct Outflow {
     catching_up: usize,
     /// The number of segment reads in progress.
     reads: usize,
-    /// The pending sample of an in-sync follower's acknowledgement latency, as
-    /// `(subscription, end offset of the records, send time)`. Only one send is timed at once.
+    /// The pending sample of an in-sync follower's acknowledgement latency, as `(subscription, end offset of the
+    /// records, send time)`. Only one send is timed at a time.
     timed: Option<(Handle, Offset, Instant)>,
     /// Record bytes sent since the stream was opened.
     bytes_sent: u64,
@@ -383,7 +383,7 @@ impl Replication {
         }
     }
 
-    /// Lets the subscriptions go on that have waited for their throttle.
+    /// Requeues the subscriptions that a replication throttle has paused.
     pub(super) fn release_throttled(&mut self) {
         for (conn, handle) in std::mem::take(&mut self.throttled) {
             if let Some(out) = self.out(conn) {

@@ -78,9 +78,9 @@ pub(super) struct Replication {
     /// Followers outside the ISR are sent no records before this time.
     catch_up_from: Instant,
     throttles: Throttles,
-    /// When each limit of `throttles` allows records again, by the node that it is counted for.
+    /// The time until which each throttle blocks sends, by follower node; `None` is the throttle for all followers.
     throttled_until: BTreeMap<Option<NodeId>, Instant>,
-    /// The subscriptions that wait for one of those times.
+    /// The subscriptions that a throttle has paused, see `throttled_until`.
     throttled: Vec<(ConnId, crate::stream::Handle)>,
     random: u64,
     counters: ReplicationStats,

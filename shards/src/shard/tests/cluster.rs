@@ -111,7 +111,7 @@ impl Cluster {
         self.tell_nodes();
     }
 
-    /// Tells all shards the registrations of the nodes, and which of them are fenced.
+    /// Sends all shards the nodes' registrations and fencing states.
     pub fn tell_nodes(&mut self) {
         let peer = |(&node, &epoch): (&NodeId, &RegistrationEpoch)| PeerNode {
             node,
@@ -126,7 +126,7 @@ impl Cluster {
         self.run();
     }
 
-    /// Commits metadata of a partition with all three nodes as replicas, and tells the shards that run.
+    /// Commits metadata of a partition with all three nodes as replicas, and sends it to the running shards.
     pub fn assign(
         &mut self,
         index: u32,
@@ -139,7 +139,7 @@ impl Cluster {
         self.run();
     }
 
-    /// Commits metadata as [`Self::assign`] does, but tells it only to the nodes in `to`, and lets nothing else happen.
+    /// Commits metadata as [`Self::assign`] does, but sends it only to the nodes in `to`, and does not run the cluster.
     pub fn assign_only(
         &mut self,
         index: u32,
@@ -163,7 +163,7 @@ impl Cluster {
         to.iter().for_each(|&node| self.tell(index, node));
     }
 
-    /// Tells a node the committed metadata of a partition.
+    /// Sends a node the committed metadata of a partition.
     pub fn tell(&mut self, index: u32, node: NodeId) {
         self.revision += 1;
         let assignment = self.assigned[&index].clone();
@@ -288,7 +288,7 @@ impl Cluster {
         conn
     }
 
-    /// Closes a connection. Both ends are told, and the frames on their way are lost.
+    /// Closes a connection. Both ends are notified, and the frames in flight are lost.
     pub fn close(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(wire) = self.wires.remove(&conn) else { return };
         for at in [wire.dialer, wire.acceptor] {

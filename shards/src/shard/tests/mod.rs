@@ -40,7 +40,7 @@ impl Front for Echo {
     type Request = ();
     type Reply = ();
 
-    /// A hundred partitions of a topic go to each shard.
+    /// Assigns partitions 0 to 99 to shard 0, 100 to 199 to shard 1, and so on.
     fn local_shard(_: &(), partition: PartitionId) -> Option<ShardId> {
         Some(ShardId(u16::try_from(partition.index.0 / 100).ok()?))
     }

@@ -116,7 +116,8 @@ impl Rig {
     }
 }
 
-/// Leaves `a` aborted, `b` and `c` committed, and `d` open at offset 6 before the committed `e`.
+/// Writes interleaved transactions: `a` is aborted, `b` and `c` are committed, `d` stays open at offset 6, and `e` is
+/// committed after it.
 fn interleave(rig: &mut Rig) {
     rig.send(P, 0, "a");
     rig.send(Q, 0, "b");

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Returns three nodes, of which the first is drained, and a partition that was created before that.
+/// Returns a cluster of three nodes with one partition. The first node was drained after the partition was created.
 fn drained(replicas: &[u32]) -> World {
     let mut world = World::of(3);
     world.hold(replicas, &[]);

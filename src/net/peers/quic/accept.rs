@@ -115,7 +115,7 @@ async fn greet(
     Ok(())
 }
 
-/// Checks that the other end's TLS key fits its hello, which was not known yet during the TLS handshake.
+/// Checks that the peer's TLS key matches its hello. The hello arrives only after the TLS handshake.
 pub(super) fn check_key(
     credentials: &Credentials,
     connection: &Connection,

@@ -28,16 +28,16 @@ use crate::peers::{Inner, handshake};
 use crate::tls::SERVER_NAME;
 use crate::{CallError, Class};
 
-/// Maximum number of routes. At the limit one is dropped, which costs its peer another handshake over TCP.
+/// Maximum number of cached QUIC routes. At the limit one is evicted, and that peer needs another TCP handshake.
 const ROUTES_MAX: usize = 1024;
 /// Capacity of the session cache for one peer.
 const SESSIONS_MAX: usize = 16;
-/// If the first attempt on a route fails after at least this time, UDP counts as blocked.
+/// If a route has never worked and an attempt fails after at least this long, UDP is considered blocked.
 const BLOCKED_AFTER: Duration = Duration::from_millis(900);
-/// How long new connections do not wait for QUIC after that.
+/// How long new connections skip QUIC once UDP is considered blocked.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(60);
 
-/// How this node reaches one process of a peer over QUIC.
+/// The address and TLS state for reaching one peer process over QUIC.
 pub(super) struct Route {
     pub peer: PeerIdentity,
     address: SocketAddr,
@@ -50,7 +50,7 @@ pub(super) struct Route {
     blocked_until: Cell<Option<Instant>>,
 }
 
-/// An attempt to open a stream. Dropping it handles a failure, also if the caller has given up first.
+/// A guard for an attempt to open a stream. It records the outcome on drop, even if the caller was cancelled.
 struct Attempt<'a> {
     quic: &'a Quic,
     route: &'a Rc<Route>,
@@ -166,8 +166,7 @@ impl Inner {
         Ok(Connected { channel: channel(send, receive), peer: judged.peer, address: route.address })
     }
 
-    /// Sends a call in the first packets to a peer, if its kind allows that. `None` means that the call has to be
-    /// made in the usual way.
+    /// Sends a call as 0-RTT data, if its kind allows that. `None` means that the caller must make a regular call.
     pub(in crate::peers) async fn call_early(
         &self,
         at: &Endpoint,

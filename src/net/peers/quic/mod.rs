@@ -4,7 +4,8 @@
 //! TCP whenever QUIC fails. So the nodes of a cluster can change their transport one by one. Each stream begins with
 //! the short form of the handshake (see [`crate::auth`]) and then carries the same frames as a TCP connection.
 //!
-//! `socket` shares the UDP port with gossip, `token` keeps strangers out, and `dial` and `accept` are the two ends.
+//! `socket` shares the UDP port with gossip, `token` filters out dialers that lack the secret, and `dial` and
+//! `accept` are the two ends.
 
 mod accept;
 mod dial;
@@ -103,7 +104,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Closes the QUIC connections to a node's processes up to the incarnation `ended`. The kernel resets the TCP
+    /// Closes the QUIC connections to a node's incarnations up to and including `ended`. The kernel resets the TCP
     /// connections of a process that dies, but its QUIC connections would have to time out.
     pub fn close_quic(&self, node: NodeId, ended: Incarnation) {
         let Some(quic) = self.inner.quic.get() else { return };

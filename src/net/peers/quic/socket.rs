@@ -1,7 +1,7 @@
 //! A UDP socket that QUIC shares with gossip.
 //!
-//! The first byte of every QUIC packet has the bit `0x40` set, and that of gossip never has. Received datagrams are
-//! sorted into one bounded queue for each protocol.
+//! The first byte of every QUIC packet has the bit `0x40` set, and the first byte of a gossip datagram never does.
+//! Received datagrams are sorted into one bounded queue for each protocol.
 
 #![expect(
     clippy::disallowed_types,
@@ -25,14 +25,14 @@ use tokio::net::UdpSocket;
 const QUIC_BIT: u8 = 0x40;
 /// Maximum number of datagrams in each queue. Further ones are dropped, as the kernel would drop them.
 const QUEUED_MAX: usize = 2048;
-/// Neither protocol sends longer datagrams.
+/// Maximum datagram length of both QUIC and gossip, in bytes.
 const DATAGRAM_BYTES_MAX: usize = 1500;
 /// Size of the receive buffer. The kernel may merge datagrams up to this size (GRO).
 const MERGED_BYTES_MAX: usize = 1 << 16;
 /// Maximum number of reads before other tasks run.
 const TURN_READS_MAX: usize = 16;
 
-/// A UDP socket for QUIC that sets the datagrams of gossip aside.
+/// A UDP socket for QUIC that queues gossip datagrams separately.
 #[derive(Debug)]
 pub struct SharedSocket {
     socket: UdpSocket,
@@ -84,7 +84,8 @@ impl Queue {
 }
 
 impl SharedSocket {
-    /// Takes over the receiving on a bound socket. Other handles may still send. Call this inside a tokio runtime.
+    /// Wraps a bound socket and becomes its only reader. Other handles may still send. Call
+    /// this inside a tokio runtime.
     pub fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         Ok(Self {
@@ -101,7 +102,7 @@ impl SharedSocket {
         std::future::poll_fn(|cx| self.received().gossip.poll_ready(cx)).await;
     }
 
-    /// Returns the length and the sender of the next datagram of gossip. If none is queued it asks the kernel, because
+    /// Returns the length and sender of the next gossip datagram. If none is queued, reads from the socket, because
     /// after a stall gossip must see all datagrams before its timers run.
     pub fn receive_gossip(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         for _ in 0..QUEUED_MAX {

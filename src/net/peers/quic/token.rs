@@ -1,8 +1,9 @@
 //! The connection id of a dialer's first packet, which proves that the dialer knows the cluster's secret.
 //!
-//! Pure. The id is 8 random bytes, followed by 12 bytes of a MAC over them and the number of the [`Credential`]. An
-//! acceptor ignores all other ids, so a stranger causes no public-key work and sees no key. The id also tells the
-//! acceptor which key to show. An eavesdropper can copy an id, but then fails in the TLS handshake.
+//! Pure. The id is 8 random bytes, followed by 12 bytes of a MAC over them and the number of the
+//! [`Credential`]. An acceptor ignores all other ids, so a dialer without the secret causes no public-key work
+//! and sees no key. The id also selects the key that the acceptor presents. An eavesdropper can copy an id, but
+//! then fails in the TLS handshake.
 
 use hmac::{Hmac, Mac as _};
 use quinn::ConnectionId;

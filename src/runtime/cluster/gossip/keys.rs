@@ -52,7 +52,7 @@ impl Key {
     }
 }
 
-/// The gossip keys of the cluster's secret, and of the secret that is accepted beside it.
+/// The gossip keys derived from the cluster secret and, during a rotation, from the second secret.
 #[derive(PartialEq)]
 pub(in crate::runtime) struct DerivedKeys {
     first: Key,

@@ -1,6 +1,7 @@
 //! The transactions of a log in a checkpoint. Pure.
 //!
-//! The offset `forgotten` comes first. Four lists follow, each with its length:
+//! The offset `forgotten`, before which aborted transactions are no longer tracked, comes first. Four lists follow,
+//! each with its length:
 //! - open: producer id, epoch, first offset;
 //! - ended, then aborted: producer id, epoch, first offset, marker offset minus first offset;
 //! - fences: producer id, epoch, coordinator epoch, timestamp (signed).

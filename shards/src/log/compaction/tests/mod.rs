@@ -282,7 +282,7 @@ fn read_segment(disk: &Disk, segment: &SegmentMeta) -> Vec<Bat> {
     found
 }
 
-/// What happens to a job at one of its operations, whose number is counted from 0.
+/// A fault to inject at one of a job's operations, which are numbered from 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mishap {
     None,
@@ -333,7 +333,7 @@ fn done(outcome: Option<Outcome>) -> Done {
     }
 }
 
-/// Computes by brute force what a job must make of these batches if its map has room for all keys.
+/// Computes by brute force the expected result of compacting `batches`, assuming that all keys fit in the key map.
 fn expected(batches: &[Bat], job: &Job, cleaned: u64, keep_header: impl Fn(&Bat) -> bool) -> Vec<Bat> {
     let dirty = job.dirty_from.0..cleaned;
     let mut newest: BTreeMap<&[u8], u64> = BTreeMap::new();

@@ -4,7 +4,7 @@ use super::super::*;
 use super::rig::*;
 use crate::log::random::Random;
 
-/// Appends and flushes `n` batches. Each has a chunk of its own of two sectors, and a file holds seven such chunks.
+/// Appends and flushes `n` batches. Each batch gets its own two-sector chunk, and a file holds seven such chunks.
 pub fn fill(rig: &mut Rig, n: usize) {
     for _ in 0..n {
         rig.sync(5000);
@@ -323,7 +323,7 @@ fn leftovers_of_recycled_files_are_neither_log_nor_evidence() {
     }
 }
 
-/// A node that starts with another number of shards writes such a checkpoint before the shard has a journal.
+/// When a node restarts with a different shard count, it writes a checkpoint for a shard that has no journal yet.
 #[test]
 fn checkpoint_made_by_hand_begins_a_new_journal_and_stays_good() {
     let mut rig = Rig::new(config());

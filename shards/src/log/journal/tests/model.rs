@@ -53,7 +53,7 @@ pub struct Disk {
     removed: BTreeMap<FileNo, File>,
     /// How often a file was recycled.
     pub recycled: usize,
-    /// Files that have a second name. A file that replaces one has none.
+    /// Files that have another hard link. Replacing a file removes it from this list.
     pub linked: Vec<FileNo>,
     pub in_flight: Vec<InFlight>,
     layers: u64,

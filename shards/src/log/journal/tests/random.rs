@@ -125,7 +125,7 @@ fn random_lives(seed: u64) -> Tally {
     tally
 }
 
-/// Counts what happened in random runs, to show whether they were hard enough.
+/// Counts what happened in random runs, to check that they covered the hard cases.
 #[derive(Default, Debug)]
 struct Tally {
     /// Entries that crashes lost; none of them had been flushed.

@@ -444,9 +444,8 @@ fn spare_of_another_size_is_prepared_again() {
     assert_eq!(rig.flushed, 33);
 }
 
-/// Flips one bit in each byte of a journal and recovers it each time. If the journal was closed, recovery must either
-/// fail or replay all batches unchanged. In the latter case, the bit means nothing. If the journal was not closed,
-/// recovery may also drop the last chunk.
+/// Flips one bit in each byte of a journal, and runs recovery after each flip. After a clean stop, recovery must either
+/// fail or, if the bit is unused, replay all batches unchanged. Without a clean stop, it may also drop the last chunk.
 #[test]
 fn every_flipped_byte_is_noticed_or_means_nothing() {
     for closed in [true, false] {

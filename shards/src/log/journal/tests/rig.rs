@@ -79,7 +79,7 @@ pub struct Rig {
     pub released: u64,
     /// Bytes that this incarnation has read.
     pub read_bytes: u64,
-    /// The chunks that this incarnation appended, each with the number of entries that `log` has up to the chunk's end.
+    /// The chunks that this incarnation appended, each with the number of entries in `log` up to the chunk's end.
     pub markers: Vec<(Marker, usize)>,
     /// Number of entries of `log` that were reported flushed, or replayed.
     pub flushed: usize,
@@ -192,7 +192,7 @@ impl Rig {
         resume
     }
 
-    /// Makes a checkpoint at a random place after the last one.
+    /// Makes a checkpoint at a random journal position after the previous checkpoint.
     pub fn save_somewhere(&mut self, random: &mut Random) {
         let from = self.saved.map_or(0, Saved::sequence);
         let from = self.log.partition_point(|l| l.lsn.chunk < from);

@@ -142,8 +142,8 @@ pub struct Rig {
     pub done: BTreeMap<u64, Result<ReadOutput, ReadFault>>,
     /// Tickets in the order in which their reads ended.
     pub order: Vec<u64>,
-    /// Results of those reads in flight that have odd numbers. These reads see the files as they were when
-    /// the read was issued. Reads with even numbers see the files as they are when the read completes.
+    /// Results of the odd-numbered reads in flight, captured when each read was issued. Even-numbered reads see the
+    /// files as they are at completion.
     pub found: BTreeMap<OpNo, Result<Bytes, DiskError>>,
     /// All bytes that disk reads have returned to the reader.
     pub given: Vec<Bytes>,

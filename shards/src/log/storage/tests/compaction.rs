@@ -1,5 +1,5 @@
-//! Tests of compaction as a part of the log: crashes after every
-//! operation, reads, and notes that arrive while a job runs.
+//! Tests of compaction as a part of the log: crashes after every operation, and reads, truncations and deletions while
+//! a job runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 

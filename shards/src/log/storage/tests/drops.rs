@@ -1,4 +1,4 @@
-//! Tests of partitions that are dropped while the journal refuses the note.
+//! Tests of partitions that are dropped while the journal has no room to record the drop.
 
 use super::rig::{Rig, partition, small_config};
 use crate::ids::Offset;
@@ -16,8 +16,8 @@ fn stopped_with_an_untold_drop(seed: u64) -> Rig {
     rig
 }
 
-/// Drops partition 0 while the disk is full. Afterwards there is
-/// room for the note, but the journal has not noticed this yet.
+/// Drops partition 0 while the disk is full. Afterwards there is room to record the drop, but the journal has not
+/// detected the free space yet.
 fn with_an_untold_drop(mut rig: Rig) -> Rig {
     // Each record is enough to be moved at once. Nothing is moved while the journal lacks a file.
     for _ in 0..10 {

@@ -13,8 +13,8 @@ pub struct File {
     /// The content that survives a power loss.
     durable: Vec<u8>,
     pub content: Vec<u8>,
-    /// The disk numbers all changes to its files. This is the number of the last change
-    /// to this file. A sync covers only the changes that were made before it was issued.
+    /// Disk-wide sequence number of the last change to this file. A sync covers only the changes made before it was
+    /// issued.
     version: u64,
     /// The contents of the file since the last sync, each with its version.
     since: Vec<(u64, Vec<u8>)>,
@@ -164,7 +164,7 @@ impl Disk {
         self.files.values().map(|file| file.content.len()).sum()
     }
 
-    /// Returns by how much the operation makes files larger.
+    /// Returns the number of bytes by which the operation grows the files.
     fn growth(&self, op: &DiskOp) -> usize {
         match op {
             DiskOp::Prepare { size, .. } | DiskOp::Allocate { size, .. } => *size as usize,
@@ -306,7 +306,7 @@ impl Disk {
         }
     }
 
-    /// Lets the operation at `index` fail with `error`.
+    /// Fails the operation at `index` with `error`.
     pub fn fail(&mut self, index: usize, error: DiskError) -> DiskEvent {
         let (op, _) = self.in_flight.remove(index);
         match op {

@@ -395,7 +395,7 @@ impl Rig {
         all
     }
 
-    /// Checks the ends and bytes of every log against the whole history.
+    /// Checks that every log has the start offset, end offset and batches that follow from all operations so far.
     pub fn check_contents(&mut self) {
         for (partition, content) in self.contents(u64::MAX) {
             let Some(slot) = self.storage.slot(partition) else {

@@ -109,8 +109,8 @@ fn crash_at_each_operation_of_a_short_history_loses_nothing_that_was_flushed() {
     }
 }
 
-/// Runs an incarnation in which no write to the journal completes. If
-/// `trusts`, the planted bug takes appended entries for flushed ones.
+/// Runs an incarnation in which no journal write completes. `trusts` plants a bug that treats appended entries as
+/// flushed.
 fn life_without_flushes(trusts: bool) {
     let mut rig = Rig::started(13);
     rig.append(0, 3000, Urgency::Sync).unwrap();
@@ -168,7 +168,7 @@ fn full_disk_slows_then_refuses_and_goes_on_by_itself_when_there_is_room() {
     rig.check_contents();
 }
 
-/// Appends to partition 1 until the disk is full, whose size is what is used at the beginning.
+/// Caps the disk at its current usage, then appends to partition 1 until an append is refused as full.
 fn fill_disk(rig: &mut Rig, len: usize) {
     rig.disk.size = Some(rig.disk.used());
     let refused = (0..2000).find_map(|_| {

@@ -57,7 +57,7 @@ pub(super) struct Prepare {
     fd: Option<OwnedFd>,
     temporary: CString,
     name: CString,
-    /// `None` if the blocks are only allocated.
+    /// The zeros to write, or `None` if the blocks are only allocated.
     zeros: Option<Rc<AlignedBuf>>,
     step: Step,
 }

@@ -1,4 +1,4 @@
-//! TLS handshakes of a shard's connections, and the end of connections whose certificates are no longer valid.
+//! Runs the TLS handshakes of a shard's connections, and closes connections whose certificates are no longer valid.
 //!
 //! Public-key operations take 0.1 to 1 ms, so one event loop iteration does them for one connection only. The state
 //! machine learns of a connection when its handshake has succeeded.
@@ -64,7 +64,8 @@ impl Links {
         self.handshakes.deadlines.set(slot, now + HANDSHAKE_MAX);
     }
 
-    /// Serves the first connection of the queue, and closes those whose deadline has passed.
+    /// Advances the handshake or certificate check of the first queued connection. Then closes the connections whose
+    /// handshake has timed out or whose certificate has expired.
     pub(super) fn advance_handshakes(&mut self, ring: &mut Ring, now: Instant) {
         if let Some((slot, _)) = self.handshakes.queue.pop_front().and_then(|id| self.find(id)) {
             if let Err(broken) = self.step(now, slot) {
