@@ -83,10 +83,10 @@ pub trait Front: Sized + 'static {
     /// Handles the expiry of a timer that the session set with [`Act::SetTimer`].
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token);
 
-    /// Handles a frame that was still queued when the client closed its connection. No response can be sent, and
-    /// [`Self::on_closed`] follows the last such frame. The default drops the frame.
+    /// Called before [`Self::on_closed`] if the client has closed its connection, with the frames that were still
+    /// queued. No response can be sent. The default drops the frames.
     #[expect(unused_variables, reason = "named for those who implement it")]
-    fn on_leftover(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frame: Bytes) {}
+    fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frames: Vec<Bytes>) {}
 
     /// Handles the end of the connection. The session must cancel its long-polling reads with [`Op::Unwatch`], and can
     /// no longer send anything to the client.

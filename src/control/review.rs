@@ -3,7 +3,7 @@
 //! because these can never complete.
 //!
 //! Control core of the node that leads the metadata log; pure. Urgent elections are held when entries are applied. This
-//! module only rebalances leadership after nodes return. It decides from the image alone, so a new controller comes to
+//! module handles the changes that can wait. It decides from the image alone, so a new controller comes to
 //! the same result, and it may be interrupted at any time.
 
 use highwater_shards::ids::{PartitionIndex, TopicId};

@@ -304,9 +304,16 @@ impl Front for Kafka {
         }
     }
 
-    fn on_leftover(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: Bytes) {
-        session.waiting.push_back(frame);
-        self.take_up_silent(cx, session);
+    /// Starts the queued Produce requests of an `acks=0` client, which closes as soon as it has written the last one.
+    /// Other clients repeat their requests on a new connection.
+    fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frames: Vec<Bytes>) {
+        for frame in std::mem::take(&mut session.waiting).into_iter().chain(frames) {
+            let may_start =
+                session.is_silent && session.login.is_ready() && !(session.closed || session.ends);
+            if may_start && api_of(&frame) == Some(ApiKey::Produce) {
+                self.take_up(cx, session, &frame);
+            }
+        }
     }
 
     fn on_closed(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
@@ -379,18 +386,6 @@ impl Kafka {
             session.waiting_bytes -= frame.len();
             self.take_up(cx, session, &frame);
             session.release_heartbeat(cx);
-        }
-    }
-
-    /// Starts the queued Produce requests of a disconnected `acks=0` client. Such a client closes as soon as it has
-    /// written its last request. Other clients retry their requests on a new connection.
-    fn take_up_silent(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
-        while let Some(frame) = session.waiting.pop_front() {
-            let may_start =
-                session.is_silent && session.login.is_ready() && !(session.closed || session.ends);
-            if may_start && api_of(&frame) == Some(ApiKey::Produce) {
-                self.take_up(cx, session, &frame);
-            }
         }
     }
 

@@ -60,7 +60,7 @@ trait Own {
     fn on_answer(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, answer: Answer);
     fn on_reply(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, reply: Reply);
     fn on_timeout(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token);
-    fn on_leftover(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes);
+    fn on_hang_up(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frames: Vec<Bytes>);
     fn on_closed(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any);
     fn in_flight(&self, session: &dyn Any) -> usize;
 }
@@ -117,8 +117,8 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
         call(cx, &mut self.acts, |cx| self.front.on_timeout(cx, session_of::<F>(session), token));
     }
 
-    fn on_leftover(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes) {
-        call(cx, &mut self.acts, |cx| self.front.on_leftover(cx, session_of::<F>(session), frame));
+    fn on_hang_up(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frames: Vec<Bytes>) {
+        call(cx, &mut self.acts, |cx| self.front.on_hang_up(cx, session_of::<F>(session), frames));
     }
 
     fn on_closed(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any) {
@@ -240,12 +240,12 @@ impl Front for Fronts {
         }
     }
 
-    fn on_leftover(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: Bytes) {
+    fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frames: Vec<Bytes>) {
         match session {
             Session::Kafka(session) => {
-                call(cx, &mut self.kafka_acts, |cx| self.kafka.on_leftover(cx, session, frame));
+                call(cx, &mut self.kafka_acts, |cx| self.kafka.on_hang_up(cx, session, frames));
             }
-            Session::Own(own, session) => self.own[*own].on_leftover(cx, &mut **session, frame),
+            Session::Own(own, session) => self.own[*own].on_hang_up(cx, &mut **session, frames),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Kafka's admin APIs on a cluster whose nodes route by core: a throttled reassignment, the quorum, and a node's removal.
+//! Kafka's admin APIs on real nodes: a throttled reassignment with routing by core, the quorum, a node's removal, a quota.
 
 use highwater::kafka::api::{Call, decode_response, request_frame};
 use highwater::kafka::messages::configs::{AlterConfigsRequest, AlterConfigsResource, AlterableConfig};
@@ -10,11 +10,14 @@ use highwater::kafka::messages::replicas::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
 };
 use highwater::kafka::messages::topic_partitions::DescribeTopicPartitionsRequest;
+use kafka_protocol::messages::alter_client_quotas_request::{
+    AlterClientQuotasRequest, EntityData, EntryData, OpData,
+};
 
 use crate::cluster::{Fleet, wait_for_leader};
 use crate::node::{Home, free_ports, wait_for};
 use crate::records::{Producer, batch};
-use crate::wire::Conn;
+use crate::wire::{Conn, LATEST};
 
 fn call<C: Call>(home: &Home, request: &C) -> C::Response {
     let (mut conn, version) = (Conn::open(home.client).unwrap(), C::API.version_max());
@@ -115,4 +118,23 @@ fn a_partition_moves_at_its_throttle_and_a_node_is_unregistered() {
         matches!(call(first, &UnregisterBrokerRequest { broker_id: 3072 }).error_code, 0 | 102).then_some(())
     });
     wait_for("two members", || (members(first).len() == 2).then_some(()));
+}
+
+#[test]
+fn a_throttled_producer_with_acks_0_loses_nothing_by_closing() {
+    let home = Home::new("acks-0");
+    let _node = home.start();
+    let mut reader = Conn::open(home.client).unwrap();
+    reader.create_topic("t", 1, &[]);
+    let everybody = EntityData::default().with_entity_type("user".into()).with_entity_name(None);
+    let rate = OpData::default().with_key("producer_byte_rate".into()).with_value(1000.0);
+    let entry = EntryData::default().with_entity(vec![everybody]).with_ops(vec![rate]);
+    let altered = reader.call(0, &AlterClientQuotasRequest::default().with_entries(vec![entry])).unwrap();
+    assert_eq!(altered.entries[0].error_code, 0);
+
+    let records = batch(1_700_000_000_000, Producer::NOBODY, &[(None, Some(&[0; 300]))]);
+    let mut writer = Conn::open(home.client).unwrap();
+    (0..20).for_each(|_| writer.send_produce("t", 0, 0, &records).unwrap());
+    drop(writer);
+    wait_for("all records", || (reader.list_offset("t", 0, LATEST).unwrap().1 == 20).then_some(()));
 }

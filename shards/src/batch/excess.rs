@@ -2,7 +2,7 @@
 //!
 //! Even a tiny batch may decompress to several MiB, so one request with thousands of them could stall its shard.
 
-use super::UNPACKED_BYTES_MAX;
+use super::{Compression, UNPACKED_BYTES_MAX, parse_header};
 
 /// The highest compression ratio that counts as ordinary.
 pub(super) const UNPACKED_PER_BYTE_MAX: usize = 256;
@@ -12,6 +12,18 @@ pub(super) const UNPACKED_PER_BYTE_MAX: usize = 256;
 pub(crate) struct Excess(usize);
 
 impl Excess {
+    /// Whether checking `records` unpacks a batch. `reads_records` says whether the topic looks into every batch.
+    pub(crate) fn may_grow_by(mut records: &[u8], reads_records: bool) -> bool {
+        while let Ok(header) = parse_header(records) {
+            let is_compressed = header.attributes.compression() != Some(Compression::None);
+            if is_compressed && (reads_records || header.max_timestamp_ms <= 0) {
+                return true;
+            }
+            records = records.get(header.len as usize..).unwrap_or_default();
+        }
+        false
+    }
+
     pub(super) fn add(&mut self, batch: &[u8], unpacked: &[u8]) {
         self.0 += unpacked.len().saturating_sub(batch.len().saturating_mul(UNPACKED_PER_BYTE_MAX));
     }

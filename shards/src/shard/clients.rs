@@ -220,9 +220,8 @@ impl<F: Front> Shard<F> {
         if reason == CloseReason::Peer && self.stop == Stop::No {
             // The driver has forgotten the connection, so nothing more may be sent to it.
             client.closing = true;
-            for frame in std::mem::take(&mut client.waiting) {
-                self.with_session(conn, |front, cx, session| front.on_leftover(cx, session, frame));
-            }
+            let frames = std::mem::take(&mut client.waiting).into();
+            self.with_session(conn, |front, cx, session| front.on_hang_up(cx, session, frames));
         }
         *self.clients.closed.entry(reason).or_default() += 1;
         self.with_session(conn, |front, cx, session| front.on_closed(cx, session));

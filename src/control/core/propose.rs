@@ -21,7 +21,8 @@ use crate::plan::{Basis, Plan, Step};
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, Entry, PRODUCER_ID_BLOCK};
 use highwater_metadata::image::{FeatureLevel, Image};
-use highwater_metadata::request::{Refusal, Why};
+use highwater_metadata::request::{Refusal, Request, Why};
+use highwater_metadata::security::SecurityChange;
 use highwater_metadata::topic_config;
 
 /// A proposed entry that has neither been committed nor failed yet.
@@ -321,8 +322,8 @@ impl Control {
     fn take_request(&mut self, draft: &mut Draft, part: &mut InEntry) -> bool {
         let node = self.node();
         let is_alone = self.leads() && self.image.nodes.len() <= 1;
-        let may_be_stale = !is_alone && part.no >= self.barrier;
         let asked = self.requests.get_mut(&part.no).expect("what is queued was not answered");
+        let may_be_stale = !is_alone && part.no >= self.barrier && !is_repeated(&asked.request);
         let mut basis = Basis {
             image: &draft.image,
             defaults: &self.config.defaults,
@@ -541,5 +542,14 @@ impl Control {
         let asked = self.requests.get_mut(&no).expect("it was not answered yet");
         let reply = asked.plan.take().expect("it is complete").reply();
         self.answer_once_applied(self.image.revision, no, reply);
+    }
+}
+
+/// Whether the sender repeats this request for as long as it is refused. A barrier for each try would flood the log.
+fn is_repeated(request: &Request) -> bool {
+    match request {
+        Request::CreateTopics { topics, .. } => topics.iter().all(|topic| topic.automatic),
+        Request::Security(changes) => matches!(changes[..], [SecurityChange::FirstUser { .. }]),
+        _ => false,
     }
 }

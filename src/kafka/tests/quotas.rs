@@ -64,9 +64,8 @@ fn a_throttled_producer_that_wants_no_answers_loses_nothing_by_closing() {
         limit(&mut client, &[(User, None)], Quota::Produce, 1.0);
         let frame = request_frame(7, 1, "app", &produce::request(7, acks, &[0])).slice(4..);
         client.frame(frame.clone());
-        for _ in 0..2 {
-            client.call(|kafka, cx, session| kafka.on_leftover(cx, session, frame.clone()));
-        }
+        client.frame(frame.clone());
+        client.call(|kafka, cx, session| kafka.on_hang_up(cx, session, vec![frame]));
         client.hang_up();
         assert_eq!((client.ops.len(), client.timers.len()), (appends, 0));
     }

@@ -21,7 +21,7 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
 use highwater_shards::time::LogLimit;
 use http_body_util::Full;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
@@ -40,6 +40,8 @@ use guard::Guard;
 const CONNECTIONS_MAX: usize = 32;
 /// While all connections are in use, those that were idle for this long are closed, so that health probes get through.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(1);
+/// A larger response may take a slow client long to read, so its connection does not count as idle afterwards.
+const SENT_AT_ONCE_BYTES: u64 = 64 * 1024;
 /// Maximum size of a request's line and headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 64;
@@ -100,7 +102,7 @@ pub(super) async fn serve(
     }
 }
 
-/// Answers the requests of one connection. `steps` grows when a request arrives and when its answer is ready.
+/// Answers the requests of one connection. `steps` is odd while the connection is busy, and grows with each request.
 async fn converse(
     socket: TcpStream,
     client: SocketAddr,
@@ -113,12 +115,14 @@ async fn converse(
         return;
     };
     let service = service_fn(move |mut request| async move {
-        steps.fetch_add(1, Ordering::Relaxed);
+        steps.fetch_or(1, Ordering::Relaxed);
         let response = match guard.refuse(&mut request, client, has_tls).await {
             Some(refusal) => refusal,
             None => answer(request, client, commands, page).await,
         };
-        steps.fetch_add(1, Ordering::Relaxed);
+        if response.body().size_hint().lower() <= SENT_AT_ONCE_BYTES {
+            steps.fetch_add(1, Ordering::Relaxed);
+        }
         Ok::<_, Infallible>(response)
     });
     let _ = hyper::server::conn::http1::Builder::new()

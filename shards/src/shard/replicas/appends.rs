@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::tracer::Candidate;
 use super::{Replicas, Timer, refused};
-use crate::batch::{self, BatchHeader, Intake, Limits};
+use crate::batch::{self, BatchHeader, Excess, Intake, Limits};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::Slot;
 use crate::log::journal::{Marker, Urgency};
@@ -74,11 +74,14 @@ impl Replicas {
         if self.excess_before.0 != self.now {
             self.excess_before = (self.now, self.excess);
         }
-        if self.excess.is_too_large(self.excess_before.1) {
+        let intake = partition.config().intake;
+        if self.excess.is_too_large(self.excess_before.1)
+            && Excess::may_grow_by(records, limits.keys_required || intake != Intake::default())
+        {
+            self.stats.appends_overloaded += 1;
             return Err(PartitionError::Overloaded);
         }
         let mut batches = batch::validate_counted(records, limits, &mut self.excess)?;
-        let intake = partition.config().intake;
         if intake != Intake::default() {
             batches =
                 intake.apply(&batches, self.wall_ms(), batch_bytes_max, &mut self.excess, &mut rewritten)?;

@@ -67,6 +67,9 @@ fn one_turn_of_the_loop_unpacks_a_bounded_amount_of_extremely_compressed_records
         };
         let errors: Vec<_> = (0..40).map(|_| append(&mut rig)).collect();
         assert_eq!((errors[30], errors[39]), (None, Some(PartitionError::Overloaded)));
+        let plain = BatchBuilder::new().record(1, Some(b"key"), None).build();
+        let token = rig.append(0, Acks::Leader, plain);
+        assert!(rig.base(token).is_some(), "records that need no unpacking are still appended");
         rig.after(Duration::from_micros(1));
         assert_eq!(append(&mut rig), None);
     }

@@ -79,3 +79,13 @@ fn a_failed_barrier_refuses_its_request_and_is_not_repeated() {
     assert_eq!(refusals(&world.reply(1).unwrap()), [Some(Why::NoController)]);
     assert!(world.proposals.is_empty());
 }
+
+#[test]
+fn an_automatic_creation_is_refused_without_the_log() {
+    let mut world = follower();
+    let topic =
+        NewTopic { name: "b".into(), replication_factor: Some(3), automatic: true, ..NewTopic::default() };
+    world.ask(1, Request::CreateTopics { topics: vec![topic], validate_only: false, timeout: SECOND });
+    assert_eq!(refusals(&world.reply(1).unwrap()), [Some(Why::InvalidReplicationFactor)]);
+    assert!(world.proposals.is_empty());
+}
