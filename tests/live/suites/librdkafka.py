@@ -98,7 +98,7 @@ def run_on_nodes(tests, nodes, options):
 def settings_of(test):
     if test.endswith("@noautocreate"):
         return ["kafka.auto_create_topics=false"]
-    if re.match(r"0089|0113.*/l_", test):
+    if re.match(r"0089|0113.*/[ln]_", test):
         # Their members must join the same first generation, as they do with Kafka's default.
         return ["cluster.groups.first_rebalance_delay_ms=3000"]
     return []
