@@ -4,7 +4,7 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 
-/// Blocks up to this size are wiped, in bytes. Keys and the states of ciphers are smaller.
+/// Size in bytes of the largest block that is wiped. Keys and cipher states are smaller than this.
 const WIPED_BYTES_MAX: usize = 2048;
 
 /// Wraps an allocator, and zeroes each block of up to 2 KiB before it is freed.

@@ -1,4 +1,4 @@
-//! Random bytes from the operating system, for the seeds and ids that drivers give to pure code.
+//! Random bytes from the operating system. The I/O layer uses them to create seeds and ids for the deterministic code.
 
 use std::io;
 

@@ -40,9 +40,9 @@
 //!
 //! | feature | adds |
 //! |---|---|
-//! | `node`, or `kafka` | [`api`], with `raft` and `swim`. Every node has the Kafka front, through which handles reach other nodes |
+//! | `node`, or `kafka` | [`api`], with `raft` and `swim`. The API uses the Kafka protocol to reach other nodes |
 //! | `metrics` | [`Engine::metrics`], and `/metrics`, health and administration over HTTP |
-//! | `compression` | compacted topics and consumers that look into compressed records; needs a C compiler |
+//! | `compression` | decompression of records, for compaction and for consumers; needs a C compiler |
 //! | `tls` | encryption between nodes, TLS listeners and OAUTHBEARER; needs a C compiler. Use [`Wiping`] with it |
 //! | `quic` | `cluster.transport: quic` |
 //! | `cli` | [`cli`] and the `highwater` program |

@@ -95,8 +95,8 @@ fn filter_of(level: &str) -> Result<Targets, Failure> {
     Ok(quiet_openraft(level.parse().map_err(unusable)?, level))
 }
 
-/// Limits openraft to errors unless `level` names it. openraft warns about each message that a dead node does not
-/// answer, whereas this node itself logs an unresponsive peer once.
+/// Limits openraft's logging to errors, unless `level` mentions openraft. Otherwise it would warn about every message
+/// to a dead node. Highwater already logs an unresponsive peer once.
 fn quiet_openraft(filter: Targets, level: &str) -> Targets {
     match filter.default_level() {
         Some(default) if default > LevelFilter::ERROR && !level.contains("openraft") => {

@@ -1,6 +1,7 @@
-//! The `highwater` program, which carries out a command line.
+//! Entry point of the `highwater` program.
 //!
-//! The main thread starts the node and then waits for signals and orders, or for the node's end.
+//! The main thread starts the node. It then waits for signals, for admin commands such as a
+//! restart, or for the node to end.
 
 use std::io::Write as _;
 use std::process::ExitCode;

@@ -1,5 +1,5 @@
-//! Reads certificates and private keys from PEM files. A file in another format is refused with the command that
-//! converts it.
+//! Reads certificates and private keys from PEM files. For a file in another format, the error
+//! suggests a conversion command.
 
 use std::fmt::Display;
 use std::fs::File;

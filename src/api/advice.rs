@@ -2,7 +2,7 @@
 
 use crate::config::{Config, CorePlan};
 
-/// Returns one sentence for each process setting that slows the node down or limits its connections.
+/// Returns one sentence of advice for each process setting that slows the node down or limits its connections.
 pub(super) fn of(config: &Config, plan: &CorePlan) -> Vec<String> {
     let mut advice = Vec::new();
     if matches!(rustix::thread::transparent_huge_pages_are_disabled(), Ok(false)) {

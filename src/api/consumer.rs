@@ -131,8 +131,8 @@ impl Owner for Signal {
 enum State {
     /// The start offset is not resolved yet.
     Starting(Start),
-    /// Looking up the offset for `timestamp_ms`. If no record matches, reading starts at `end`, the
-    /// log's end before the lookup.
+    /// Looking up the offset for `timestamp_ms`. `end` is where the log ended before the lookup. Reading starts there
+    /// if no record matches.
     Searching { timestamp_ms: i64, end: Offset },
     /// The next offset to read.
     At(Offset),
@@ -143,7 +143,7 @@ enum State {
 #[derive(Clone, Copy, Debug)]
 struct Lane {
     state: State,
-    /// Counts [`Consumer::seek`] calls, so that responses to requests from before the latest seek can be ignored.
+    /// Counts [`Consumer::seek`] calls. A response is ignored if its request predates the latest seek.
     changes: u32,
 }
 

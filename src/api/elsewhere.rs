@@ -95,7 +95,7 @@ impl Road {
         }
     }
 
-    /// Calls the node, and connects to it first if that is necessary. After a failure the next call connects again.
+    /// Calls the node, connecting first if necessary. After a failure, the next call reconnects.
     fn call<T>(
         &mut self,
         call: impl FnOnce(&mut NodeClient) -> Result<T, Failure>,
@@ -220,7 +220,7 @@ fn index(partition: PartitionIndex) -> i32 {
     i32::try_from(partition.0).unwrap_or(i32::MAX)
 }
 
-/// Splits the records of a Fetch response into batches, as a shard returns them. Drops a truncated last batch.
+/// Splits the records of a Fetch response into batches, the format of a local read. Drops a truncated last batch.
 fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     let high_watermark = Offset::from_wire(told.high_watermark).unwrap_or_default();
     let log_start = Offset::from_wire(told.log_start_offset).unwrap_or_default();

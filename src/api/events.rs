@@ -33,8 +33,8 @@ pub enum Event {
     NodeCame { node: NodeId },
 }
 
-/// A stream of the cluster changes since its creation. A slow reader gets only the net difference and misses transient
-/// changes, so events do not pile up.
+/// A stream of cluster changes, starting when the stream is created. Events do not pile up: a slow reader gets only the
+/// net difference and misses transient changes.
 pub struct Events {
     images: watch::Receiver<Arc<Image>>,
     seen: Arc<Image>,

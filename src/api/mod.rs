@@ -1,4 +1,4 @@
-//! API for embedders: a node inside of your own process, whose records go in and out without a socket.
+//! API for embedders: run a node inside your own process, and produce and consume records without a socket.
 //!
 //! ```no_run
 //! use highwater::{Config, Engine, Record, Start, Topic};
@@ -72,7 +72,7 @@ use crate::runtime::{Command, NodeError, Snapshot, ask};
 /// How long the creation of a topic may take.
 const CREATE_MAX: Duration = Duration::from_secs(30);
 
-/// Builds the configuration of a node: the defaults, changed by the keys that are set.
+/// Builds a node's configuration by overriding individual keys of the defaults.
 #[derive(Debug, Default)]
 pub struct EngineBuilder {
     settings: Vec<Setting>,
@@ -146,7 +146,7 @@ fn setting(path: &str, value: String) -> Setting {
     Setting { path: path.to_owned(), value, flag }
 }
 
-/// A running node. Dropping it stops the node, but only logs a shutdown error instead of returning it.
+/// A running node. Dropping it stops the node; any shutdown error is then only logged.
 #[derive(Debug)]
 pub struct Engine {
     /// The running node. `None` once it has ended and its control thread was joined.
@@ -173,8 +173,8 @@ impl Engine {
         }
     }
 
-    /// Starts a node as configured, and returns before it can serve. A node of a cluster may have to wait for
-    /// other nodes, or for a leader, for any length of time. [`Engine::ready`] resolves when the node can serve.
+    /// Starts a node as configured, and returns before it can serve. A cluster node may wait indefinitely for other
+    /// nodes or for a leader. [`Engine::ready`] resolves when the node can serve.
     ///
     /// # Errors
     /// See [`EngineBuilder::start`].
@@ -209,7 +209,7 @@ impl Engine {
         })
     }
 
-    /// Resolves to true when the node can serve, and to false when it ended before that.
+    /// Resolves to true when the node can serve, and to false if the node ends first.
     pub fn ready(&self) -> impl Future<Output = bool> + use<> {
         let mut ready = self.ready.clone();
         async move { ready.wait_for(|ready| *ready).await.is_ok() }
@@ -298,7 +298,7 @@ impl Engine {
         })
     }
 
-    /// Resolves when the node has ended without a request to stop. [`Engine::stop`] then returns the reason.
+    /// Resolves when the node ends without having been asked to stop. [`Engine::stop`] then returns the reason.
     pub fn ended(&self) -> impl Future<Output = ()> + use<> {
         let mut ready = self.ready.clone();
         async move { while ready.changed().await.is_ok() {} }
@@ -307,7 +307,7 @@ impl Engine {
     /// Stops the node. Requests that it has accepted are flushed and answered, then connections close.
     ///
     /// # Errors
-    /// When the node had ended before, or did not stop cleanly. The error is the reason.
+    /// When the node had already ended, or did not stop cleanly. The error says why.
     pub fn stop(mut self) -> Result<(), NodeError> {
         // A node that has ended takes no commands, so this may fail; `join` returns why the node ended.
         let _ = block_on(self.commands.send(Command::Stop));

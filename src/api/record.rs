@@ -145,7 +145,7 @@ impl fmt::Debug for Records {
 }
 
 impl Records {
-    /// Wraps the batches returned by a log read, without markers and aborted transactions.
+    /// Wraps the batches of a log read, and filters out transaction markers and aborted transactions.
     pub(crate) fn new(partition: u32, from: Offset, read: ReadOut) -> Result<Self> {
         let damaged = |why: String| {
             Error::new(
@@ -172,7 +172,7 @@ impl Records {
         Ok(Self { partition, batches, from, next })
     }
 
-    /// Whether the read had only markers and aborted transactions.
+    /// Whether the read returned only transaction markers and aborted transactions.
     pub(super) fn is_void(&self) -> bool {
         self.batches.is_empty()
     }

@@ -64,12 +64,12 @@ impl Config {
         Serving { config: self, on_cores: OnCores::default() }.resident(make)
     }
 
-    /// Runs the shards on glommio executors of the program. During the start, `host` gets each shard and passes it to
-    /// an executor, which awaits [`HostedShard::run`].
+    /// Runs the shards on glommio executors of the program. At startup, `host` is called with each shard. It must pass
+    /// the shard to an executor, which awaits [`HostedShard::run`].
     ///
-    /// Nothing on such an executor may block on the engine, because the shard could not answer. So start the engine on
-    /// another thread, await handles through a [`Relay`](crate::glommio::Relay), and stop it with
-    /// [`Engine::shutdown`](super::Engine::shutdown).
+    /// Nothing on such an executor may block on the engine, because that would also block the shard that has to
+    /// respond. So start the engine on another thread, await handles through a [`Relay`](crate::glommio::Relay), and
+    /// stop it with [`Engine::shutdown`](super::Engine::shutdown).
     ///
     /// ```
     /// use highwater::glommio::runtime::{LocalExecutorBuilder, spawn_local};

@@ -14,9 +14,9 @@ use crate::metadata::request::{Reply, Request, Why};
 /// Every operation except [`Store::cached`] goes through the Raft log, so it is linearizable and needs a majority of the
 /// voters. If a write fails, [`Error::outcome`] says whether it may still take effect.
 ///
-/// A key has at most 1 KiB, a value 16 KiB, and the whole space 8 MiB, where each pair counts 128 bytes extra. The
-/// operations fail while the cluster has a node of a release without the store. After the first operation, such a node
-/// can no longer join.
+/// The size limits are 1 KiB per key, 16 KiB per value and 8 MiB in total. Each pair counts an extra 128 bytes toward
+/// the total. Operations fail while any node runs a release that predates the store. Once the store has been used, such
+/// nodes can no longer join.
 #[derive(Clone, Debug)]
 pub struct Store(pub(super) Arc<Site>);
 
@@ -60,7 +60,8 @@ impl Store {
         self.run(op, |_, has_matched| has_matched)
     }
 
-    /// Commits `op`, then passes `answer` the local key-value state and whether the expected value matched.
+    /// Commits `op`, then calls `answer` with the local key-value state. The `bool` is false if a
+    /// compare-and-set found a different value.
     fn run<T: Send + 'static>(
         &self,
         op: StoreOp,

@@ -5,7 +5,7 @@ mod transactions;
 use super::*;
 use crate::metadata::request::{MorePartitions, NewTopic};
 
-/// Returns an address with a free port below the ephemeral range, which other tests use.
+/// Returns an address with a free port. It avoids the ephemeral port range, because other tests bind ports there.
 fn free_address() -> String {
     static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
     let next =

@@ -25,10 +25,10 @@ impl<T: Read + Write + Send + Debug> Transport for T {}
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only TLS reads the files"))]
 pub struct Access {
     pub tls: bool,
-    /// The CAs of the nodes' certificates; `None` means those that the host trusts.
+    /// The CA certificates for verifying nodes; `None` means the system's trust store.
     pub ca_file: Option<PathBuf>,
     pub cert_file: Option<PathBuf>,
-    /// The key of `cert_file`; `None` if that file holds it too.
+    /// The private key for `cert_file`; `None` if `cert_file` also contains the key.
     pub key_file: Option<PathBuf>,
     pub login: Option<Login>,
 }

@@ -15,7 +15,8 @@ use crate::kafka::messages::security::{
 use crate::kafka::security::scram::{Scram, ScramClient};
 
 impl<S: Read + Write> Client<S> {
-    /// Logs in. If the node limits the session's lifetime, the first request in its second half logs in again.
+    /// Logs in. If the node limits the session's lifetime, the client re-authenticates on its first
+    /// request after half of that time.
     pub(super) fn log_in(&mut self, login: &Login) -> Result<(), Failure> {
         let Login { user, password, mechanism } = login;
         let context = format!("cannot log in to {} as {user}", self.address);

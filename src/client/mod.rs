@@ -1,4 +1,4 @@
-//! A blocking connection to a node, for commands that send a few requests and end, and for the engine's own threads.
+//! A blocking connection to a node. Short-lived CLI commands and the engine's own threads use it.
 //!
 //! Each step has a timeout and each response a size limit. Every failure becomes a message that says what to do.
 
@@ -27,7 +27,7 @@ pub struct Client<S> {
     stream: S,
     /// The address of the node, for messages.
     address: String,
-    /// Names the flags that may be missing if the node closes the connection.
+    /// A hint about missing flags, such as `--tls`. It is added to the error if the node closes the connection.
     advice: &'static str,
     versions: Vec<ApiVersion>,
     correlation: i32,
@@ -36,7 +36,8 @@ pub struct Client<S> {
 }
 
 impl Client<Box<dyn Transport>> {
-    /// Connects with the TLS settings and the login of `access`. `timeout` limits connecting, and every wait for bytes.
+    /// Connects with the TLS settings and the login of `access`. `timeout` applies to the connect
+    /// and to each read or write.
     pub fn connect_one_with(address: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
         let mut client = Self::new(access.open(address, timeout)?, address);
         client.advice = match (access.tls, access.login.is_some()) {

@@ -8,9 +8,9 @@ use crate::kafka::SecurityProtocol;
 /// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminAccess {
-    /// On loopback, acts as `Open`, unless ACLs, or SASL with a superuser, make a password necessary. On other
-    /// addresses, acts as `Login` if the node has TLS, SASL or ACLs for clients; if it has none, other hosts may read
-    /// `/metrics`, `/cluster` and `/members`.
+    /// Depends on the listen address. On loopback, it acts as `Open`, but requires a password if the node has ACLs, or
+    /// has both SASL and a superuser. On other addresses, it acts as `Login` if clients use TLS, SASL or ACLs. If they
+    /// use none of these, other hosts may read `/metrics`, `/cluster` and `/members`.
     Auto,
     /// Clients need TLS and the password of a superuser.
     Login,

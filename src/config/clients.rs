@@ -13,14 +13,14 @@ use crate::kafka::security::{Mechanism, SecurityConfig};
 pub struct ClientSecurity {
     /// The names of the users to whom ACLs do not apply, without `User:`.
     pub superusers: BTreeSet<String>,
-    /// A file with one line `NAME:PASSWORD`. This user is created if the cluster has no users, or if the user is a
-    /// superuser and no superuser has a password.
+    /// A file with one line `NAME:PASSWORD`. The node creates this user if the cluster has no users. If the user is
+    /// a superuser, the node also creates it when no superuser has a password yet.
     pub first_user_file: Option<PathBuf>,
     /// Maps the subjects of client certificates to users.
     pub mapping_rules: MappingRules,
     /// The SASL mechanisms on offer. `None` means all that are configured.
     pub mechanisms: Option<Vec<Mechanism>>,
-    /// How long a SASL login is valid. `None` means as long as the connection or the token.
+    /// How long a SASL login is valid. `None` means until the connection closes or the OAuth token expires.
     pub reauthenticate_after: Option<Duration>,
     /// Whether ACLs are enforced.
     pub acls: bool,
@@ -37,7 +37,7 @@ pub struct OAuth {
     pub jwks_url: Option<String>,
     /// A file with the issuer's public keys.
     pub jwks_file: Option<PathBuf>,
-    /// The CAs that `jwks_url` is verified with. `None` means those of the system.
+    /// The CA certificates for verifying the server at `jwks_url`. `None` means the system's trust store.
     pub ca_file: Option<PathBuf>,
     /// The required `iss` claim.
     pub issuer: Option<String>,
@@ -67,7 +67,7 @@ impl Default for OAuth {
 }
 
 impl ClientSecurity {
-    /// Whether ACLs do not apply to this user.
+    /// Whether this user is exempt from ACLs.
     pub fn is_superuser(&self, user: &str) -> bool {
         self.superusers.contains(user)
     }

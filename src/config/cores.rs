@@ -1,8 +1,8 @@
 //! Decides which thread runs on which CPU core: makes a [`CorePlan`]
 //! from the `cores` section and from what the host offers.
 //!
-//! This code is pure. A driver (`host.rs`) reads the host's properties, so every refusal can be
-//! tested without the hardware. A plan is made once at start and never changes while the node runs.
+//! This code does no I/O: `host.rs` reads the host's properties. Every error case can therefore be tested without the
+//! hardware. A plan is made once at start and never changes while the node runs.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -98,8 +98,7 @@ pub struct CorePlan {
     pub shards: Vec<Option<CoreId>>,
     /// Whether every thread is pinned to its own core. Either all threads are pinned, or none.
     pub pinned: bool,
-    /// Why `auto` leaves the threads unpinned, for messages. It is
-    /// empty if they are pinned, and with `cores.pin: false`.
+    /// Why `auto` leaves the threads unpinned, for messages. Empty if the threads are pinned or `cores.pin` is `false`.
     pub because: &'static str,
 }
 
@@ -212,10 +211,10 @@ pub enum CoreError {
 impl CorePlan {
     /// Fits the `cores` section to the host.
     ///
-    /// Cores that are named in the configuration are checked and pinned. With `auto`, the control thread
-    /// gets the first usable core, and each of the others gets a shard. `auto` pins the threads only if
-    /// every thread gets its own core, no quota limits the process, and no other node on the host is or
-    /// may be pinned to one of these cores. With a single core, both threads share it and are not pinned.
+    /// Cores that are named in the configuration are checked and pinned. With `auto`, the control thread gets the first
+    /// usable core, and each remaining core gets a shard. `auto` pins the threads only if every thread gets its own
+    /// core and no CPU quota applies. It also leaves them unpinned if another node on the host may be using one of
+    /// these cores. With a single core, both threads share it and are not pinned.
     pub fn resolve(cores: &Cores, host: &Host) -> Result<Self, CoreError> {
         let usable: Vec<CoreId> = host.allowed.intersection(&host.online).copied().collect();
         check_named(cores, host)?;

@@ -1,4 +1,4 @@
-//! Checks the keys of `cluster` and `security` against each other, in every configuration.
+//! Checks the `cluster` and `security` keys for contradictions. The checks run for every configuration.
 
 use std::net::IpAddr;
 
@@ -157,8 +157,8 @@ impl Config {
     }
 }
 
-/// Whether other hosts can use this address. They cannot use a wildcard address. Nor can they use a
-/// link-local IPv6 address, because it needs the name of an interface, which differs between hosts.
+/// Whether this address can be advertised to other hosts. A wildcard address cannot. Neither can a link-local IPv6
+/// address: it needs an interface name, which differs between hosts.
 pub fn can_be_told(ip: IpAddr) -> bool {
     !ip.is_unspecified() && !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }

@@ -1,4 +1,4 @@
-//! Reads what the host offers this process, and claims the cores that a node pins.
+//! Reads the CPU and memory available to this process, and claims the cores to which the node pins threads.
 //!
 //! This driver runs once on the main thread, before any core starts. It changes nothing on the host.
 
@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use super::cores::{CoreId, CorePlan, Host, parse_cores};
 
-/// Maximum size in bytes of a file in /proc or /sys. Longer ones are ignored, but the kernel writes far less.
+/// Maximum size in bytes of a file in /proc or /sys. Larger files are ignored. In practice, these
+/// files are far smaller.
 const FILE_BYTES_MAX: usize = 1 << 20;
 
 /// Claims on CPU cores: one abstract Unix socket per core, held by this process.
@@ -86,9 +87,9 @@ pub fn memory_limit() -> Option<u64> {
     groups("memory").iter().flat_map(|group| limits_in(group)).chain(total).min()
 }
 
-/// Whether this process is in a container, where it cannot see the core claims of all nodes on the host. True if its
-/// PID namespace is not the initial namespace, whose id is the same on every host. Also true if its network namespace
-/// differs from that of PID 1, as it may for a service.
+/// Whether this process is in a container, where it cannot see the core claims of all nodes on the host. True if the
+/// process is outside the initial PID namespace, which has the same id on every host. Also true if the process and
+/// PID 1 are in different network namespaces, which can happen for a system service.
 fn is_in_container(proc: &Path) -> bool {
     const HOST: &str = "pid:[4026531836]";
     let namespace = |of: &str| fs::read_link(proc.join(of)).ok();

@@ -13,16 +13,17 @@ use super::shape::{Raw, shorten};
 use super::yaml::{self, Node, Value};
 use super::{Config, LogFormat, Profile};
 
-/// Prefix of the environment variables that set keys. A variable with this prefix that names no key is an
-/// error. The exceptions are [`ENV_CONFIG`], the variables of the other commands, such as `HIGHWATER_BOOTSTRAP`, and
-/// those with which Kubernetes describes a Service.
+/// Prefix of the environment variables that set keys. A variable with this prefix that names no key
+/// is an error. The exceptions are [`ENV_CONFIG`], CLI variables such as `HIGHWATER_BOOTSTRAP`, and
+/// the variables that Kubernetes sets for a Service.
 pub const ENV_PREFIX: &str = "HIGHWATER_";
 /// Name of the environment variable with the path of the configuration file. A flag takes precedence over it.
 pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
 /// Name of the environment variable that sets `log.level`, as in other
 /// Rust programs. `HIGHWATER_LOG_LEVEL` takes precedence over it.
 pub const ENV_RUST_LOG: &str = "RUST_LOG";
-/// The CLI flags that a context file or an environment variable may set. A node ignores these variables.
+/// The CLI's connection flags. They may also come from environment variables or from a file of defaults (the context
+/// file). A node ignores these variables.
 pub const CONTEXT_KEYS: [&str; 9] =
     ["bootstrap", "admin", "tls", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "mechanism"];
 /// Name of the environment variable that selects the CLI's context file.
@@ -132,7 +133,8 @@ impl std::error::Error for Problems {}
 pub struct Loaded {
     /// The validated configuration, with all layers applied.
     pub config: Config,
-    /// One sentence for the log about each kind of input that was ignored, with the reason.
+    /// Warnings to log, one sentence each. They say which input was ignored and why, or which
+    /// address was derived from the host name.
     pub warnings: Vec<String>,
     /// The origin of each key's value, in the order of [`KEYS`].
     pub(super) origins: Vec<Origin>,
@@ -267,7 +269,7 @@ fn key_index(path: &str) -> Option<usize> {
     KEYS.iter().position(|key| key.path == path)
 }
 
-/// Returns the paths of all keys, including their aliases from other systems.
+/// Returns the paths of all keys, including their `rivven-cluster` aliases.
 fn paths() -> impl Iterator<Item = &'static str> {
     KEYS.iter().map(|key| key.path).chain(OTHER_KEYS.iter().map(|(path, _)| *path))
 }
@@ -344,7 +346,7 @@ impl Reader {
         }
     }
 
-    /// Assigns a value to a key. `path` may be an alias from another system.
+    /// Assigns a value to a key. `path` may be a `rivven-cluster` alias.
     fn assign(&mut self, path: &str, raw: Raw, origin: Origin) {
         let other = OTHER_KEYS.iter().find(|(other, _)| *other == path);
         let (own, raw) = match other.map(|(_, meaning)| meaning) {

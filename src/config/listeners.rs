@@ -20,7 +20,7 @@ const NAME_BYTES_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Listener {
-    /// The name, in capitals. A client is sent to the listeners with this name on the other nodes.
+    /// The name, in upper case. Clients of this listener are directed to the listener of the same name on other nodes.
     pub name: String,
     /// The listen address.
     pub addr: SocketAddr,
@@ -30,14 +30,14 @@ pub struct Listener {
     pub protocol: SecurityProtocol,
     /// Files that replace those of `security.tls` for this listener.
     pub files: TlsFiles,
-    /// Replaces `security.tls.client_auth`, which applies only to the protocol SSL.
+    /// Overrides `security.tls.client_auth` for this listener. SASL listeners do not inherit that setting.
     pub client_auth: Option<ClientAuth>,
 }
 
 /// The `security.tls` section.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tls {
-    /// The files of all listeners that name none of their own.
+    /// The default PEM files, for listeners that do not set their own.
     pub files: TlsFiles,
     /// Whether clients of SSL listeners present a certificate.
     pub client_auth: ClientAuth,
@@ -164,7 +164,7 @@ impl Words for ClientAuth {
         &[("none", Self::None), ("requested", Self::Requested), ("required", Self::Required)];
 }
 
-/// Parses and prints `kafka.listeners`. A flag or a variable holds the same YAML on one line.
+/// Parses and prints `kafka.listeners`. In a flag or an environment variable, the value is the same YAML on one line.
 pub(super) struct Listeners;
 
 impl Shape for Listeners {
@@ -203,7 +203,7 @@ impl Shape for Listeners {
     }
 }
 
-/// Parses all listeners. An error describes what was found instead.
+/// Parses all listeners. The error describes the invalid input.
 fn read_all(raw: &Raw) -> Result<Vec<Listener>, String> {
     let parsed = raw.text().and_then(|text| yaml::parse(text).ok()).map(|node| Raw::of(&node));
     let entries = match parsed.as_ref().unwrap_or(raw) {

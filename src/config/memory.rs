@@ -1,9 +1,9 @@
 //! The memory plan of a node: one budget, divided at start into limits for the parts of the node.
 //!
-//! This code is pure. Each part slows its clients down at its limit. Producers are throttled while too many of
-//! their records are not yet in segments. The node reads no further requests while too many are in progress,
-//! and none from a client that does not read its responses. So a node stays below the memory limit of its
-//! container, at which the kernel would kill it. If the configuration sets a lower limit, that one applies.
+//! This code does no I/O. Each part applies backpressure at its limit. Producers are throttled while too many of their
+//! records are not yet in segments. The node stops reading requests while too many are in progress, and stops reading
+//! from a client that does not read its responses. This keeps the node below its container's memory limit, so the
+//! kernel does not kill it. A lower limit in the configuration takes precedence.
 
 use std::fmt;
 
@@ -21,16 +21,16 @@ const SHARD_BYTES: u64 = 8 * MIB;
 /// Minimum memory for a shard's load, in bytes: enough for two typical batches in each part of the budget.
 const LOAD_BYTES_MIN: u64 = 8 * MIB;
 
-/// The memory that a node may use, and the share of it that each shard may use for its load.
+/// A node's memory limit, and each shard's budget for handling load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     allowed: u64,
     needed: u64,
     shards: u64,
-    /// Bytes for the load of one shard: records, requests, responses and reads share them.
+    /// One shard's budget in bytes, shared by records, requests, responses and reads.
     load: u64,
-    /// The part of `load` for recent records in memory, which consumers
-    /// and followers read. Records that are not yet in segments count too.
+    /// The part of `load` that caches recent records for consumers and followers. It includes
+    /// records that are not yet in segments.
     records: u64,
 }
 
@@ -49,7 +49,7 @@ impl Memory {
         Self { allowed, needed: (fixed + LOAD_BYTES_MIN * shards).div_ceil(3) * 4, shards, load, records }
     }
 
-    /// Returns why the memory is too little for this number of shards, or `None` if it is enough.
+    /// Returns an error message if there is too little memory for this number of shards.
     pub fn too_little(&self) -> Option<String> {
         (self.allowed < self.needed).then(|| {
             format!(

@@ -1,11 +1,11 @@
 //! The configuration of a node: what every section means, with its units.
 //!
 //! [`load`] builds a [`Config`] from four layers, in rising precedence: built-in defaults with a profile, the file,
-//! environment variables, and flags. `keys` has the only table of keys. Reading, suggestions, the names of variables
-//! and `config show-default` all follow from it, so a new key is one entry in the table and one field in this file.
-//! Only keys that do something exist.
+//! environment variables, and flags. `keys` has the only table of keys. That table drives parsing, spelling
+//! suggestions, environment variable names and `config show-default`. A new key therefore needs only one table entry
+//! and one field in this file. Every key has an effect.
 //!
-//! All of this is pure, apart from the driver `host`, and is used once at start on the main thread.
+//! Only `host` and `secret` do I/O. This module is used once at startup, on the main thread.
 
 mod admin;
 mod clients;
@@ -83,7 +83,7 @@ pub struct Config {
     pub log: Log,
 }
 
-/// Settings for a kind of host or use, embedded from `tuning/`. They take the place of defaults.
+/// A preset for a type of host or workload, embedded from `tuning/`. Its values override the built-in defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
     /// For dedicated cores and small batches: idle shards spin before they sleep.
@@ -184,8 +184,8 @@ pub struct Replication {
     pub lag_max: Duration,
     /// Maximum number of record bytes in flight on one replication stream between two shards.
     pub stream_credit_bytes: u64,
-    /// Limit on the rate at which all out-of-sync replicas together fetch from this node, in bytes per second. With
-    /// `None` they get the bandwidth that in-sync replicas leave unused, or more if a replica fails to catch up.
+    /// Limit on the combined fetch rate of all out-of-sync replicas from this node, in bytes per second. With `None`,
+    /// they get the bandwidth that in-sync replicas leave unused. A replica that is not catching up then gets more.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -255,7 +255,7 @@ pub struct TopicDefaults {
     pub partitions: u32,
     /// Number of replicas of each partition, including the leader.
     pub replication_factor: u32,
-    /// Smallest number of in-sync replicas with which a produce with `acks=all` is accepted.
+    /// Minimum ISR size for accepting a produce request with `acks=all`.
     pub isr_min: u32,
     /// Whether a produce with `acks=all` waits for the in-sync replicas to flush.
     pub durability: Durability,
@@ -327,7 +327,7 @@ pub struct Storage {
     pub journal_file_bytes: u64,
     /// Bytes of recent records that are kept in memory, over all shards of the node.
     pub tail_bytes: u64,
-    /// The longest time until records of `durability: replicated` are flushed.
+    /// Maximum delay before records are flushed, for topics with `durability: replicated`.
     pub flush_interval: Duration,
     /// What to do at start when flushed bytes of the journal are damaged.
     pub recovery: OnDamage,
@@ -354,7 +354,8 @@ pub struct Kafka {
     pub routing: Routing,
     /// Port of shard 0 with `routing: core`. Shard `k` listens on this port + `k`.
     pub core_port_first: u32,
-    /// Size of the largest request in bytes. A longer one closes its connection before anything is allocated for it.
+    /// Size of the largest request in bytes. For a larger request, the node closes the connection
+    /// without allocating a buffer.
     pub request_bytes_max: u64,
     /// Maximum number of record bytes in one fetch response. A single larger batch is returned whole.
     pub fetch_bytes_max: u64,
@@ -387,7 +388,7 @@ pub struct Admin {
     pub access: AdminAccess,
     /// A user who may read `/metrics` without being a superuser.
     pub metrics_user: Option<String>,
-    /// Further host names under which browsers may open the page.
+    /// Additional host names that browsers may use to open the admin page.
     pub hosts: Vec<String>,
     /// Which clients may see message contents on the admin page.
     pub messages: AdminMessages,
@@ -600,8 +601,8 @@ impl Config {
         load(&sources).map(|loaded| loaded.config)
     }
 
-    /// Finds keys that contradict each other although each single
-    /// value is valid. Each entry names the keys and says why.
+    /// Finds keys whose values are valid individually but contradict each other. Each entry names
+    /// the keys and says why.
     fn contradictions(&self) -> Vec<(&'static [&'static str], String)> {
         let mut out: Vec<(&'static [&'static str], String)> = Vec::new();
         let (cluster, kafka, cores) = (&self.cluster, &self.kafka, &self.cores);
@@ -703,7 +704,7 @@ impl Config {
 pub const JOURNAL_FILES_MIN: u64 = 4;
 /// Upper estimate for the size of a Produce request without its batch, in bytes.
 const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;
-/// Maximum number of shards of one node. With `routing: core`, the broker ids of two nodes are this far apart.
+/// Maximum number of shards of one node. With `routing: core`, each node has a range of this many broker ids.
 pub const SHARDS_MAX: u32 = 1024;
 
 fn overlap_ip(a: IpAddr, b: IpAddr) -> bool {

@@ -1,6 +1,6 @@
 //! Derives settings from the host name: the node id, and the advertised address of a wildcard listener.
 //!
-//! This code is pure; the driver `host` reads the name.
+//! This code does no I/O; the `host` module reads the name.
 
 use super::shape::{HostPort, Raw, Shape};
 use super::{Config, Mode, NODE_ID_MAX};

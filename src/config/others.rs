@@ -1,4 +1,5 @@
-//! `rivven-cluster` keys that are renamed or have no equivalent here, so that `rivven-cluster` files load unchanged.
+//! Compatibility with `rivven-cluster` configuration files, which load unchanged. Lists the keys that have a different
+//! name or no equivalent in Highwater.
 
 /// How a `rivven-cluster` key maps to a Highwater key.
 pub enum Meaning {

@@ -1,7 +1,7 @@
 //! Translates the configuration into the settings of the node's parts: storage, replication and topics.
 //!
-//! This code is pure. The parts accept every configuration that `load` accepts. The bounds
-//! of the keys and `contradictions` ensure that, and the tests in this file check it.
+//! This code is pure. Any configuration that `load` accepts is also valid for these parts. The range checks on the keys
+//! and `contradictions` guarantee this, and the tests in this file verify it.
 
 use std::time::Duration;
 
@@ -18,20 +18,20 @@ use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, TopicDefaults};
 /// Upper estimate of a journal file's overhead, in bytes. The largest batch has to fit into the rest of the file.
 const FILE_OVERHEAD_BYTES: u64 = 64 << 10;
 
-/// Number of spare journal files in addition to those for `checkpoint_bytes`. They take the writes
-/// that arrive during a checkpoint.
+/// Number of extra spare journal files, beyond those needed to hold `checkpoint_bytes`. They absorb the writes that
+/// arrive during a checkpoint.
 const SPARE_FILES_MORE: u64 = 2;
 
 impl Storage {
-    /// Returns the size in bytes of the largest batch that any topic
-    /// can be set to accept. Such a batch fits into one journal file.
+    /// Returns the upper bound for any topic's batch size limit, in bytes. A batch of this size
+    /// fits into one journal file.
     pub fn batch_bytes_max(&self) -> u32 {
         let by_file = self.journal_file_bytes.saturating_sub(FILE_OVERHEAD_BYTES);
         u32::try_from(by_file).map_or(BATCH_BYTES_LIMIT, |by_file| by_file.min(BATCH_BYTES_LIMIT))
     }
 
-    /// Returns the journal settings of one shard. `new_journal` becomes the id of the
-    /// journal if it does not exist yet, and can be any number that clients cannot guess.
+    /// Returns the journal settings of one shard. If the journal has to be created, `new_journal` becomes its id. Any
+    /// number that clients cannot guess will do.
     pub fn journal(&self, shard: ShardId, new_journal: u64) -> JournalConfig {
         JournalConfig {
             file_bytes: self.journal_file_bytes,

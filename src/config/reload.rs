@@ -57,14 +57,15 @@ fn is_live(path: &str) -> bool {
     LIVE.iter().any(|(live, _)| *live == path)
 }
 
-/// Returns `running` with those values of `new` that need no restart.
+/// Returns a copy of `running`, with the keys that can change at runtime taken from `new`.
 pub fn adopt(running: &Config, new: &Config) -> Config {
     let mut config = running.clone();
     LIVE.iter().for_each(|(_, adopt)| adopt(&mut config, new));
     config
 }
 
-/// Sets one key that needs no restart. Secrets come only from the node's own files, so that they outlast a restart.
+/// Sets one key that can change at runtime. Rejects `security` keys: secrets must come from the node's own files, or a
+/// restart would lose them.
 pub fn set(config: &mut Config, path: &str, value: &str) -> Result<(), String> {
     let settable = || KEYS.iter().filter(|key| is_live(key.path) && !key.path.starts_with("security."));
     let Some(key) = settable().find(|key| key.path == path) else {

@@ -55,7 +55,7 @@ pub fn render_reference() -> String {
     out
 }
 
-/// Calls `line` for every key in order. Before that, it writes the headings of the sections that begin with this key.
+/// Calls `line` for every key in order. Writes a section's heading before its first key.
 fn each_key(out: &mut String, line: impl Fn(&mut String, &Key, usize, &str)) {
     let mut section = "";
     for (index, key) in KEYS.iter().enumerate() {

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use zeroize::{Zeroize as _, Zeroizing};
 
-/// Minimum length of the secret in bytes. Anyone who recorded one handshake could guess a shorter secret.
+/// Minimum length of the secret in bytes. A shorter secret could be brute-forced offline from one recorded handshake.
 pub const SECRET_BYTES_MIN: usize = 16;
 /// Maximum length of the secret in bytes.
 pub const SECRET_BYTES_MAX: usize = 1024;

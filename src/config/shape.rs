@@ -1,4 +1,5 @@
-//! Shapes: each one converts the text of a key into a value, and the value back into text.
+//! Value types of configuration keys, called shapes. A shape parses a key's text into a value, and
+//! prints the value as text.
 //!
 //! A shape knows its bounds and can say in words what it expects, so every refusal has the
 //! same form: "must be EXPECTED, found FOUND". This is pure text work, done once at start.
@@ -20,7 +21,7 @@ pub enum Raw {
     List(Vec<String>),
     /// The keys of a section with their values.
     Section(Vec<(String, Raw)>),
-    /// A list that contains more than plain values, with its description.
+    /// A list with nested or empty items. Holds a description for error messages.
     Nested(&'static str),
 }
 
@@ -332,7 +333,7 @@ impl<T: Words> Shape for OneOf<T> {
     }
 }
 
-/// The IP address and port that a listener binds. Of all host names only `localhost` is accepted, because nothing is
+/// The IP address and port that a listener binds. The only host name accepted is `localhost`, because nothing is
 /// resolved before the node starts. A port alone, such as `:9092`, means every IPv4 address of the host.
 pub struct Addr;
 
@@ -378,8 +379,8 @@ impl Display for HostPort {
 }
 
 impl HostPort {
-    /// Parses `host:port`, `1.2.3.4:port` or `[v6]:port`. Returns `None` if
-    /// there is no port, or if the host has characters that no host name has.
+    /// Parses `host:port`, `1.2.3.4:port` or `[v6]:port`. Returns `None` if there is no port, or if the host contains
+    /// characters that are invalid in a host name.
     pub fn parse(text: &str) -> Option<Self> {
         let (host, port) = text.rsplit_once(':')?;
         let port: u16 = port.parse().ok().filter(|port| *port != 0)?;

@@ -1,9 +1,9 @@
 //! Parses a YAML file into a small tree that remembers the line of every key and value.
 //!
-//! This runs once, before any core starts. The parser library only emits events, and this file
-//! limits how many of them a configuration may have. So a hostile file costs at most the reading of
-//! [`FILE_BYTES_MAX`] bytes. This file never resolves anchors (the source of exponential documents),
-//! never guesses types (a scalar stays text until a key's shape reads it), and never opens a file.
+//! This runs once, before any core starts. The parser library only emits events, and this module
+//! limits their number. A hostile file therefore costs no more than reading [`FILE_BYTES_MAX`]
+//! bytes. Anchors are never resolved, because they allow exponential expansion. Types are never
+//! guessed: a scalar stays text until its key parses it. This module opens no files.
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
@@ -71,8 +71,8 @@ pub fn parse(text: &str) -> Result<Node, YamlError> {
     Ok(builder.root.unwrap_or(Node { line: 1, value: Value::Section(Vec::new()) }))
 }
 
-/// Returns an error with the parser's message. Tab indentation gets a custom message, because the parser reports
-/// too early a line number for it.
+/// Returns an error with the parser's message. Tab indentation gets a custom message, because the
+/// parser blames an earlier line.
 fn syntax_error(text: &str, line: usize, info: &str) -> YamlError {
     match text.lines().position(|line| line.starts_with('\t')) {
         Some(tabbed) if info.contains("tab") => {

@@ -1,4 +1,4 @@
-//! The return types of engine and Raft store handles: results that any thread can wait for, and their errors.
+//! Result and error types for the handles of the engine and the Raft store. Any thread can wait for a result.
 
 #![cfg_attr(not(feature = "node"), expect(dead_code, reason = "a Raft store alone needs only a part"))]
 

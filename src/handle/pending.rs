@@ -76,8 +76,8 @@ impl<T> Future for Pending<T> {
     }
 }
 
-/// How long a thread spins before it sleeps. A shard acknowledges an in-memory record faster than the OS
-/// wakes a thread.
+/// How long a thread spins before it sleeps. Spinning pays off because a shard can acknowledge an in-memory record in
+/// less time than the OS needs to wake a thread.
 const SPIN: Duration = Duration::from_micros(20);
 
 /// Wakes a thread that waits for an outcome.

@@ -30,7 +30,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const COMMIT_MAX: Duration = Duration::from_secs(30);
 /// Rebalance timeout: how long the program may take to release revoked partitions before it loses them.
 const REBALANCE_MAX: Duration = Duration::from_secs(300);
-/// The epoch with which a member leaves its group.
+/// The member epoch that a heartbeat carries to leave the group.
 const LEAVES: i32 = -1;
 
 /// A command from the group handle to the member thread.

@@ -1,7 +1,8 @@
 //! The member's side of partition assignment and revocation (KIP-848). Pure.
 //!
-//! The coordinator sends the member's target assignment. The member first revokes the partitions outside the target,
-//! waits for the program to release them, and acknowledges the revocation. Only then do other members get them.
+//! The coordinator sends the member's target assignment. The member first revokes the partitions
+//! outside the target, waits for the program to release them, and acknowledges the revocation.
+//! Other members get the partitions only after that.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +55,8 @@ impl Membership {
         Some(Step::Take(new))
     }
 
-    /// Undoes a [`Step::Take`] that directly followed a heartbeat. [`Self::next`] returns it again.
+    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again. Only valid
+    /// directly after a heartbeat.
     pub fn put_off(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
         self.is_news = false;
@@ -68,8 +70,8 @@ impl Membership {
         }
     }
 
-    /// Resets the member after the coordinator reassigned its partitions, so that it rejoins. Returns
-    /// the lost partitions.
+    /// Resets the member so that it rejoins the group. Called after the coordinator has reassigned its partitions.
+    /// Returns the lost partitions.
     pub fn lose_all(&mut self) -> Vec<u32> {
         let lost = std::mem::take(self).owned;
         lost.into_iter().collect()

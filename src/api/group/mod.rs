@@ -34,7 +34,7 @@ impl GroupBuilder {
         Self { site: Arc::clone(site), group, topic, start: Start::Earliest }
     }
 
-    /// Sets where to begin in partitions for which the group has committed nothing. The default is [`Start::Earliest`].
+    /// Sets the start position for partitions without a committed offset. The default is [`Start::Earliest`].
     pub fn from(mut self, start: Start) -> Self {
         self.start = start;
         self
@@ -105,8 +105,7 @@ impl Group {
         NextEvent(self)
     }
 
-    /// Commits the offset after `processed`, marking its partition as processed up to there. Pending
-    /// commits are batched.
+    /// Marks these records as processed by committing the offset that follows them. Pending commits are batched.
     pub fn commit(&self, processed: &Records) -> Pending<()> {
         let (partition, offset) = (processed.partition(), processed.next_offset());
         self.order(|done| Order::Commit { partition, offset, done })

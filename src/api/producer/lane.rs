@@ -48,7 +48,8 @@ pub(super) enum Next {
     Done(usize),
     /// The batch must be retried after a backoff.
     Again,
-    /// The batch failed and may or may not have consumed its sequence numbers, so the producer needs a new id.
+    /// The batch failed, and it is unknown whether its sequence numbers were consumed. The producer needs a new id.
+    /// Holds the number of buffer bytes freed.
     Lost(usize),
 }
 
@@ -123,7 +124,7 @@ impl Lane {
         self.lingers_until
     }
 
-    /// Makes the last batch ready to be sent. Returns whether it was held back.
+    /// Makes the last batch ready to be sent. Returns whether the batch was lingering.
     pub fn end_linger(&mut self) -> bool {
         self.lingers_until.take().is_some()
     }

@@ -1,7 +1,8 @@
 //! Publishes records from any thread.
 //!
-//! Publishing threads share the batches behind a lock. A shard that delivers a response only try-locks, so it never
-//! blocks. The lock holder therefore checks for responses before and after unlocking.
+//! Publishing threads share the batches behind a lock. A shard must not block, so it queues each
+//! response and only try-locks. If that fails, the lock holder has to handle the response, so it
+//! checks the queue before and after unlocking.
 
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
@@ -74,9 +75,9 @@ impl ProducerBuilder {
         self
     }
 
-    /// Lets each batch wait up to `time` (at most an hour) for more records, which trades latency for throughput.
-    /// The wait ends early when the batch or the buffer is full, on [`Producer::flush`], and when the producer is
-    /// dropped. Flush before you stop the engine, because records that still wait then fail.
+    /// Lets each batch wait up to `time` (at most an hour) for more records, which trades latency for throughput. The
+    /// wait ends early when the batch or the buffer is full, on [`Producer::flush`], and when the producer is dropped.
+    /// Flush before you stop the engine, or the records that are still waiting will fail.
     ///
     /// The default is zero: the records that arrive while a batch is in flight form the next batch.
     pub fn linger(mut self, time: Duration) -> Self {
@@ -149,7 +150,7 @@ impl fmt::Debug for Producer {
     }
 }
 
-/// A record that found no room in the producer's buffer.
+/// A record that was not enqueued because the producer's buffer is full.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Full<'a>(pub Record<'a>);
 
@@ -396,7 +397,7 @@ impl Shared {
         });
     }
 
-    /// Requests a new producer id: at the start, or when it is unknown which sequence numbers were consumed.
+    /// Requests a new producer id. Called at startup, and when a failed batch leaves the sequence numbers in doubt.
     fn renew(&self, after: Duration) {
         let this = self.this.clone();
         self.site.alarm().after(after, move || {

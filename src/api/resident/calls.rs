@@ -14,7 +14,7 @@ use super::saves::Saves;
 use crate::api::site::Site;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 
-/// Per-shard limit on queued calls, and also on deferred calls. Further calls fail.
+/// Maximum number of queued calls per shard. The same limit applies separately to deferred calls. Further calls fail.
 pub(super) const CALLS_MAX: usize = 65_536;
 
 /// The reply handle for a call that a thread or task waits on. Dropping the handle fails the call.
@@ -32,7 +32,7 @@ impl<T> Caller<T> {
 /// A call that has not been passed to `Resident::call` yet.
 pub(super) struct Queued<R: Resident> {
     pub partition: Partition,
-    /// The revision of the metadata that the caller saw. The shard may not have it yet.
+    /// The metadata revision that the caller saw. The shard's metadata may still be older.
     pub revision: Revision,
     pub call: R::Call,
     pub caller: Caller<R::Answer>,
@@ -81,7 +81,7 @@ impl<R: Resident> Calls<R> {
     /// Calls the application state on the core that owns a partition. Calls from one thread to one partition arrive in
     /// order.
     ///
-    /// A call fails if this node does not lead the partition, or if 65,536 calls wait for its core.
+    /// A call fails if this node does not lead the partition, or if 65,536 calls are already waiting for that core.
     pub fn call(&self, topic: &str, partition: u32, call: R::Call) -> Pending<R::Answer> {
         if self.site.has_stopped() {
             return Pending::ready(Err(Error::stopped()));

@@ -124,8 +124,8 @@ impl Core<'_> {
         Partition::led_by(self.node, self.view, topic, index).map(|(partition, _)| partition)
     }
 
-    /// Appends one or more records as one batch: all of them or none.
-    /// [`Resident::appended`](super::Resident::appended) gets the outcome with the returned id.
+    /// Appends one or more records atomically, as one batch. [`Resident::appended`](super::Resident::appended) gets the
+    /// outcome with the returned id.
     pub fn append(&mut self, to: &Partition, records: &[Record<'_>]) -> AppendId {
         let mut batch = BatchWriter::with_capacity(records.iter().map(Record::bytes).sum());
         let now_ms = wall_ms();

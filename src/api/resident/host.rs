@@ -1,8 +1,9 @@
 //! Runs the application's per-core state (`Resident`) on its shard. The shard treats it as a protocol handler (`Front`)
 //! whose only session is the embedding program.
 //!
-//! A followed partition goes through the steps of [`Stage`] in each leader epoch. It has one pending operation or timer
-//! at a time, identified by a token that is unique to the epoch.
+//! A partition is "followed" if the state is built from its log. In each leader epoch, such a
+//! partition goes through the steps of [`Stage`]. It has one pending operation or timer at a time,
+//! identified by a token that is unique to the epoch.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -37,10 +38,10 @@ const READ_BYTES: u32 = 1 << 20;
 /// Backoff before an operation on a partition is retried.
 const RETRY: Duration = Duration::from_millis(5);
 /// Maximum number of responses passed to the application per iteration of the shard's loop. In-memory appends complete
-/// at once, so appending on every response would otherwise monopolize the core.
+/// at once. Without this limit, an application that appends on every response would monopolize the core.
 pub(super) const TURN_ANSWERS_MAX: usize = 256;
-/// Token bit for operations that feed a partition's log to the application state. The application's own appends, reads
-/// and timers have this bit clear.
+/// The token bit that marks log replay into the application state. The application's own appends,
+/// reads and timers have this bit clear.
 const FOLLOWED: u64 = 1 << 63;
 /// The timer for responses deferred to the next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
@@ -83,7 +84,7 @@ struct Followed {
     partition: Partition,
     epoch: LeaderEpoch,
     stage: Stage,
-    /// The offset of the next record to apply to the state. `saved <= next`.
+    /// The offset of the next record to apply to the state. It is never below `saved`.
     next: Offset,
     saved: Offset,
     /// The latest snapshot, while it is being written.
@@ -279,7 +280,7 @@ impl<R: Resident> Host<R> {
         }
     }
 
-    /// Updates which partitions feed the application state after a metadata change.
+    /// Handles a metadata change: starts or stops log replay for partitions whose leadership changed.
     fn on_new_view(&mut self, cx: &mut Cx<'_, Self>) {
         let (view, shard, node) = (cx.view, cx.shard, self.tenant.node);
         let is_first = self.seen.replace(Arc::clone(view)).is_none();

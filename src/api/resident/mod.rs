@@ -1,4 +1,4 @@
-//! Residents: application state that lives on the core that owns its partitions, and needs no lock or socket.
+//! A resident is application state that runs on the same core as its partitions, so it needs no lock or socket.
 //!
 //! This file defines the trait that a program implements. `core` has the actions available on the shard, `calls`
 //! carries calls from other threads, `host` runs the state and feeds it the log, and `saves` keeps snapshots on disk.
@@ -64,7 +64,7 @@ pub trait Resident: 'static {
     type Call: Send + 'static;
     /// The response to a call.
     type Answer: Send + 'static;
-    /// Number of records of a partition after which [`Self::save`] is called.
+    /// Snapshot interval: [`Self::save`] is called for a partition after this many records.
     const SAVE_EVERY: u64 = 1_000_000;
 
     /// Handles a request sent with [`Calls::call`]. `caller` may be kept and answered later. After `begins`, a
@@ -92,15 +92,16 @@ pub trait Resident: 'static {
         false
     }
 
-    /// Initializes the state of a followed partition that this core now leads. `saved` is a snapshot that
-    /// [`Self::save`] returned on this node. Replay starts after the snapshot, or at the log start if there is none.
+    /// Initializes a partition's state when this core becomes its leader. Only called if `follows` accepts the topic.
+    /// `saved` is a snapshot that [`Self::save`] returned on this node. Replay starts after the snapshot, or at the log
+    /// start if there is none.
     fn begins(&mut self, core: &mut Core<'_>, partition: &Partition, saved: Option<Bytes>) {}
 
     /// Applies a partition's next committed records, in order. Called only after `begins`.
     fn committed(&mut self, core: &mut Core<'_>, partition: &Partition, records: &Records) {}
 
-    /// Returns a snapshot of a partition's state that covers all records passed to [`Self::committed`], so that they
-    /// need not be replayed. Called periodically, and before `ends`.
+    /// Returns a snapshot of a partition's state. It must cover all records passed to [`Self::committed`], because they
+    /// will not be replayed. Called periodically, and before `ends`.
     ///
     /// Snapshots are not replicated. Another node rebuilds the state from the log, so the topic must keep the records
     /// that the state needs: use compaction, or disable retention.

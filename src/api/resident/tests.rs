@@ -155,7 +155,7 @@ impl Rig {
         shown
     }
 
-    /// Elects `leader` in a new epoch. If `leader` is the host's node, its snapshot load returns `saved`.
+    /// Elects `leader` in a new epoch. If `leader` is the host's node, the host loads `saved` as its snapshot.
     fn elect(&mut self, leader: u32, epoch: u32, saved: Option<Saved>) -> String {
         let state = PartitionState {
             leader: Some(NodeId(leader)),

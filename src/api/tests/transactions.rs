@@ -14,7 +14,7 @@ use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use crate::kafka::messages::transactions::EndTxnRequest;
 
-/// Sends a request to one node after the other until it succeeds.
+/// Sends a request to each node in turn until the request succeeds.
 #[expect(clippy::disallowed_methods, reason = "a test that waits for other threads")]
 fn call<C: Call>(nodes: &[Engine], version: i16, request: &C, code: fn(&C::Response) -> i16) -> C::Response {
     let responses = nodes.iter().cycle().map(|node| {

@@ -123,7 +123,8 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("log", "What the node prints about itself, on standard error."),
 ];
 
-/// All keys, in the order of the reference file. No subsection separates the keys of one section.
+/// All keys, in the order of the reference file. The direct keys of a section are contiguous, with
+/// no subsection between them.
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });
