@@ -51,8 +51,8 @@ pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
 /// The addresses on which a started node listens.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Addresses {
-    /// The Kafka address shared by all shards: that of the PLAINTEXT listener, or of the first listener if there is
-    /// none.
+    /// The Kafka address that all shards share. It belongs to the PLAINTEXT listener if there is one, and otherwise to
+    /// the first listener.
     pub clients: Option<SocketAddr>,
     /// The address of each shard, if clients connect directly to the cores. Otherwise empty.
     pub shards: Vec<SocketAddr>,
@@ -71,11 +71,11 @@ pub struct Node {
     pub addresses: Addresses,
     /// Sends commands to the control core. Senders wait while the queue is full.
     pub commands: mpsc::Sender<Command>,
-    /// Whether the node can serve. It becomes true once, and the sender is dropped when the node has ended.
+    /// Whether the node can serve. Once true, it stays true. The channel closes when the node has ended.
     pub ready: watch::Receiver<bool>,
     /// The latest committed metadata.
     pub images: watch::Receiver<Arc<Image>>,
-    /// Each shard's entry point for other threads of the process.
+    /// One handle per shard, through which other threads of the process call that shard.
     pub gates: Vec<Gate>,
     /// The control core's thread. Joining it waits for the node to end, and returns its error if it failed.
     pub control: JoinHandle<Result<(), NodeError>>,

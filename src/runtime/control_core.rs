@@ -1,8 +1,8 @@
 //! The loop of the control core. It passes input from the shards, the store, the
 //! clock and the rest of the process to [`Control`], and carries out the outputs.
 //!
-//! The loop has one thread with a tokio `current_thread` runtime. The metadata
-//! log flushes on a thread of its own, so that no disk delays this loop.
+//! The loop has one thread with a tokio `current_thread` runtime. The metadata log flushes on a thread of its own, so
+//! that disk I/O never blocks this loop.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -46,8 +46,8 @@ const STATS_DEADLINE: Duration = Duration::from_secs(2);
 const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
-/// Maximum number of group coordinator messages handled per loop iteration. A metadata change takes several iterations,
-/// and each iteration can delay the change by this many offset commits.
+/// Maximum number of group coordinator messages handled per loop iteration. The limit is low because a metadata change
+/// takes several iterations, and may wait behind this many offset commits in each.
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
@@ -144,8 +144,8 @@ struct Loop {
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
     operations: JoinSet<(Operator, Reply)>,
-    /// Set once the node has stopped: the shards that missed the deadline and, after a clean stop,
-    /// the node's registration epoch.
+    /// `(shards that missed the stop deadline, this node's registration epoch)`, set once the node has stopped. The
+    /// epoch is present only after a clean stop.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
     watch: Watch,
     /// When the wall-clock time was last passed to the control core.

@@ -107,8 +107,8 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the reason why starting from this directory is blocked, if any. The reason is persisted by the start
-    /// that detected the problem, because later starts cannot detect it.
+    /// Returns the reason why starting from this directory is blocked, if any. The reason is kept in a file, because
+    /// the problem can be detected only once and would go unnoticed on later starts.
     pub fn refusal(&self) -> Option<String> {
         std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
     }

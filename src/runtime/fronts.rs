@@ -1,7 +1,7 @@
 //! The protocols that a node's shards serve: Kafka's, and those of the embedding program.
 //! Each protocol has its own addresses, and all of them see the same partitions.
 //!
-//! Runs on each shard core. Pure: it only passes calls on.
+//! Runs on each shard core. It does no I/O and only dispatches calls to the protocols.
 
 use std::any::Any;
 use std::fmt;
@@ -145,7 +145,7 @@ where
 pub struct Fronts {
     kafka: Kafka,
     kafka_acts: Vec<Act<Kafka>>,
-    /// The number of Kafka listeners. Each later listener belongs to a protocol of the embedding program.
+    /// The number of Kafka listeners. They have the lowest indexes; the rest serve the embedding program's protocols.
     kafka_listeners: u8,
     /// The protocols of the embedding program. Those with an address come first.
     own: Vec<Box<dyn Own>>,
@@ -160,7 +160,8 @@ impl fmt::Debug for Fronts {
 }
 
 impl Fronts {
-    /// Creates the protocols of `shard`. The first `kafka_listeners` listeners serve Kafka, the rest `own` in order.
+    /// Creates the protocols of `shard`. The first `kafka_listeners` listeners serve Kafka. The remaining listeners
+    /// serve the protocols in `own`, in order.
     pub fn new(kafka: Kafka, kafka_listeners: u8, own: &[Protocol], shard: ShardId) -> Self {
         let inside = own.iter().position(|protocol| protocol.address.is_none());
         let own = own.iter().map(|protocol| (protocol.make)(shard)).collect();

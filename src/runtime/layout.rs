@@ -1,4 +1,5 @@
-//! Where the replicas of the cluster are: the answer to `GET /cluster/layout`, from which commands plan moves.
+//! The cluster's replica placement, as returned by `GET /cluster/layout`. Operator commands use it to plan
+//! reassignments.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,7 @@ pub struct Partition {
 }
 
 impl Layout {
-    /// Lists all partitions, or only those that are being reassigned. The counts always cover all of them.
+    /// Lists all partitions, or only those that are being reassigned. The counts always cover all partitions.
     pub fn of(image: &Image, placement: Placement, only_moving: bool) -> Self {
         let nodes = image.nodes.iter().map(|(id, info)| {
             let (is_up, takes_replicas) = (info.is_active(), info.takes_replicas());

@@ -1,7 +1,7 @@
 //! The order of a shard's listen addresses, and what the node advertises for them.
 //!
-//! A shard first has the shared address of each Kafka listener. With `routing: core` its own address for each listener
-//! follows. The addresses of the embedding program's protocols come last.
+//! The list starts with the shared address of each Kafka listener. With `routing: core`, the shard's own address for
+//! each listener comes next. The addresses of the embedding program's protocols come last.
 
 use std::net::SocketAddr;
 
@@ -37,7 +37,7 @@ pub(super) struct Bound {
     pub advertised: Advertised,
 }
 
-/// Returns the listeners of the started shards. PLAINTEXT comes first, because it is the one that older releases know.
+/// Returns the listeners of the started shards. PLAINTEXT comes first, because older releases know only that listener.
 pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound> {
     let listeners = config.listeners();
     let one = |(index, listener): (usize, &Listener)| {

@@ -1,7 +1,7 @@
 //! Measures the control core's latency: how late its timers fire, and how long shards take to apply committed entries.
 //!
-//! This code runs on the control core. A timer measures the lateness. It is set
-//! when the loop has work and fires once, so that an idle loop is not woken for it.
+//! This code runs on the control core. A one-shot timer measures event loop lag. It is armed only when the loop has
+//! work, so it does not keep waking an idle loop.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 /// Shortest time that the histograms distinguish, in ns. The longest one is [`NANOS_MAX`].
 const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 60_000_000_000;
-/// Delay from a loop iteration to the deadline of the timer that measures event loop lag.
+/// The timer that measures event loop lag is set to fire this long after a loop iteration.
 const PROBE_AFTER: Duration = Duration::from_millis(5);
 /// Maximum number of unapplied commits that are timed per shard. Further commits are not measured.
 const COMMITS_MAX: usize = 1024;

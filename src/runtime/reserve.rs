@@ -1,8 +1,8 @@
 //! A file in the data directory that reserves disk space, so that a node can start on a full disk.
 //!
-//! Only a running node deletes topics, so a full disk must not keep a node from starting. A start
-//! writes little, but the metadata databases may have to add pages for it. So each start reserves some
-//! space while there is enough, and a start on a full disk releases the reserved space and uses it.
+//! A node must be able to start on a full disk, because only a running node can delete topics to free space. Startup
+//! writes little, but the metadata databases may have to grow. So the node reserves some space at startup if enough is
+//! free. If the disk is full at startup, the node releases that space and uses it.
 
 use std::fs::{self, File};
 use std::io;

@@ -2,8 +2,8 @@
 //! or fewer shards than its data directory was written with.
 //!
 //! Runs on the thread that starts the node, before its shards. The old shards are started without listeners and stopped
-//! cleanly. After that, the segments contain all records, as each checkpoint confirms. The partition logs listed in the
-//! old checkpoints are then distributed over new checkpoints, in a separate folder:
+//! cleanly. After that, all journaled records are in the segment files; each shard's checkpoint confirms this. The
+//! partition logs listed in the old checkpoints are then distributed over new checkpoints, in a separate folder:
 //!
 //! ```text
 //! resharding/journal-<shard>/checkpoint    incomplete, removed by the next start

@@ -1,8 +1,9 @@
 //! Restores a backup of the metadata into a running cluster.
 //!
-//! This code runs on the control core. It makes ordinary requests, so the cluster may have other nodes than the backup,
-//! and every check applies. It changes no setting that applies to an existing topic, because that could delete
-//! records, and reports the difference instead. A restore that was interrupted can be repeated.
+//! This code runs on the control core. A restore consists of ordinary requests, so all the usual checks apply, and the
+//! cluster's nodes need not match the backup's. A restore never changes a setting that affects an existing topic,
+//! because that could delete records. It reports the difference instead. A restore that was interrupted can be
+//! repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +26,7 @@ use crate::metadata::security::acl::{AclFilter, Permission};
 
 const DENIAL: &str = "denying ACL";
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of requests in flight. They share entries of the metadata log.
+/// Maximum number of requests in flight. Concurrent requests are batched into shared metadata log entries.
 const IN_FLIGHT_MAX: usize = 32;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -35,7 +36,7 @@ pub struct Restored {
     pub failures: Vec<String>,
 }
 
-/// Something that the cluster lacks, and the requests that create it, in order.
+/// An object from the backup that the cluster lacks, such as a topic, with the sequence of requests that creates it.
 struct Item {
     kind: &'static str,
     name: String,
@@ -152,8 +153,8 @@ fn factor(topic: &Topic) -> u16 {
         .unwrap_or(1)
 }
 
-/// Describes how an existing topic, such as one that a client auto-created, differs from its backup: in its settings,
-/// or by having fewer replicas.
+/// Compares an existing topic with its backup, and describes different settings and missing replicas. The topic may
+/// exist because a client auto-created it, for example.
 fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
     let (name, replicas) = (&saved.name, factor(saved));
     let other = saved.config.iter().filter(|(key, value)| found.config.get(*key) != Some(value));

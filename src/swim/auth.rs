@@ -1,6 +1,6 @@
 //! The frame of every datagram: its sender, receiver and sequence number, and the tag that authenticates all of it.
 //!
-//! Control core, pure.
+//! Control core, pure. A "boot" is one run of a member's process, identified by a random id.
 //!
 //! | bytes | |
 //! |---|---|
@@ -14,9 +14,10 @@
 //!
 //! Numbers are little endian.
 //!
-//! In an encrypted datagram, all bytes between the key's number and the tag are encrypted with AES-256-CTR. The tag
-//! is computed before that and is the initial counter: the SIV construction (Rogaway, Shrimpton 2006). It needs no
-//! unique nonce, which matters because sequence numbers repeat after a member has forgotten another one.
+//! In an encrypted datagram, all bytes between the key's number and the tag are encrypted with AES-256-CTR. The tag is
+//! computed over the plaintext and serves as the initial counter. This is the SIV construction (Rogaway, Shrimpton
+//! 2006), which needs no unique nonce. Sequence numbers could not serve as nonces, because they repeat after a member
+//! has forgotten a peer.
 //!
 //! A join is never encrypted, because its receiver is not known yet. Its body is only a random number.
 
@@ -153,7 +154,7 @@ pub(super) fn open<'a>(
     })
 }
 
-/// The receiver of a datagram. The tag covers it, so no other member accepts the datagram.
+/// The receiver of a datagram. The receiver's identity is an input to the tag, so no other member accepts the datagram.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum To {
     One { id: Id, boot: u64, number: u64 },

@@ -41,7 +41,8 @@ pub struct SwimConfig {
     pub retransmit_multiplier: u32,
     /// How long a member that was declared dead still receives gossip, so that it can refute the claim if it is alive.
     pub gossip_to_dead: Duration,
-    /// Interval between notices to a member that was declared dead, which let it refute its death if it is alive.
+    /// Interval between notices to a member that was declared dead. If the member is alive, a notice lets it refute the
+    /// claim.
     pub reconnect_interval: Duration,
     /// Interval between join attempts through seeds that are not live members. While this member knows no other live
     /// member, it retries every `ping_interval`.
@@ -66,7 +67,8 @@ pub struct Extensions {
     pub buddy: bool,
     /// When a suspect is suspected again under a later incarnation, the timer of the suspicion restarts.
     pub fresh_timer: bool,
-    /// A suspect or dead message with an outdated incarnation is answered with the member's current state.
+    /// A claim that a member is suspect or dead is answered with the member's current state if the claim's incarnation
+    /// is outdated.
     pub reassert: bool,
     /// A datagram from a suspect restarts the timer of the suspicion, because it shows that the suspect is alive.
     pub evidence_veto: bool,

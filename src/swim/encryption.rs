@@ -1,16 +1,16 @@
 //! Decides which datagrams are encrypted, in a cluster whose members may differ in release and settings.
 //!
 //! Control core, pure. A member encodes its encryption setting in the upper 24 bits of its boot id (one id per process
-//! start); the other 40 bits are random. Every sender knows the receiver's boot id, because the datagram's tag covers
-//! it. Members of every release pass boot ids on unchanged. So even the first datagram to a member is encrypted, and
-//! nobody without the key can prevent that. A member that cannot decrypt has a fully random boot id, which is mistaken
-//! for a setting once in eight million starts.
+//! start); the other 40 bits are random. Members of every release gossip boot ids unchanged. A sender needs the
+//! receiver's boot id to compute the tag, so it always knows the receiver's setting. Thus even the first datagram to a
+//! member is encrypted, and an attacker without the key cannot force a downgrade. A member without encryption support
+//! has a fully random boot id, which looks like a setting once in eight million starts.
 
 const RANDOM_BITS: u32 = 40;
 const MARK_ACCEPTS: u64 = 0xe7_c35a;
 const MARK_WANTS: u64 = 0xe7_c35b;
 
-/// When a node encrypts its traffic with another node. Traffic is authenticated with every setting.
+/// When a node encrypts its traffic with another node. Traffic is always authenticated, whatever the setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Encryption {
     /// Encrypts only if the other node requests it.

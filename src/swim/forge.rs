@@ -1,4 +1,4 @@
-//! Forges datagrams as a holder of the cluster's key could, for tests that use a [`Membership`] from outside.
+//! Forges datagrams with the cluster's key, for black-box tests of a [`Membership`].
 //!
 //! Control core, pure. Production code does not use it.
 
@@ -8,8 +8,8 @@ use super::identity::Id;
 use super::keyring::{Keyring, TAG_BYTES};
 use super::wire;
 
-/// Recomputes the tag of a modified datagram for the member `to` with the key in use, so that it passes authentication.
-/// A datagram that is too short for a tag is left unchanged.
+/// Recomputes the tag of a modified datagram with the primary key, so that the member `to` accepts it as authentic. A
+/// datagram that is too short for a tag is left unchanged.
 pub fn reseal(keys: &Keyring, to: &Membership, datagram: &mut [u8]) {
     if datagram.len() <= FRAME_BYTES {
         return;

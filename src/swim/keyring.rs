@@ -4,8 +4,8 @@
 //! Control core, pure. To rotate keys, install the new secret on every member, then use it on every
 //! member. Remove the old one when [`Keyring::received`] shows that no more datagrams arrive under it.
 //!
-//! A secret is kept only as the states of its MAC and its cipher, which are overwritten
-//! when they are dropped. There is no other copy, and nothing prints it.
+//! The keyring stores only the MAC state and cipher state derived from a secret, and zeroes both on drop. The secret
+//! itself is neither stored nor printed.
 
 use aes::Aes256Enc;
 use ctr::cipher::{InnerIvInit as _, StreamCipher as _};
@@ -19,7 +19,8 @@ use super::Encryption;
 const KEYS_MAX: usize = 4;
 const SECRET_BYTES_MIN: usize = 16;
 const CLUSTER_BYTES_MAX: usize = 255;
-/// The MAC of this text is the cipher's key. The text is shorter than any datagram, so no tag reveals the key.
+/// The cipher key is the MAC of this label. The label is shorter than any datagram, so a datagram's tag is never
+/// computed over the same input and cannot reveal the key.
 const CIPHER_LABEL: &[u8] = b"cipher key";
 
 /// Length of a datagram's tag in bytes: half of what HMAC-SHA256 yields, as RFC 2104 allows.
@@ -141,8 +142,8 @@ impl Keyring {
         self.keys.iter().position(|key| key.id == id)
     }
 
-    /// Returns the authentication tag of `datagram` (header and body), bound to the receiver's member id `to` and to
-    /// `to_boot`, the id of the receiver's process start.
+    /// Returns the authentication tag of `datagram` (header and body). The tag also covers the receiver's member id,
+    /// `to`, and the id of its current process run, `to_boot`.
     pub(super) fn tag(&self, to: u64, to_boot: u64, datagram: &[u8]) -> [u8; TAG_BYTES] {
         let full = self.mac(0, to, to_boot, datagram).finalize().into_bytes();
         let mut tag = [0; TAG_BYTES];

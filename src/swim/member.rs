@@ -26,7 +26,8 @@ pub(super) struct Member {
     /// The suspicion against the member while it is a suspect.
     pub suspicion: Option<Box<Suspicion>>,
     pub session: Session,
-    /// When the member was last notified that it was declared dead, which it can refute if it is alive.
+    /// When the member was last notified that it was declared dead. If it is alive, the notice lets it refute the
+    /// claim.
     pub told: Option<Instant>,
     pub relays: RelayAllowance,
 }
@@ -37,8 +38,9 @@ pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether a datagram was received from the peer, which shows that the peer knows this member. Until then, the peer
-    /// may reply with a challenge, so outgoing datagrams are padded to a challenge's length.
+    /// Whether the peer has sent a datagram, which shows that it knows this member. Until then, outgoing datagrams are
+    /// padded to the length of a challenge: the peer may need to reply with one, and never replies to a stranger with
+    /// more bytes than it received.
     pub heard: bool,
     /// Whether this peer process was once removed from the member table, and so must prove that its
     /// datagrams are not replays.

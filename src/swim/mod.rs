@@ -46,23 +46,24 @@
 //! - *Evidence.* A suspect's own datagrams restart the timer of the suspicion.
 //! - *Stalls.* Time in which this process was stalled counts neither for probes nor for suspicions.
 //! - *Fair health.* Lifeguard slows down a member whose probes fail. When many members crash at
-//!   once, that would slow down all live ones. So a failed probe does not count against the
-//!   prober if most relays report that they failed, too, and suspects are not chosen as relays.
-//! - *Second opinions.* A suspicion is short once three other members confirm it, but in a large cluster their regular
-//!   probes of the suspect come late. So each member that learns of a suspicion may probe the suspect immediately; on
-//!   average, six members do. In exchange, a member that has accused a suspect skips it in its regular probes.
+//!   once, that would slow down all live members. So a failed probe does not count against the prober
+//!   if most relays cannot reach the target either. Also, suspects are not chosen as relays.
+//! - *Second opinions.* The suspicion timeout is short once three other members confirm the suspicion. In a large
+//!   cluster, regular probes take long to provide those confirmations. So each member that learns of a suspicion may
+//!   probe the suspect immediately; on average, six members do. In exchange, a member that has accused a suspect skips
+//!   it in its regular probes.
 //! - *Silence.* A member that receives nothing, although there are at least two others, assumes that the fault is
-//!   local. Its probes accuse nobody and its suspicions are paused, for at most as long as the longest suspicion.
+//!   local. Its probes accuse nobody and its suspicion timers pause, for up to the maximum suspicion timeout.
 //!
 //! benches/README.md shows the effect of each extension in numbers.
 //!
-//! The driver has to drain the outputs after each input, and to hand in [`Input::Timeout`] at the time that
-//! [`Membership::poll_timeout`] returns. Before each timeout it has to hand in every waiting datagram, so
-//! that a process that was stalled learns what happened during the stall before it judges other members.
+//! The driver must drain the outputs after each input, and deliver [`Input::Timeout`] at the time given by
+//! [`Membership::poll_timeout`]. It must deliver all waiting datagrams before each timeout. That way, a stalled process
+//! catches up before it suspects other members.
 //!
-//! A datagram that is not authentic, or was received before, changes nothing. The reply to an address that has not
-//! proven itself by echoing a challenge is never larger than the datagram that it answers. This module's results are
-//! only hints: decisions are based on the committed metadata.
+//! A datagram that is not authentic, or was received before, changes nothing. Until an address has echoed a challenge,
+//! replies to it are never larger than its requests, which prevents amplification. This module's results are only
+//! hints: decisions are based on the committed metadata.
 
 mod auth;
 mod config;

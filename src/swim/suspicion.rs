@@ -1,7 +1,7 @@
 //! The suspicion timeout: long with a single accuser, short once others confirm the suspicion (Lifeguard's
 //! local health aware suspicion).
 //!
-//! Control core, pure. Logarithms are in fixed point, so that a simulation repeats on every platform.
+//! Control core, pure. Logarithms are in fixed point, so that simulations give identical results on every platform.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use super::identity::Id;
 
 /// Maximum number of accusers of one suspect that are remembered, including the first.
 const ACCUSERS_MAX: usize = 8;
-/// How often a suspect's own datagrams can restart the timer of the suspicion. This is
-/// limited, because a member that sends but does not receive must not stay a suspect forever.
+/// Maximum number of times that a suspect's own datagrams can restart its suspicion timer. Without a limit, a member
+/// that can send but not receive would never be declared dead.
 const VETOES_MAX: u8 = 10;
 
 #[derive(Debug)]
@@ -126,7 +126,7 @@ impl Limits {
     }
 }
 
-/// Returns the logarithm to base 2, with 16 binary places; 0 for 0.
+/// Returns the base-2 logarithm in fixed point, with 16 fractional bits. Returns 0 if `n` is 0.
 fn log2(n: u32) -> u64 {
     let Some(whole) = n.checked_ilog2() else { return 0 };
     // The mantissa is in [1, 2) and has 31 binary places. Each squaring yields the next binary place of the logarithm.

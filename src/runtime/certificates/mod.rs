@@ -1,7 +1,8 @@
 //! The certificates of the node's listeners, which are reloaded when the contents of their files change.
 //!
-//! The control core owns them, and a helper thread reads the files. Contents are compared because file events miss
-//! replaced links and mounts. Files that cannot be used leave the old certificate in service.
+//! The control core owns them, and a helper thread reads the files. Changes are detected by comparing contents, because
+//! file notifications miss replaced symlinks and mounts. If the new files are unusable, the old certificate stays in
+//! service.
 
 #[cfg(feature = "tls")]
 mod server;
@@ -22,7 +23,7 @@ use super::listeners;
 use crate::config::{AdminAccess, ClientAuth, Config, Tls, TlsFiles};
 use crate::pem::Pem;
 
-/// The name of the admin port. The names of Kafka listeners are in capitals.
+/// The listener name of the admin port. It cannot collide with a Kafka listener's name, which is upper case.
 const ADMIN: &str = "admin";
 /// The warning about a certificate's expiry is repeated at this interval, in seconds.
 const WARN_EVERY_S: i64 = 3600;
@@ -35,7 +36,7 @@ pub struct CertificateStats {
     pub listener: String,
     /// The time until the certificate expires, in seconds; negative after that.
     pub expiry_s: i64,
-    /// Whether the files hold something that cannot be used, so that an older certificate is in service.
+    /// Whether the current certificate files are unusable. If so, an older certificate is still in service.
     pub is_stale: bool,
 }
 
@@ -70,7 +71,7 @@ impl Files {
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS never has one"))]
 struct Loaded {
     tls: Arc<ListenerTls>,
-    /// The certificate as used for connections between nodes, if it is meant for them.
+    /// The same certificate, prepared for connections between nodes. `None` if it is not meant for that use.
     #[cfg(feature = "tls")]
     for_peers: Option<Arc<crate::net::tls::Certificate>>,
     /// The certificate's validity, in seconds since 1970.
@@ -94,7 +95,7 @@ enum Subject {
 struct Site {
     name: String,
     subject: Option<Subject>,
-    /// The indexes of the shards' addresses that belong to this listener.
+    /// This listener's positions in each shard's list of listen addresses.
     indexes: Vec<u8>,
     settings: Tls,
     loaded: Loaded,

@@ -78,7 +78,8 @@ impl Cluster {
         Ok(Vec::new())
     }
 
-    /// Passes the [`CALL_QUERY`] calls of this cluster's nodes to `on_query`. Returns the connections to these nodes.
+    /// Registers `on_query` as the handler for [`CALL_QUERY`] calls from this cluster's nodes. Returns the handle for
+    /// calling those nodes.
     #[cfg(feature = "metrics")]
     pub fn serve_queries(&mut self, on_query: Box<dyn Fn(Incoming)>) -> Option<Peers> {
         self.on_query = Some(on_query);

@@ -1,7 +1,8 @@
-//! Kafka connections of this node to itself and to other nodes, for the engine's handles and for metrics. They bypass
-//! the listeners for clients, so they need no login.
+//! Internal Kafka connections from this node to itself and to other nodes. The embedding API and the metrics use them.
+//! They bypass the client listeners, so they need no login.
 //!
-//! The control core opens and accepts them. The thread that asked for one uses it as a blocking client.
+//! The control core opens and accepts the connections. The requesting thread then uses its connection as a blocking
+//! client.
 
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -26,7 +27,7 @@ pub(crate) type NodeClient = Client<Box<dyn Transport>>;
 pub enum KafkaRoute {
     /// An open, authenticated connection.
     Stream(KafkaStream),
-    /// The node's plaintext client port, used when its release offers no other route.
+    /// The node's plaintext client port. This is the fallback if the node's release lacks internal Kafka connections.
     Port(Endpoint),
     /// The node cannot be reached, for this reason.
     Failed(String),
@@ -49,7 +50,7 @@ impl KafkaRoute {
 }
 
 impl Cluster {
-    /// Opens a Kafka connection to a node. Errors of `reply` are ignored, because the requester may be gone.
+    /// Opens a Kafka connection to a node. A failure to send on `reply` is ignored, because the requester may be gone.
     pub fn open_kafka(
         &mut self,
         node: NodeId,

@@ -15,12 +15,14 @@ use crate::control::{Input, LeaseId};
 use crate::net::{Class, Incoming, Network as _};
 use crate::raft::Status;
 
-/// Maximum number of lease requests in flight. A request does not wait for the previous response, which may be lost.
+/// Maximum number of lease requests in flight. Requests may overlap, so that a lost response does not delay the next
+/// request.
 const ASKED_MAX: usize = 4;
 
 /// The pending lease requests.
 pub(super) struct Leases {
-    /// Timeout of a lease request. A later response would grant an expired lease.
+    /// Timeout of a lease request. It equals the lease duration: a lease counts from the time of the request, so it
+    /// would already have expired if the response took longer.
     answer_time_max: Duration,
     /// Counts this node's in-flight lease requests.
     asked: Slots,
@@ -93,8 +95,8 @@ pub(super) fn on_asking(running: &mut Running, call: Incoming) -> Option<Input> 
     Some(Input::LeaseAsked { id, asking, standing })
 }
 
-/// Returns the time since this leader's last contact with a majority of the voters, and with the node `asking`. Returns
-/// `None` if either contact is missing in this term.
+/// Returns how long ago this leader last reached a majority of the voters, and how long ago it last reached the node
+/// `asking`. Returns `None` unless it has reached both in this term.
 fn standing(status: &Status, heard: &BTreeMap<NodeId, Duration>, asking: NodeId) -> Option<Standing> {
     let is_sole_voter = status.voters.iter().eq([&status.node]);
     let quorum_age = if is_sole_voter { Duration::ZERO } else { status.quorum_age? };

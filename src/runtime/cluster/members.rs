@@ -465,7 +465,7 @@ impl Silences {
         }
     }
 
-    /// Returns the members that became unresponsive (`true`) or responsive again (`false`) since the last check.
+    /// Returns `(member, is_silent)` for each member that has stopped or resumed responding since the last check.
     fn changes(&mut self, view: &View) -> Vec<(NodeId, bool)> {
         self.0.retain(|node, _| view.nodes.contains_key(node));
         let changed = view.nodes.iter().filter_map(|(id, node)| {
@@ -483,10 +483,10 @@ impl Silences {
     }
 }
 
-/// Returns the assumed time since last contact with a node that has not responded in this term. The base is
-/// `leading`, the age of the term. For the previous leader, `led` is the age of its last message, and its silence
-/// before this term is added. That addition is capped at `patience`, so that the node has time to respond after a
-/// long leaderless period.
+/// Estimates how long a node has been silent if it has not responded in this term. `leading` is how long this node has
+/// been the leader, and is the result for most nodes. For the previous leader, `led` is the age of its last message, so
+/// its silence before this term counts too. That extra time is capped at `patience`, to give the previous leader time
+/// to respond after a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

@@ -55,7 +55,7 @@ use crate::runtime::fronts::Fronts;
 
 /// Interval at which the members are checked and a leadership lease is requested.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Capacity of the queue for the results of tasks. Tasks wait while it is full, but there are few of them.
+/// Capacity of the queue of task results. A task waits while the queue is full; only a few tasks run at a time.
 const TOLD_MAX: usize = 256;
 
 /// The call type with which a node gathers statistics from other nodes for its admin page.
@@ -107,7 +107,8 @@ pub(in crate::runtime) struct Cluster {
     told: mpsc::Receiver<TaskResult>,
     /// Passes operator requests, such as reload, to the program that runs this node. `None` if it accepts none.
     program: Option<mpsc::Sender<Order>>,
-    /// Counts the transaction calls in flight to each node, separately for markers (`true`) and other calls.
+    /// Counts the transaction calls in flight, keyed by `(target node, is_marker)`. Calls that write transaction
+    /// markers have their own limit.
     txn_calls: std::collections::BTreeMap<(NodeId, bool), Slots>,
     pin: Pin,
 }
@@ -151,7 +152,7 @@ struct Running {
     leases: Leases,
 }
 
-/// The core that the control thread is pinned to, and all cores that its process may use.
+/// The control thread's CPU affinity: `to` is its pinned core, and `anywhere` is all cores that the process may use.
 #[derive(Clone)]
 pub(in crate::runtime) struct Pin {
     pub to: Option<usize>,
@@ -409,9 +410,9 @@ impl Cluster {
         }
     }
 
-    /// Checks the Raft membership and requests a lease renewal. Call this periodically and on every change of the
-    /// metadata leader: a new leader must renew the lease from its predecessor before it expires, and may already know
-    /// that the predecessor is dead.
+    /// Checks the Raft membership and requests a lease renewal. Call this periodically, and whenever the metadata
+    /// leader changes. After a change, the lease granted by the old leader must be renewed before it expires. The new
+    /// leader may also know already that the old leader is dead.
     pub fn look_and_renew(&mut self, image: &Image) -> Vec<Effect> {
         let mut effects = self.look(image);
         effects.extend(self.renew_lease().map(Effect::Input));
@@ -642,8 +643,8 @@ impl Cluster {
         running.gossip.as_mut().expect("a node with peers gossips").change_keys(change)
     }
 
-    /// Transfers the leadership of the metadata log when this node
-    /// begins to stop, so that no election timeout has to pass.
+    /// Transfers the leadership of the metadata log when this node begins to stop, so that the other nodes need not
+    /// wait for an election timeout.
     pub fn on_stop(&mut self) {
         if let State::Running(running) = &mut self.state {
             running.members.hand_over(&running.raft);

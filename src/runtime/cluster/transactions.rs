@@ -20,7 +20,8 @@ const RESULT: Schema = Schema { name: "answer about a transaction", kind: 0x0351
 /// Time limit of a call. The called node gives up a little earlier.
 const CALL_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// Maximum number of calls in flight to one node. Further ones fail and are retried, which leaves room for Raft's calls.
+/// Maximum number of calls in flight to one node. The limit leaves room for Raft's calls. Calls beyond it fail and are
+/// retried.
 const CALLS_MAX: usize = 256;
 
 impl Cluster {
@@ -47,7 +48,7 @@ impl Cluster {
     }
 }
 
-/// Passes another node's request to the control core, and its reply back.
+/// Passes another node's request to the control core, and sends the reply back to that node.
 pub(super) fn on_txn_call(call: Incoming) -> Option<Effect> {
     let request = match open(REQUEST, &call.body) {
         Ok(request) => Request::Transaction(request),

@@ -1,13 +1,13 @@
 //! The routes that change the cluster: `POST /cluster/join`, `/cluster/remove`, `/cluster/replace`,
 //! `/cluster/transfer-leader`.
 //!
-//! These routes run on the control core's thread. They serve only clients on this host, and no browsers, because a web
-//! page from another host could otherwise use a browser on this host to change the cluster.
+//! These routes run on the control core's thread. They serve only clients on this host and logged-in superusers. They
+//! refuse browsers, because a remote web page could otherwise use a local browser to change the cluster.
 //!
 //! | route | body | effect |
 //! |---|---|---|
-//! | `/cluster/join` | `{"through": "host:port"}` | this node, which is in no cluster yet, joins that of the other |
-//! | `/cluster/remove` | `{"node": 3}` | removes the node; to be repeated until `/cluster` no longer lists it |
+//! | `/cluster/join` | `{"through": "host:port"}` | joins the cluster of that node, if this node has none yet |
+//! | `/cluster/remove` | `{"node": 3}` | removes the node; repeat it until `/cluster` no longer lists it |
 //! | `/cluster/replace` | `{"node": 3}` | lets a dead node whose disk was lost come back with an empty disk |
 //! | `/cluster/transfer-leader` | `{"to": 2}` or `{}` | makes that voter, or any other one, the metadata leader |
 //!
@@ -92,8 +92,8 @@ where
     }
 }
 
-/// Reads the body of a request that changes something. Limits the body's size and the time that it
-/// takes. Refuses clients on other hosts, and browsers. The returned body is wiped when it is dropped.
+/// Reads the body of a mutating request, with a size limit and a timeout. Refuses browsers, and clients on other hosts
+/// unless they are superusers. The returned body is wiped when it is dropped.
 pub(super) async fn body_of_change<B>(
     request: Request<B>,
     client: SocketAddr,

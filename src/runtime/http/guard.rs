@@ -1,4 +1,4 @@
-//! Decides who may use the admin port: TLS, and the login of a superuser by HTTP Basic.
+//! Access control for the admin port: TLS, and HTTP Basic authentication of superusers.
 //!
 //! Runs on the control core. Passwords are hashed on helper threads.
 
@@ -27,7 +27,7 @@ use crate::metadata::image::Image;
 const HANDSHAKE_RECORD: u8 = 22;
 /// A wrong password is refused after this delay, which slows guessing down.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
-/// What other hosts may read from an unprotected port, unless `admin.access` is `open`.
+/// The paths that other hosts may read if the port has no TLS and no login. `admin.access: open` lifts the restriction.
 const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -40,8 +40,8 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether the port is on loopback and requires a login only because the node has ACLs, or SASL with a superuser.
-    /// Passwords then need no TLS.
+    /// Whether this is a loopback port that requires a login by default. That is the case if the node has ACLs, or has
+    /// both SASL and a superuser. Such a port accepts passwords without TLS.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,
@@ -86,7 +86,8 @@ impl Guard {
         }
     }
 
-    /// Performs the TLS handshake if the port has a certificate and the client starts one. The flag is true for TLS.
+    /// Performs the TLS handshake if the port has a certificate and the client starts one. Returns the stream, and
+    /// whether it uses TLS.
     pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<(Box<dyn Stream>, bool)> {
         let mut first = [0];
         socket.peek(&mut first).await?;

@@ -1,14 +1,14 @@
 //! `GET /members` shows the members as this node's gossip sees them. The other routes change this node's gossip keys.
 //!
-//! These routes run on the control core's thread. Like the routes in `cluster`, they
-//! accept changes only from this host and from no browser. A node changes only its own
-//! keys. To rotate a key, take each of these steps on every node before the next step:
+//! These routes run on the control core's thread. Like the routes in `cluster`, they accept changes only from this host
+//! or from a superuser, and never from a browser. A node changes only its own keys. To rotate a key, take each of these
+//! steps on every node before the next step:
 //!
 //! | route | body | effect |
 //! |---|---|---|
-//! | `/members/keys/install` | `{"secret": "..."}` | accepts datagrams under its key; the answer has the key's number |
-//! | `/members/keys/use` | `{"key": 17}` | sends datagrams under this key |
-//! | `/members/keys/remove` | `{"key": 4}` | refuses datagrams under this key; `/members` counts those that come |
+//! | `/members/keys/install` | `{"secret": "..."}` | derives a key and accepts it; responds with the key's number |
+//! | `/members/keys/use` | `{"key": 17}` | uses this key for outgoing datagrams |
+//! | `/members/keys/remove` | `{"key": 4}` | stops accepting this key; `/members` counts datagrams that still use it |
 //!
 //! A secret is neither logged nor returned, and its bytes are overwritten once the key has been made.
 

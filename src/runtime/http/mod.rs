@@ -1,8 +1,9 @@
 //! The admin HTTP server: metrics, health, readiness and a summary of the
 //! cluster. Only the routes in `cluster`, `members` and `operations` can change anything.
 //!
-//! The server runs on the control core's thread, so an answer also proves that the control core is alive.
-//! Connections, headers and times are bounded. Only those routes read the bodies of requests.
+//! The server runs on the control core's thread, so an answer also proves that the control core is alive. The number of
+//! connections and the size of headers are limited, and connections time out. Only the mutating routes read request
+//! bodies.
 
 mod cluster;
 pub(super) mod guard;
@@ -38,9 +39,10 @@ use guard::Guard;
 
 /// Maximum number of open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 32;
-/// While all connections are in use, those that were idle for this long are closed, so that health probes get through.
+/// At the connection limit, a connection that has been idle for this long is closed, so that health probes get through.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(1);
-/// A larger response may take a slow client long to read, so its connection does not count as idle afterwards.
+/// After a response larger than this, the connection does not count as idle, because a slow client may still be
+/// reading.
 const SENT_AT_ONCE_BYTES: u64 = 64 * 1024;
 /// Maximum size of a request's line and headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;

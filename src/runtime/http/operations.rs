@@ -1,9 +1,9 @@
-//! The routes behind the operator's commands. Who may post to them, and the form of errors, is the same as in `cluster`.
+//! The routes that the operator's commands call. Access rules and error format are the same as in `cluster`.
 //!
 //! | route | body | effect |
 //! |---|---|---|
-//! | `GET /cluster/layout`, `/cluster/moving` | | the nodes with all partitions, or with those that are moving |
-//! | `/cluster/drain`, `/cluster/undrain` | `{"node": 3}` | marks the node as drained, or ends that |
+//! | `GET /cluster/layout`, `/cluster/moving` | | lists the nodes, and all partitions or only the moving ones |
+//! | `/cluster/drain`, `/cluster/undrain` | `{"node": 3}` | marks the node as drained, or clears the mark |
 //! | `/partitions/reassign` | `[{"topic": "t", "partition": 0, "replicas": [1]}]` | starts moves; `null` cancels |
 //! | `/partitions/elect`, `/partitions/elect-unclean` | `[{"topic": "t", "partition": 0}]` | elects leaders |
 //! | `/nodes/order` | `{"node": 3, "order": "reload"}` | passes the order to that node's program |

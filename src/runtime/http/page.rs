@@ -1,7 +1,7 @@
 //! The routes of the admin page: its three files, and the JSON of its views under `/api/`.
 //!
-//! They answer only under host names that are known to be this node's. Otherwise a web site could point its own name at
-//! this node's address (DNS rebinding), and read the answers through an operator's browser.
+//! The routes answer only if the `Host` header has a known name of this node. Otherwise a web site could point its own
+//! name at this node's address (DNS rebinding), and read the answers through an operator's browser.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -25,7 +25,7 @@ const FILES: [(&str, &str, &str); 3] = [
 const _: () =
     assert!(FILES[0].2.len() + FILES[1].2.len() + FILES[2].2.len() <= 60_000, "the page stays small");
 
-/// Lets the browser load nothing from other hosts, and run no script but the page's own.
+/// The Content-Security-Policy. It forbids loading anything from other hosts, and allows only the page's own script.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

@@ -49,7 +49,8 @@ pub(super) struct Issuer {
 }
 
 impl Issuer {
-    /// Returns `None` if no key set is configured. A file must be readable now, while a URL may be down.
+    /// Returns `None` if no key set is configured. Fails if a key file is unreadable, but not if a key URL is
+    /// unreachable.
     pub fn new(config: &OAuth) -> Result<Option<Self>, String> {
         let (source, keys) = match (&config.jwks_file, &config.jwks_url) {
             (Some(path), _) => {

@@ -1,8 +1,8 @@
-//! Carries out the parts of a login that a shard cannot: PBKDF2, token signatures, and waiting for the latest metadata.
-//! It also creates the first user.
+//! Runs the login steps that a shard cannot run itself: PBKDF2, verifying token signatures, and waiting for the latest
+//! metadata. It also creates the initial user from `security.first_user_file`.
 //!
-//! Tasks on the control core. Cryptography runs on one helper thread at a time, so clients that have not logged in
-//! cannot take more than one core.
+//! The steps run as tasks on the control core. Cryptography runs on one helper thread at a time, so unauthenticated
+//! clients cannot occupy more than one core.
 
 #[cfg(feature = "tls")]
 mod jwks;
@@ -35,26 +35,28 @@ use crate::metadata::security::SecurityChange;
 use crate::metadata::security::login::{LoginCheck, Verdict};
 use crate::metadata::security::users::{ITERATIONS, Scram, User};
 
-/// Maximum number of checks in progress. The connections of further clients are closed, and they try again.
+/// Maximum number of login checks in progress. Further clients are disconnected and have to retry.
 const CHECKS_MAX: usize = 1024;
-/// Minimum time between two barriers in the metadata log. It also slows down a client that repeats a wrong password.
+/// Minimum time between two read barriers, the no-op metadata entries that bring this node's users up to date. The gap
+/// also slows down a client that repeats a wrong password.
 const CATCH_UP_GAP: Duration = Duration::from_millis(250);
-/// Delay before the first user is proposed again.
+/// Delay before retrying the proposal that creates the initial user.
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
 const STOPPING: &str = "the node is stopping";
 
-/// The settings of [`Logins`], with the files that they name already read.
+/// The settings of [`Logins`], including the contents of the configured files.
 pub(super) struct LoginSetup {
     is_alone: bool,
     first_user: Option<SecurityChange>,
-    /// Weak, because a node stops when all its handles are dropped.
+    /// A weak sender, because a strong one would keep the node running after all its handles are dropped.
     commands: mpsc::WeakSender<Command>,
     #[cfg(feature = "tls")]
     issuer: Option<jwks::Issuer>,
 }
 
 impl LoginSetup {
-    /// Reads the files. The first user is proposed at every start, because the stored image may be outdated.
+    /// Reads the configured files. The node proposes the initial user at every start, because its stored metadata may
+    /// be too old to show whether that user is needed.
     pub fn read(config: &Config, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
         let clients = &config.security.clients;
         let file = clients.first_user_file.as_deref();
@@ -187,7 +189,7 @@ impl Checker {
         Ok(Verdict::Accepted { user, valid_for: None })
     }
 
-    /// Waits until this node's shards have all changes that any node has acknowledged.
+    /// Waits until this node's shards have applied every metadata change that any node has acknowledged.
     async fn catch_up(&self) -> Result<(), String> {
         if self.lacks_first_user.get() {
             return Err("the first user is not created yet".to_owned());

@@ -7,7 +7,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// Timeout of one update.
 const TIME_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of waiting callers. Further ones fail at once, which leaves room for logins that need no update.
+/// Maximum number of waiting callers. The limit leaves room for logins that need no update. Callers beyond it fail at
+/// once.
 const WAITERS_MAX: usize = 256;
 
 pub(super) struct Refresh {

@@ -22,7 +22,7 @@ use crate::metadata::image::Image;
 use crate::raft::{RaftStats, Status};
 use crate::swim::{self, Reject};
 
-/// Upper bounds of the latency buckets, each in nanoseconds and as the label in seconds.
+/// Upper bounds of the latency buckets, as `(nanoseconds, label in seconds)`.
 const BUCKETS: [(u64, &str); 18] = [
     (25_000, "0.000025"),
     (50_000, "0.00005"),
@@ -334,7 +334,8 @@ const PARTITION: [Family<PartitionStats>; 3] = [
     gauge("partition_log_end_offset", "The offset of the next record.", |p| p.log_end.0),
 ];
 
-/// Renders all metric families of the node. Consumer lag is reported only for topics that this node fully replicates.
+/// Renders all metric families of the node. A group's lag on a topic is reported only if this node has an in-sync
+/// replica of every partition for which the group has committed an offset.
 pub(crate) fn render_now(snapshot: &Snapshot) -> String {
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &lag::local(snapshot))
 }
@@ -671,7 +672,7 @@ impl Exposition {
         self.sample(&format!("{name}_count"), labels, recorded.len());
     }
 
-    /// Writes the buckets, sum and count of latencies that were counted in buckets of powers of two.
+    /// Writes the buckets, sum and count of a latency histogram with power-of-two buckets.
     fn powers(&mut self, name: &str, labels: &[Label<'_>], times: &Latencies) {
         let bucket = format!("{name}_bucket");
         for power in POWERS {

@@ -1,6 +1,6 @@
 //! Metrics of the connections to other nodes, with one series for each node.
 //!
-//! Bytes of streams between shards are counted by the shards, among the events of their reactors.
+//! Traffic on shard-to-shard streams is not included. Each shard counts it in its reactor's event counters.
 
 use std::fmt::Display;
 

@@ -24,13 +24,13 @@ const QUERIES_MAX: usize = 64;
 const OFFSETS_MAX: usize = 20_000;
 /// Maximum number of messages in one answer.
 const MESSAGES_MAX: u64 = 50;
-/// Maximum number of partitions that a query for the messages of a whole topic reads.
+/// Maximum number of partitions to read when a query asks for the messages of a whole topic.
 const EXCERPTS_MAX: usize = 8;
 
 pub struct Local {
     data_dir: PathBuf,
     gates: Vec<Gate>,
-    /// This sender is weak, because a node stops when its last handle is dropped.
+    /// A weak sender, because a strong one would keep the node running after all its handles are dropped.
     commands: mpsc::WeakSender<Command>,
     images: watch::Receiver<Arc<Image>>,
     sampler: Mutex<Sampler>,

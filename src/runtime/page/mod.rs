@@ -1,8 +1,9 @@
 //! The data of the admin page: figures of the whole cluster, gathered on demand by the node that serves the page.
 //!
-//! Nothing runs while nobody watches. Queries wait on the control core, and work that grows with the number of
-//! partitions runs on other threads. Read `query` first, then `sampler`, `messages` and `local`, which answer for one
-//! node. `overview`, `problems`, `topics`, `groups` and `cores` make the JSON of each view, and `assets/` draws it.
+//! Nothing runs unless someone has the page open. Queries are async tasks on the control core, but work that grows with
+//! the number of partitions runs on other threads. Read `query` first, then `sampler`, `messages` and `local`, which
+//! answer for one node. `overview`, `problems`, `topics`, `groups` and `cores` make the JSON of each view, and
+//! `assets/` draws it.
 
 mod cores;
 mod groups;

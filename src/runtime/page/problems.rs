@@ -45,7 +45,8 @@ pub struct Node {
     pub figures: Option<NodeFigures>,
 }
 
-/// The flags with which commands reach this node, each with a leading space. They are empty for default addresses.
+/// The command-line flags that point a suggested command at this node. Each has a leading space, or is empty if the
+/// address is the default.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Addresses {
     admin: String,
@@ -383,7 +384,7 @@ mod tests {
     use super::*;
     use crate::metadata::image::NodeInfo;
 
-    /// Returns an image with one partition on nodes 1 to 3 for each `(ISR, replicas being added)`.
+    /// Returns an image with one partition per `(ISR, replicas being added)` pair. Every partition is on nodes 1 to 3.
     fn image(partitions: &[(&[u32], &[u32])]) -> Image {
         let ids = |ids: &[u32]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
         let state = |&(isr, adding): &(&[u32], &[u32])| PartitionState {
@@ -411,7 +412,7 @@ mod tests {
         Node { id: NodeId(id), state, figures: Some(NodeFigures::default()), ..Node::default() }
     }
 
-    /// Returns the titles of the problems, after checking that the program accepts each of their commands.
+    /// Returns the titles of the problems. Also checks that the CLI accepts every suggested command.
     fn titles(image: &Image, nodes: &[Node], has_controller: bool) -> Vec<String> {
         let addresses = &Addresses { admin: " --admin h:1".into(), bootstrap: " -b h:2".into() };
         let (_, problems) = Facts { image, nodes, has_controller, waits_for: None, addresses }.diagnose();

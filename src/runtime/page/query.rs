@@ -94,7 +94,7 @@ pub struct ReplicaFigures {
     pub bytes_in: f32,
 }
 
-/// Sums over the leaders of a topic's partitions. Only `disk_bytes` includes the followers.
+/// A topic's figures, summed over its partition leaders. Only `disk_bytes` also includes the followers.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct TopicFigures {
     pub records: u64,
@@ -128,7 +128,7 @@ impl TopicFigures {
 pub struct GroupFigures {
     pub name: String,
     pub state: String,
-    /// The committed offsets, or `None` if they cannot be read now or the answer has too many already.
+    /// The committed offsets, or `None` if they cannot be read now or the answer has reached its limit of offsets.
     pub offsets: Option<Vec<(PartitionId, u64)>>,
 }
 

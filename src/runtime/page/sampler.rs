@@ -1,6 +1,6 @@
 //! Observes this node's shards on demand, and turns their counters into rates.
 //!
-//! All viewers share one sample, so the shards' work does not grow with their number.
+//! All viewers share one sample, so more viewers cause no extra work for the shards.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use tokio::time::Instant;
 use super::off_core;
 use super::query::{CoreDetail, CoreFigures, ReplicaFigures, StreamFigures};
 
-/// How long a sample is used.
+/// How long a sample is reused before a new one is taken.
 const FRESH: Duration = Duration::from_millis(900);
 /// Rates are taken over this many samples.
 const HISTORY_MAX: usize = 4;
 /// Observations older than this are not used to compute rates.
 const STALE: Duration = Duration::from_secs(10);
-/// Time between the two observations of a first sample.
+/// A rate needs two observations. If there is no earlier one, the sampler takes two, this far apart.
 const FIRST_SPAN: Duration = Duration::from_millis(150);
 /// A shard that takes longer to answer is reported as silent.
 const SHARD_TIME_MAX: Duration = Duration::from_millis(600);

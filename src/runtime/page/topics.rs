@@ -43,7 +43,7 @@ impl Health {
     }
 }
 
-/// Returns the number of replicas without those that a move is still adding.
+/// Returns the number of replicas, excluding any that a reassignment is still adding.
 fn replication_factor(state: &PartitionState) -> usize {
     state.replicas.len() - state.adding.len()
 }

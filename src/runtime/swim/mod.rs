@@ -1,7 +1,7 @@
-//! A member of a cluster over UDP: runs the state machine of [`crate::swim`] with a socket, a clock and host names.
+//! The UDP driver for [`crate::swim`]: it runs one member's state machine with a socket, a clock and a DNS resolver.
 //!
-//! This driver needs a tokio `current_thread` runtime; in a node, that is the control
-//! core's. It needs nothing else of the engine, so a program can use it on its own:
+//! This driver needs a tokio `current_thread` runtime; a node uses the control core's runtime. It needs nothing else of
+//! the engine, so a program can use it on its own:
 //!
 //! ```
 //! use highwater::config::HostPort;

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::config::HostPort;
 
-/// Minimum pause between lookups, also used after a fully successful lookup. The maximum is [`PAUSE_MAX`].
+/// The pause between lookups while all names resolve. After failures it backs off, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of addresses that are used for one name.

@@ -1,8 +1,8 @@
 //! A non-blocking UDP socket.
 //!
-//! This code runs on the control core. It always polls the kernel for datagrams, because the runtime's
-//! readiness event may predate a stall of this process. Timers must not run before everything that arrived
-//! during the stall has been handled.
+//! This code runs on the control core. It always asks the kernel for datagrams, because tokio's cached readiness may be
+//! out of date after this process has stalled. Timers must not run before everything that arrived during the stall has
+//! been handled.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -21,7 +21,7 @@ const RECEIVE_BYTES: usize = 1 << 20;
 /// A bound socket, which gossip may share with QUIC.
 pub(in crate::runtime) struct Port {
     pub udp: UdpSocket,
-    /// If this is set, all datagrams are received through it.
+    /// The socket as shared with QUIC. If it is set, all datagrams are received through it instead of `udp`.
     #[cfg(feature = "quic")]
     shared: Option<Arc<SharedSocket>>,
 }
@@ -83,8 +83,8 @@ impl Socket {
         self.port.udp.local_addr()
     }
 
-    /// Waits until a datagram may have arrived. Afterwards [`Self::receive`] must be
-    /// called until it returns `None`, because the next wait is only for newer datagrams.
+    /// Waits until a datagram may have arrived. Afterwards [`Self::receive`] must be called until it returns `None`,
+    /// because readiness is edge-triggered.
     pub(super) async fn readable(&self) {
         #[cfg(feature = "quic")]
         if let Some(shared) = &self.port.shared {
@@ -128,7 +128,7 @@ impl Socket {
     }
 }
 
-/// Returns the sender's plain address. An IPv6 socket reports IPv4 senders under mapped addresses.
+/// Converts an IPv4-mapped address to plain IPv4. An IPv6 socket reports IPv4 senders in the mapped form.
 fn plain(from: SocketAddr) -> SocketAddr {
     let ip: IpAddr = from.ip().to_canonical();
     SocketAddr::new(ip, from.port())

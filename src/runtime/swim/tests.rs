@@ -174,8 +174,8 @@ struct Tap {
 }
 
 impl Tap {
-    /// Forwards all waiting datagrams. Each leaves through the tap of
-    /// its sender, so that the receiver sees that tap as the origin.
+    /// Forwards all waiting datagrams. Each is sent from its sender's proxy, so that the receiver sees the proxy's
+    /// address as the source.
     fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<(SocketAddr, Vec<u8>)>) {
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {

@@ -1,8 +1,8 @@
 //! The handshake by which a newly started peer process (a "boot") proves that it is live: it echoes a challenge. This
 //! module also sends join requests to the seeds.
 //!
-//! Control core, pure. A challenge is computed from the sender, a secret of this process and the
-//! time, so no state is kept for senders that never answer.
+//! Control core, pure. Like a SYN cookie, a challenge is computed from the sender's identity, a local secret and the
+//! time. So no state is kept for senders that never answer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -38,8 +38,9 @@ pub(crate) struct Hello {
     nonces: u64,
     greeted: Vec<Greeted>,
     greetings: u64,
-    /// `(challenge period, datagram sequence number)` of each peer process's accepted challenge response. A replayed
-    /// response is rejected, because its sequence number is not higher.
+    /// The last accepted challenge response of each peer process: `(member id, boot id)` maps to
+    /// `(challenge period, sequence number)`. A new response must have a higher sequence number, which rules out
+    /// replays.
     proven: Map<(Id, u64), (u64, u64)>,
 }
 
@@ -50,7 +51,7 @@ struct Greeted {
     boot: u64,
     addr: SocketAddr,
     session: Session,
-    /// The order in which the peer passed its challenge. A full list evicts the peer with the lowest value.
+    /// A counter value that orders peers by when they passed their challenge. A full list evicts the earliest peer.
     greeting: u64,
 }
 

@@ -1,9 +1,10 @@
 //! Applies membership updates ("news") from other members, and gossips them on.
 //!
 //! Control core, pure. An accusation (a claim that a member is suspect, dead or has left) applies only if it names that
-//! member's known incarnation. For an older incarnation, this member replies with the known incarnation. For a newer
-//! incarnation, it requests the accused's record from the sender. It must not apply such an accusation, because a
-//! forged incarnation could override all future updates from the accused.
+//! member's known incarnation. If it names an older incarnation, the local member replies with the known one. If it
+//! names a newer incarnation, the local member only requests the accused's record from the sender. Applying that
+//! accusation would be unsafe, because a forged, very high incarnation could override all future updates from the
+//! accused.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::suspicion::Suspicion;
 use crate::wire::{Message, News, Reader, Record};
 use crate::{NEW_PER_DATAGRAM_MAX, NEW_PER_SECOND_MAX};
 
-/// Filling a datagram stops after this many queued updates were too large for the remaining space.
+/// Piggybacking stops once this many queued updates have failed to fit into the datagram's remaining space.
 const MISFITS_MAX: usize = 4;
 
 /// A token bucket that limits how many new members are accepted per second.
@@ -173,8 +174,8 @@ impl Membership {
         }
     }
 
-    /// Queues an update about a member for gossip. With `merge`, nothing is queued, because
-    /// anti-entropy spreads the update.
+    /// Queues an update about a member for gossip. If `merge` is set, the update came from anti-entropy, which also
+    /// spreads it. It then only replaces an older update that is already queued.
     fn pass_on(&mut self, now: Instant, slot: Slot, merge: bool) {
         if merge {
             // Older news of the member may be queued, and has to be replaced.
@@ -195,7 +196,7 @@ impl Membership {
         self.members.get_mut(slot).session = proven.unwrap_or_else(|| self.hello.new_session(doubted));
     }
 
-    /// Applies the record of a later incarnation of a known member.
+    /// Updates a known member from a record with a higher incarnation.
     fn renew(&mut self, now: Instant, slot: Slot, record: &Record<'_>, merge: bool) {
         let member = self.members.get(slot);
         let (was, other_life) = (member.status, member.boot != record.boot);

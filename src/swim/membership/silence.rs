@@ -1,9 +1,9 @@
 //! Detects that this member receives no datagrams at all, which suggests a local fault.
 //!
 //! Control core, pure. A member whose network is gone, or whose reads hang while its timers run, would accuse all
-//! others and finally declare them dead. So a member that receives nothing accuses nobody. This has a time limit,
-//! because the last live member of a cluster has to find out that all others have crashed. With only one other member,
-//! silence does not count, because it does not show which side has failed.
+//! others and finally declare them dead. So a member that receives nothing accuses nobody. It holds back only for a
+//! limited time, because the last live member of a cluster has to find out that all others have crashed. The rule does
+//! not apply with only one other member, because silence then does not show which side has failed.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const USUAL_INTERVALS: u32 = 2;
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// The end of the silent period by which suspicion timers have already been extended.
+    /// Suspicion timers have already been extended for the silence up to this time.
     waited: Instant,
 }
 

@@ -7,7 +7,7 @@ use crate::identity::Id;
 
 const METADATA: &[u8] = b"confidential metadata";
 
-/// Lets members with these settings join through the first one.
+/// Returns a network with one member per setting. All members have joined through the first member.
 fn joined(settings: &[Option<Encryption>]) -> Net {
     let mut net = Net::new(settings.len());
     for (node, setting) in settings.iter().enumerate() {

@@ -15,7 +15,7 @@ fn rejected(member: &Membership, reject: Reject) -> u64 {
     member.stats().rejected[reject as usize]
 }
 
-/// Returns a datagram from one member to another with this number, sealed with the right key.
+/// Returns a datagram from member `from` to member `to` with sequence number `number`, sealed with the right key.
 fn forged(net: &mut Net, from: usize, to: usize, number: u64, body: &[u8]) -> Vec<u8> {
     let (id, boot) = (net.node(to).id, net.node(to).boot);
     let mut bytes = Vec::new();
@@ -26,7 +26,7 @@ fn forged(net: &mut Net, from: usize, to: usize, number: u64, body: &[u8]) -> Ve
     bytes
 }
 
-/// Returns a datagram that the receiver accepts as the sender's next one.
+/// Returns a valid datagram with the sender's next sequence number.
 fn next(net: &mut Net, from: usize, to: usize, body: &[u8]) -> Vec<u8> {
     let slot = net.node(from).members.find(Id::of(&format!("n{to}"))).unwrap();
     let session = &mut net.node(from).members.get_mut(slot).session;

@@ -1,15 +1,15 @@
-//! The file of gossip keys in the data directory, so that keys which were changed at run time survive a restart.
+//! Stores the gossip keys in a file in the data directory, so that key changes made at run time survive a restart.
 //!
-//! This code runs on the control core. The file exists only once keys were changed. Until then a node uses the key
-//! that is derived from the cluster's secret. The file lists all keys in the order of the key ring, beginning with the
-//! key in use, so a key that was removed does not come back at the next start. The file is written under another name
-//! and then renamed, and only its owner can read it. Between changes this module keeps no key in memory, except the
-//! derived ones.
+//! This code runs on the control core. The first key change creates the file. Until then a node uses the key that is
+//! derived from the cluster's secret. The file lists the whole key ring, beginning with the key in use. The next
+//! start loads that list instead of the derived key, so a removed key does not come back. The file is written under
+//! another name and then renamed, and only its owner can read it. Between changes this module keeps no key in memory,
+//! except the derived ones.
 //!
 //! | line | content |
 //! |---|---|
 //! | `highwater-gossip-keys 1` | the format |
-//! | `secret HEX` | SHA-256 of the key that the cluster's secret had when the file was written |
+//! | `secret HEX` | SHA-256 of the key derived from the cluster secret, at the time of writing |
 //! | `key NUMBER HEX` | a key of 32 bytes; there is one line for each key |
 //! | `end` | the end of the file, which is missing if the file was cut off |
 //!
@@ -30,7 +30,7 @@ use crate::swim::{KeyError, Keyring};
 pub(in crate::runtime) const FILE_NAME: &str = "gossip-keys";
 const FORMAT: &str = "highwater-gossip-keys 1";
 const END: &str = "\nend\n";
-/// Maximum size of the file in bytes. Files of at most four keys are always smaller.
+/// Maximum size of the file in bytes. A valid file holds at most four keys and is always smaller.
 const FILE_BYTES_MAX: u64 = 4096;
 
 type Secret = Zeroizing<[u8; 32]>;
@@ -69,7 +69,7 @@ impl DerivedKeys {
     }
 }
 
-/// The file of gossip keys, which exists only once keys were changed.
+/// The file of gossip keys. It does not exist until the first key change.
 pub(super) struct KeyFile {
     path: PathBuf,
     /// SHA-256 of the key that is derived from the cluster's secret.
@@ -101,7 +101,7 @@ pub(super) enum KeysError {
 }
 
 impl KeyFile {
-    /// Does the same as [`Self::open`], and also accepts the key of the next secret.
+    /// Like [`Self::open`], but during a rotation of the cluster secret the ring also holds the second secret's key.
     pub(super) fn open_with(
         path: PathBuf,
         cluster: &str,

@@ -253,8 +253,8 @@ impl Gossip {
         }
     }
 
-    /// Adds all nodes in the cluster metadata to the seeds, because this node may not have joined
-    /// through a configured seed.
+    /// Adds all nodes in the cluster metadata to the seeds. The configured seeds may not be enough, because this node
+    /// may have joined through another address.
     pub fn know(&mut self, image: &Image) {
         let State::Running(swim) = &mut self.state else { return };
         let known = || image.nodes.values().map(|node| &node.cluster);
@@ -365,8 +365,9 @@ fn foreign_key(from: SocketAddr, key: u8, own: &str) -> String {
     )
 }
 
-/// Whether `ip`, to which the advertised name resolved, can be advertised to other nodes. The socket, which is bound
-/// to `bound`, must support its address family. A loopback address fits only a socket that is bound to loopback.
+/// Whether `ip`, a resolved address of this node's host name, can be advertised to other nodes. `bound` is the gossip
+/// socket's address. The socket must support the address family of `ip`. A loopback `ip` is accepted only if `bound` is
+/// loopback too.
 fn fits(ip: IpAddr, bound: IpAddr) -> bool {
     let family = bound.is_ipv6() || ip.is_ipv4();
     family && can_be_told(ip) && (!ip.is_loopback() || bound.is_loopback())

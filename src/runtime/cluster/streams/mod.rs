@@ -1,9 +1,9 @@
 //! Connections between shards of different nodes. This code opens the connections that a
 //! shard requests, accepts those that other nodes open, and hands both to the shard's driver.
 //!
-//! This code runs on the control core. The handshake decides who may connect, based on the registrations in the cluster
-//! metadata, supplied by [`Cluster::learn`]. A shard gets exactly one response to each of its requests, and decides
-//! itself when to try again.
+//! This code runs on the control core. The handshake checks each peer against the node registrations in the cluster
+//! metadata. [`Cluster::learn`] supplies those registrations. A shard gets exactly one response to each of its
+//! requests, and decides itself when to try again.
 
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::{Adopted, ToDriver};

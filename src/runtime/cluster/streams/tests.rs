@@ -1,4 +1,5 @@
-//! Streams between two nodes of one cluster, each with its [`Cluster`] and with real shards that run a small machine.
+//! Tests streams between two nodes of one cluster. Each node has a [`Cluster`] and real shards, which run a small test
+//! state machine.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -169,7 +170,7 @@ impl Drop for Node {
     }
 }
 
-/// Returns an image in which both nodes are registered, in epochs of ten times their ids.
+/// Returns a metadata image with both nodes registered. Each node's registration epoch is ten times its id.
 fn image(nodes: [&Node; 2]) -> Image {
     let mut image = Image::default();
     for node in nodes {
