@@ -18,11 +18,11 @@ use highwater_metadata::transactions::{TxnRequest, TxnResult};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ProposalId(pub u64);
 
-/// Identifies an [`Output::Keep`], which stores durably which shard owns each partition.
+/// Identifies an [`Output::Keep`], a durable write of the partition-to-shard mapping.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeepId(pub u64);
 
-/// Identifies a request that came from this process rather than through a shard; chosen by the driver.
+/// Identifies a request that the driver submits directly, not through a shard. The driver chooses the id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct LocalId(pub u64);
 
@@ -78,7 +78,8 @@ pub enum Input {
         /// The current Raft leader; `None` if this node knows of none.
         leader: Option<NodeId>,
     },
-    /// Extends the leadership lease. Drivers that do not obtain leases themselves send [`Input::RenewLease`] instead.
+    /// Extends the partition leadership lease directly, for a driver that obtains leases itself. Other drivers send
+    /// [`Input::RenewLease`] instead.
     Lease {
         /// When the lease expires.
         until: Instant,
@@ -94,7 +95,7 @@ pub enum Input {
         id: LeaseId,
         /// The requesting node and its registration epoch.
         asking: Asking,
-        /// This node's term, and how recently a majority and the requesting node acknowledged its messages.
+        /// This node's Raft term, and the age of its last contact with a quorum and with the requesting node.
         standing: Standing,
     },
     /// The leader of the metadata log granted the lease that [`Output::AskForLease`] requested.
@@ -121,7 +122,7 @@ pub enum Input {
         /// Why the write failed, as human-readable text.
         reason: String,
     },
-    /// A request from this process rather than through a shard.
+    /// A request that the driver submits directly, not through a shard.
     Local {
         /// The id to pass back in [`Output::LocalReply`].
         id: LocalId,
@@ -160,8 +161,8 @@ pub enum Output {
         /// The message to deliver; a shard must receive its messages in output order.
         message: FromControl<Arc<Image>, Reply>,
     },
-    /// Store the changed placements of partitions on shards, durably and atomically. Answered by
-    /// [`Input::Kept`] or [`Input::KeepFailed`].
+    /// Store these changes to the partition-to-shard mapping, durably and atomically. Answered by [`Input::Kept`] or
+    /// [`Input::KeepFailed`].
     Keep {
         /// The id to pass back with the outcome.
         id: KeepId,
@@ -184,7 +185,8 @@ pub enum Output {
         /// Whether the lease is granted.
         granted: bool,
     },
-    /// Pass a request about transactions to another node, as its [`Input::Local`]. Answered by one [`Input::TxnCalled`].
+    /// Send a transaction request to another node, which receives it as [`Input::Local`]. Answered by one
+    /// [`Input::TxnCalled`].
     CallTxn {
         /// The id to pass back with the result.
         id: TxnCallId,

@@ -4,25 +4,26 @@
 //! A granted lease starts at the time of the *request*. Once its lease has expired, a node refuses all requests that
 //! only a leader may answer, so the clients of an isolated node turn to other nodes.
 //!
-//! The lease does not prevent two nodes from acting as leaders of one partition for a while, and no guarantee depends
-//! on it. If gossip reports a node dead and the Raft leader has also lost contact with it, the node is replaced
-//! immediately, before its lease expires. The leader epoch separates the two leaders. The old leader can neither
-//! acknowledge `acks=all` nor advance its high watermark, because one of its in-sync replicas, the new leader, has left
-//! its epoch. The new leader has all records that the old leader still serves to consumers, because these lie below the
-//! old leader's high watermark; and `acks=1` promises nothing beyond its leader. If the old leader was the only in-sync
-//! replica, no other leader is elected.
+//! Two nodes may briefly act as leaders of one partition. The lease does not prevent this, and no guarantee depends on
+//! the lease. If gossip reports a node dead and the Raft leader has also lost contact with it, the node is replaced
+//! immediately, before its lease expires.
+//!
+//! The leader epoch makes this safe. The new leader is one of the old leader's in-sync replicas, and has moved to a
+//! newer epoch. So the old leader can neither acknowledge `acks=all` nor advance its high watermark. It serves
+//! consumers only records below that high watermark, and the new leader has all of those. `acks=1` never promises that
+//! a record survives a leader change. If the old leader was the only in-sync replica, no other leader is elected.
 //!
 //! The time for which a stale leader can act is limited:
 //!
 //! - Node N requests a lease at `s` and the controller C responds at `h >= s`. N acts until `s + lease` at the latest.
-//! - C grants a lease only to an incarnation of N that is registered, not fenced, and not being fenced by C. Both N
-//!   and a majority of voters must also have acknowledged log messages that C sent no longer than `word_age_max`
-//!   before. So a deposed C stops granting leases within `word_age_max`, and N acts for at most
+//! - C grants a lease only to an incarnation of N that is registered, not fenced, and not being fenced by C. In
+//!   addition, N and a majority of voters must each have acknowledged a Raft message that C sent within the last
+//!   `word_age_max`. So a deposed C stops granting leases within `word_age_max`, and N acts for at most
 //!   `lease + word_age_max` after N or C was cut off.
 //! - A controller grants leases only once it has applied its own
 //!   [`TakeControl`], so it knows of every node that earlier controllers fenced.
-//! - The leader of the log grants its own lease, which starts when it sent the last message
-//!   that a majority acknowledged.
+//! - The controller grants its own lease. That lease starts at the send time of the last message that a majority
+//!   acknowledged.
 //!
 //! [`TakeControl`]: highwater_metadata::command::Command::TakeControl
 
@@ -44,7 +45,8 @@ const LEASE_FACTOR: u32 = 5;
 pub struct Times {
     /// Duration of a granted lease, measured from the request.
     pub lease: Duration,
-    /// The controller grants leases only while the last acknowledged log message is no older than this.
+    /// The controller grants a lease only if a quorum and the requesting node have each acknowledged a Raft message
+    /// that is at most this old.
     pub word_age_max: Duration,
 }
 
@@ -94,11 +96,11 @@ pub struct Standing {
     pub node: NodeId,
     /// The Raft term in which this node is the leader.
     pub term: u64,
-    /// Time since the controller sent the last message that a majority
-    /// of voters acknowledged; zero when it is the only voter.
+    /// Age of the newest message acknowledged by a quorum, measured from when the controller sent it. Zero if the
+    /// controller is the only voter.
     pub quorum_age: Duration,
-    /// Time since the controller sent the last message that the requesting node acknowledged; zero for
-    /// the controller's own lease.
+    /// Age of the newest message acknowledged by the requesting node, measured from when the controller sent it. Zero
+    /// for the controller's own lease.
     pub heard_age: Duration,
 }
 

@@ -23,7 +23,7 @@ pub const STEP_PARTITIONS_MAX: usize = 1000;
 pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Timeout of requests that do not set one.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before retrying a failed write of the placements of partitions on shards.
+/// Delay before retrying a failed write of the partition-to-shard mapping.
 pub const KEEP_RETRY: Duration = Duration::from_secs(1);
 /// A shard that has not stopped this long after its deadline counts as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
@@ -34,13 +34,13 @@ pub const LEADER_WAIT: Duration = Duration::from_secs(4);
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
 /// Longest delay before the node retries its own proposals.
 pub const RETRY_MAX: Duration = Duration::from_secs(5);
-/// Minimum number of requests in the previous entry for a batching delay to apply (see `core/gather.rs`).
+/// An entry is delayed for batching only if the previous entry held at least this many requests (see `core/gather.rs`).
 pub const GATHER_MIN: usize = 8;
 /// Once this many requests are queued, the next entry never waits for more.
 pub const GATHER_ENOUGH: usize = 256;
 /// Longest time for which an entry waits for more requests.
 pub const GATHER_MAX: Duration = Duration::from_millis(1);
-/// Maximum number of entries proposed without a batching delay after such delays have timed out.
+/// After a batching delay times out, at most this many entries are proposed before a delay is tried again.
 pub const GATHER_SKIPS_MAX: u32 = 1024;
 /// Maximum number of metadata deltas in flight to the shards. Further changes are merged into one delta.
 pub const DELTAS_MAX: usize = 16;

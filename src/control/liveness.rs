@@ -1,17 +1,18 @@
 //! The failure detector: decides which nodes the controller fences. It uses gossip hints and each node's *silence*: the
 //! time since the Raft leader's last contact with the node.
 //!
-//! Control core of the node that leads the metadata log; pure. Neither source is authoritative:
-//! only the committed entry fences a node, and a fenced node that is alive unfences itself.
+//! Control core of the node that leads the metadata log; pure. Neither hints nor silence are authoritative: only a
+//! committed entry fences a node, and a fenced node that is alive unfences itself.
 //!
 //! 1. A node that is silent for [`SILENCE_MAX`] is fenced, regardless of gossip.
 //! 2. A node that gossip reports dead is fenced once it has also been silent for a minimum election timeout. A node in
 //!    contact with the leader is alive regardless of gossip, whose path may be blocked. The fenced node's lease may not
 //!    have expired yet; [`super::lease`] explains why this is safe.
 //! 3. A node that announces that it is leaving is fenced without delay.
-//! 4. A hint concerns one incarnation of a node: it does not affect a later one that has registered.
-//! 5. A node that returns in the same incarnation was a false positive. Each such return doubles the silence that rule
-//!    2 requires, up to the limit of rule 1. Each [`CALM`] period without a fence halves it again.
+//! 4. A hint concerns one incarnation of a node. It is ignored once a later incarnation has registered.
+//! 5. If a fenced node returns in the same incarnation, the fence was a false positive. Each false positive doubles the
+//!    silence that rule 2 requires, up to the limit of rule 1. Each [`CALM`] period without a fence halves the required
+//!    silence again.
 //! 6. No node is fenced twice within [`FENCE_AGAIN`], so that it does not flap between fenced and unfenced.
 
 use std::collections::BTreeMap;
@@ -24,8 +25,8 @@ use highwater_metadata::image::{Image, Incarnation};
 
 /// A node without contact with the Raft leader for this long is fenced, even without a gossip hint.
 pub const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// Lower bound, in minimum election timeouts, on the time without contact before a node is fenced without a gossip
-/// hint. Applies when it exceeds [`SILENCE_MAX`].
+/// Without a gossip hint, a node is fenced after this many minimum election timeouts without contact, or after
+/// [`SILENCE_MAX`] if that is longer.
 const SILENCE_FACTOR: u32 = 4;
 /// Minimum time between two fences of one node.
 pub const FENCE_AGAIN: Duration = Duration::from_secs(5);
@@ -162,8 +163,8 @@ impl Liveness {
         }
     }
 
-    /// Takes the nodes to fence with the next proposal, and updates their fence counts. Decisions that
-    /// [`Self::on_heard`] has superseded are not counted.
+    /// Takes the nodes to fence with the next proposal, and updates their fence counts. Counting happens only here,
+    /// because [`Self::on_heard`] may still revoke a decision until it is taken.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");

@@ -1,15 +1,16 @@
 //! Reassigns the replicas of nodes that were dead when they were removed from the cluster, and adds replicas of
 //! the internal topics as nodes join.
 //!
-//! Control core of the node that leads the metadata log; pure. A removed dead node stays in the image, fenced and with
-//! its replicas, so its partitions keep their replication factor and count as under-replicated. Each replica is
-//! reassigned as soon as another node can take it, by the placement rules of new partitions. A node without replicas
-//! leaves the image. Replicas of a node that lost its disk and comes back with a new disk are not reassigned: they
-//! wait for that node. Everything follows from the image and the members of the metadata log, so a new controller
-//! continues where the last one stopped.
+//! Control core of the node that leads the metadata log; pure. A removed dead node stays in the image as a fenced node
+//! and keeps its replicas. Its partitions therefore keep their replication factor and count as under-replicated. Each
+//! replica is reassigned as soon as another node can take it, by the same placement rules as for new partitions. Once
+//! the removed node has no replicas left, it leaves the image.
 //!
-//! An internal topic may be created while the cluster is still small. Each missing replica is treated as a
-//! replica on a removed placeholder node.
+//! A node that lost its disk and comes back with a new one keeps its replicas. All decisions derive from the image and
+//! the members of the metadata log, so a new controller continues where the last one stopped.
+//!
+//! An internal topic has too few replicas if it was created while the cluster was still small. Each missing replica is
+//! treated as a replica on a removed placeholder node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,8 +39,8 @@ pub struct Refill {
 }
 
 impl Refill {
-    /// Updates which nodes are gone and which can take replicas, and restarts the pass if either set changed. `members`
-    /// are the members of the metadata log.
+    /// Recomputes which nodes were removed and which can take replicas. If either set changed, restarts the scan of all
+    /// partitions. `members` are the members of the metadata log.
     pub fn look(&mut self, members: impl Iterator<Item = NodeId>, image: &Image) {
         let members: BTreeSet<NodeId> = members.collect();
         let nodes = || image.nodes.values();

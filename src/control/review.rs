@@ -1,10 +1,9 @@
-//! Returns leadership to preferred replicas: finds partitions that another replica leads although the preferred one is
-//! in sync and can lead (R29). Also cancels reassignments whose target replicas were all removed from the cluster,
-//! because these can never complete.
+//! Moves leadership back to preferred replicas that are in sync and able to lead (rule R29 in `shards/README.md`). Also
+//! cancels a reassignment if all of its target replicas were removed from the cluster, because it can never complete.
 //!
-//! Control core of the node that leads the metadata log; pure. Urgent elections are held when entries are applied. This
-//! module handles the changes that can wait. It decides from the image alone, so a new controller comes to
-//! the same result, and it may be interrupted at any time.
+//! Control core of the node that leads the metadata log; pure. This module handles only changes that can wait; urgent
+//! elections happen when entries are applied. It decides from the image alone, so it may be interrupted at any time: a
+//! new controller reaches the same result.
 
 use highwater_shards::ids::{PartitionIndex, TopicId};
 

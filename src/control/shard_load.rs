@@ -13,7 +13,7 @@ pub struct ShardLoad {
 }
 
 impl ShardLoad {
-    /// Counts the partitions that `image` places on each shard, without those on shards that do not exist any more.
+    /// Counts the partitions that `image` places on each shard. Ignores shards that no longer exist.
     pub fn of(image: &Image, shards: u16) -> Self {
         let mut load = Self { owned: vec![0; usize::from(shards)] };
         for (_, shard) in image.local_shards() {

@@ -98,12 +98,12 @@ pub struct Status {
     pub is_joint: bool,
     /// The log progress of each member. It is empty on nodes that are not the leader.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// Per member, the time since the leader sent the last message that the member acknowledged. Omits members that
-    /// never responded; empty unless this node is the leader.
+    /// Age of the newest message that each member acknowledged, measured from when the leader sent it. Omits members
+    /// that never responded; empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
     /// The last remote leader that contacted this node, and the time since its last message.
     pub predecessor: Option<(NodeId, Duration)>,
-    /// On the leader, the time since it sent the last message that a majority of the voters answered.
+    /// Age of the newest message acknowledged by a quorum, measured from when it was sent. Set only on the leader.
     pub quorum_age: Option<Duration>,
     /// Index of the last entry appended to this node's log; `None` before the first entry.
     pub last_log: Option<u64>,
@@ -248,8 +248,8 @@ impl Raft {
         }
     }
 
-    /// Like [`Self::status`], but lists a new voter only once the end of joint consensus is committed. Until then, the
-    /// group still needs a majority of the old voters.
+    /// Like [`Self::status`], but omits a new voter until the entry that ends joint consensus is committed. Until then,
+    /// the group still needs a majority of the old voters.
     pub fn settled_status(&self) -> Status {
         let mut status = self.status();
         for voters in self.0.shared.machine.borrow().membership.membership().get_joint_config() {

@@ -20,8 +20,8 @@ pub type Work = Box<dyn FnOnce() + Send>;
 
 /// Runs blocking disk operations, so that the control core does not wait for the disk.
 pub trait Workers: 'static {
-    /// Starts the writer of the log. Dropping the returned value waits for the writer to end,
-    /// which happens once the writer's queue is closed. So the queue must be closed first.
+    /// Starts the log writer and returns a guard that joins it on drop. Close the writer's queue before dropping the
+    /// guard, because the writer runs until its queue is closed.
     fn start_log(&self, writer: LogWriter) -> io::Result<Box<dyn Any>>;
     /// Runs a blocking disk operation, possibly while others are running.
     fn run(&self, work: Work);

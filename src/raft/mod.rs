@@ -93,7 +93,8 @@ const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
 const SUCCESSION_TRIES: u32 = 10;
-/// Divides the heartbeat interval into this many steps, to stagger candidates after a leader's death.
+/// After a leader's death, candidates start their elections in this many time slots, spread over one heartbeat
+/// interval.
 const SUCCESSION_TURNS: u32 = 4;
 
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
@@ -108,7 +109,8 @@ pub struct RaftConfig {
     /// Shortest random delay before an election. A follower without a leader first waits for `election_max`, then for a
     /// random time from `election_min` to `election_max`, and then requests votes.
     pub election_min: Duration,
-    /// Longest random delay before an election, and the length of the leader's lease on its followers.
+    /// Longest random delay before an election. Also the leader lease: how long a follower refuses votes after it last
+    /// heard from the leader.
     pub election_max: Duration,
     /// Number of log entries after which a new snapshot is built.
     pub snapshot_every: u64,
@@ -559,12 +561,12 @@ impl Network for Alone {
     }
 }
 
-/// Reports changes of the leader, and the shutdown of Raft, to the control loop. A leader that is the only
-/// member needs no heartbeats or elections: its timers are stopped, so that an idle node does no work.
+/// Reports leader changes and the shutdown of Raft to the control loop. Also stops the heartbeat and election timers
+/// while the leader is the only member, so that an idle node does no work.
 ///
-/// openraft keeps reporting a dead leader until the next is elected, which takes long while pre-votes fail. So a
-/// follower reports no leader after `silence` without a message from the leader. The leader does the same after
-/// `silence` without a response from a majority.
+/// openraft keeps reporting a dead leader until a new one is elected, which can take long while pre-votes fail. So a
+/// follower reports "no leader" once it has not heard from the leader for `silence`. The leader does the same once it
+/// has not heard from a majority for `silence`.
 async fn watch(group: Group, owner: Owner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
     let mut metrics = group.server_metrics();
     let mut told = None;
@@ -629,8 +631,8 @@ fn clock() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Returns `named`, the leader that openraft reports, if `vote` elected that node. openraft reports a new leader before
-/// this node's vote is durable, so `vote` may still be from an earlier term.
+/// Returns the leader that openraft reports (`named`), but only if `vote` is a committed vote for that node.
+/// openraft reports a new leader before this node's vote is durable, so `vote` may still be from an earlier term.
 fn leader_in(vote: &types::Vote, named: Option<u64>) -> Option<u64> {
     named.filter(|named| vote.committed && vote.leader_id.voted_for == *named)
 }

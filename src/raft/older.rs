@@ -1,12 +1,12 @@
 //! Detects and refuses a node whose data directory is an older copy, for example a restored backup.
 //!
-//! This code runs on the control core. An older copy lacks what the node has acknowledged since the copy
-//! was made: entries of the Raft log, votes, and records of partitions. A cluster that counts on them would
-//! lose acknowledged data, so the node must not come back. Either of two signs reveals an older copy:
+//! This code runs on the control core. An older copy lacks everything that the node acknowledged after the copy was
+//! made: Raft log entries, votes, and partition records. The cluster relies on those acknowledgements and could lose
+//! data, so the node must not rejoin. Either of two signs reveals an older copy:
 //!
 //! - The node lacks a log entry that it has acknowledged to the leader.
-//! - The log has proposals by an incarnation of the node that the copy does not know. The data directory
-//!   counts the incarnations, so a node on an older copy reuses the number of an earlier incarnation.
+//! - The log has proposals under this node's id, in its current or a later incarnation, that this process did not make.
+//!   The incarnation counter is stored in the data directory, so an older copy reuses an incarnation number.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -47,14 +47,15 @@ impl Acknowledged {
         stored.last = stored.last.max(last);
     }
 
-    /// Returns the last entry that member `by` acknowledged under `vote`, if it is at or after `entry`.
+    /// Returns the last entry that member `by` acknowledged under `vote`. Returns `None` if the member has not
+    /// acknowledged as far as `entry`.
     pub fn covering(&self, by: Disk, vote: Vote, entry: LogId) -> Option<LogId> {
         let members = self.0.borrow();
         let stored = members.get(&by).filter(|stored| stored.vote == vote && stored.last >= entry)?;
         Some(stored.last)
     }
 
-    /// Rate-limits the notifications that a member has lost entries: true at most once per [`TELL_EVERY`].
+    /// Whether a notice about lost entries is due for this member. Returns true at most once per [`TELL_EVERY`].
     pub fn is_to_be_told(&self, member: Disk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };

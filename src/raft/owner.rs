@@ -1,5 +1,6 @@
-//! The owner of the replicated state: the control loop with its metadata image, or a [`Store`](super::Store) with the
-//! state machine of a program. The rest of the Raft driver treats entries and states as opaque.
+//! The owner of the replicated state. It is either the control loop, which holds the metadata image, or a
+//! [`Store`](super::Store), which holds an application's state machine. The rest of the Raft driver treats entries and
+//! states as opaque.
 
 use std::io;
 

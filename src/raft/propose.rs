@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
 /// How long to wait for the leader's answer, which comes once the leader has applied the proposal.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(5);
-/// How long to wait for this node to apply a proposal that the leader has applied, before retrying the proposal.
+/// A proposal is retried if this node has still not applied it this long after the leader reported it applied.
 const APPLY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A proposal queued behind the proposal in flight.

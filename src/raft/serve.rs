@@ -34,8 +34,8 @@ const CALLS_MAX: usize = 1024;
 /// find the last common entry, even in the longest log.
 const CONFLICTS_MAX: u32 = 100;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
-/// Maximum lag of a proposer, in log entries. A node that lags more has its proposals refused, so that outcomes always
-/// reach it as log entries and not in a snapshot. By default, logs retain far more entries than this.
+/// The leader refuses proposals from a node that lags by more than this many log entries. Such a node might catch up by
+/// snapshot, and would then never see its proposal's outcome. By default, logs retain far more entries than this.
 const PROPOSER_LAG_MAX: u64 = 1000;
 
 pub(super) struct Server {
@@ -52,7 +52,7 @@ pub(super) struct Server {
     pub working: Cell<Option<(NodeId, u64)>>,
 }
 
-/// The snapshot transfer in progress, of which there is at most one, and the last finished one.
+/// Tracks incoming snapshots: the transfer in progress (at most one), and the last finished transfer.
 #[derive(Default)]
 pub(super) struct Slot {
     current: Option<(NodeId, u64, Receiving)>,
@@ -298,7 +298,7 @@ fn decode<B: Body>(call: &Incoming) -> Result<B, String> {
     wire::decode(call.kind, &call.body).map_err(|error| error.to_string())
 }
 
-/// Checks that `vote` is for the caller `from`, and that `vote.committed` equals `committed`.
+/// Checks that `vote` names the caller `from` as its candidate, and that `vote.committed` equals `committed`.
 fn of(from: NodeId, vote: &Vote, committed: bool) -> Result<(), String> {
     if vote.leader_id.voted_for != raft_id(from) {
         return Err(format!("node {from} sent a vote of node {}", vote.leader_id.voted_for));

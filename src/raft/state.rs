@@ -28,7 +28,8 @@ use crate::control::ProposalId;
 /// Number of bytes of applied entries after which a snapshot is due, however few the entries are.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
-/// Failure reason of a proposal that was applied as part of an installed snapshot, so that its outcome is unknown.
+/// The failure reason for a proposal that reached this node inside a snapshot. The proposal was applied, but its
+/// outcome is unknown.
 pub const REPLACED_BY_SNAPSHOT: &str =
     "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 
@@ -48,7 +49,7 @@ pub(super) struct Shared {
     pub own_applied: Notify,
     /// Signals that a snapshot is due because of [`SNAPSHOT_BYTES`].
     pub snapshot_due: Notify,
-    /// Locked while a leadership transfer holds new log entries back.
+    /// Locked during a leadership transfer, to block new log entries.
     pub transfer: Mutex<()>,
     /// The current snapshot. It is locked while another snapshot replaces it.
     current: Mutex<Option<WholeSnapshot>>,

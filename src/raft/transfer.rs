@@ -1,8 +1,8 @@
 //! Transfers the Raft leadership to another voter (Ongaro's dissertation, section 3.10).
 //!
-//! Runs on the control core. openraft's own trigger must not be used: it ends the leader's heartbeats and writes for
-//! the rest of the term, even if the target never takes over. Here the leader sends the same request itself, holds new
-//! entries back for a bounded time, and leads until it hears of a higher term.
+//! Runs on the control core. openraft's own transfer trigger must not be used: it stops the leader's heartbeats and
+//! writes for the rest of the term, even if the target never takes over. Instead, this module sends the transfer
+//! request itself and blocks new entries for a bounded time. The leader keeps leading until it sees a higher term.
 
 use std::time::Duration;
 
@@ -74,8 +74,8 @@ impl Raft {
         timeout(deadline, transferred).await.map_err(|_| AdminError::NotTransferred(to))?
     }
 
-    /// Waits until `node` has acknowledged a message sent during this call and has replicated the log up to `last`.
-    /// `None` means the whole log, including entries appended meanwhile.
+    /// Waits until `node` has answered a message sent during this call, and has replicated the log up to index `last`.
+    /// If `last` is `None`, waits for the whole log, including entries appended meanwhile.
     async fn wait_until_ready(&self, node: NodeId, last: Option<u64>) -> Result<(), AdminError> {
         let asked = Instant::now();
         let mut metrics = self.0.group.metrics();

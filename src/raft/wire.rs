@@ -1,8 +1,8 @@
 //! The bodies of the calls between nodes of the Raft group.
 //!
 //! This code is pure. The types are wire formats, so a new field needs a new schema number. Bodies are encoded with
-//! postcard, in an envelope with a checksum. An append consists mostly of the opaque bytes of its entries, which
-//! every encoding copies alike. The module is public for the simulator's checkers, which inspect the messages.
+//! postcard, in an envelope with a checksum. The choice of encoding hardly affects speed, because an append consists
+//! mostly of opaque entry bytes. The module is public for the simulator's checkers, which inspect the messages.
 
 use bytes::Bytes;
 use highwater_shards::ids::NodeId;

@@ -1,8 +1,9 @@
 //! Decides whether to delay the next metadata log entry briefly to batch more requests.
 //!
-//! An entry costs much the same whatever its size: three logs are flushed for it, and three nodes are woken up. Clients
-//! often send another request as soon as they get an answer. If it arrives while an entry with the requests of other
-//! clients is in flight, the two groups take turns, and two entries do the work of one.
+//! An entry costs about the same whatever its size: three nodes wake up and flush their logs. Clients often send their
+//! next request as soon as they get an answer. Without a delay, that request just misses the entry that holds the
+//! requests of the other clients. The clients then form two groups that take turns, and need two entries where one
+//! would do.
 //!
 //! Control core, pure. The expected number of requests is estimated from the requests just answered and those already
 //! queued. After a delay times out, the next entry is proposed immediately. Each further consecutive timeout doubles

@@ -48,7 +48,8 @@ impl Control {
         AskId(self.ask_last)
     }
 
-    /// Whether this node may act as a coordinator. Another node may take over once this node's lease is over.
+    /// Whether this node may act as a coordinator: it is not stopping, and its lease has not expired. After expiry,
+    /// another node may take over.
     pub(super) fn may_coordinate(&self) -> bool {
         self.stop.is_none() && self.lease.is_none_or(|until| until > self.now)
     }
@@ -61,7 +62,7 @@ impl Control {
         self.groups.handle(&mut Entropy(&mut self.entropy), ask, request, leads);
     }
 
-    /// Passes the committed metadata to the coordinators. `has_deleted` is true if topics were deleted.
+    /// Passes the committed metadata to the coordinators. `has_deleted` is true if topics may have been deleted.
     pub(super) fn look_at_groups(&mut self, has_deleted: bool) {
         let takes_part = match self.phase {
             Phase::Assigning { .. } | Phase::Joining { .. } | Phase::Serving | Phase::Leaving { .. } => true,

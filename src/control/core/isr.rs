@@ -1,8 +1,8 @@
 //! Proposes the ISR changes of this node's partition leaders to the metadata log.
 //!
-//! Control core, pure. Proposals that arrive while an entry is in flight go into the next entry together, and only the
-//! latest one of each partition is kept. The committed ISR reaches the shard with the image. A shard is notified
-//! directly only of proposals that will definitely not be committed (R10).
+//! Control core, pure. Proposals that arrive while an entry is in flight go into the next entry together; only the
+//! latest proposal per partition is kept. A shard learns of a committed ISR from the metadata update. It gets a direct
+//! reply only if its proposal will definitely not be committed (rule R10 in `shards/README.md`).
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,13 @@
 //! The control core's state machine: it turns requests into proposals for the metadata log,
 //! applies committed entries to the image, and sends each shard the changes to its partitions.
 //!
-//! Control core, pure. At most one proposal is in flight; requests that arrive meanwhile share the next entry, and so
-//! its flush. Every node plans proposals on its own image, whichever node leads the log; conflicts are resolved when
-//! entries are applied. A partition's placement is made durable before it is sent to the owning shard. A request is
-//! answered once every shard has applied the change. The shard that the request came from is an exception: it handles
-//! messages in order, so it is enough to send it the change before the reply.
+//! Control core, pure. At most one proposal is in flight; requests that arrive meanwhile share the next entry and its
+//! flush. Every node, leader or not, plans proposals against its own image (its copy of the metadata). Conflicts are
+//! resolved when entries are applied.
+//!
+//! The node durably stores which shard owns a partition before it assigns the partition to that shard. A request is
+//! answered once every shard has applied the change. The shard that forwarded the request need not have applied it yet:
+//! it receives the change before the reply, and handles messages in order.
 
 mod gather;
 mod groups;
@@ -86,10 +88,10 @@ pub struct ControlStats {
     pub commits: u64,
     /// Number of times that this node, as the controller, proposed to fence another node.
     pub fences: u64,
-    /// Number of leader elections committed for existing partitions since this node's shards
-    /// got their first assignments.
+    /// Number of leader elections committed for existing partitions. Counting starts when this node's shards get their
+    /// first assignments.
     pub elections: u64,
-    /// Number of elections of a leader that may lack acknowledged records.
+    /// Number of unclean leader elections: the new leader may lack acknowledged records.
     pub elections_unclean: u64,
     /// Leader of the metadata log, as far as this node knows.
     pub leader: Option<NodeId>,
@@ -112,7 +114,7 @@ pub struct Control {
     /// All committed metadata, and the placement of this node's
     /// partitions on its shards. The placement may not be durable yet.
     image: Image,
-    /// Whether this incarnation has registered. If so, absence from the metadata means that the node was removed.
+    /// Whether this incarnation has registered. A registered node that is missing from the metadata was removed.
     is_registered: bool,
     /// Leader of the metadata log; nothing is proposed while there is none.
     leader: Option<NodeId>,
@@ -146,7 +148,8 @@ pub struct Control {
     stop: Option<Duration>,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// For each request below this number, the image includes everything committed before the request arrived.
+    /// Read barrier. If a request's number is lower, the image includes everything committed before that request
+    /// arrived.
     barrier: RequestNo,
     /// Requests queued for the next entry.
     queue: VecDeque<RequestNo>,
@@ -157,8 +160,8 @@ pub struct Control {
     proposal_next: ProposalId,
     retry: Retry,
     gather: Gather,
-    /// Replies that wait until the shards have applied a revision, indexed by that revision. [`Self::is_known`]
-    /// decides when they can be sent.
+    /// Deferred replies, keyed by the revision that the shards must apply first. [`Self::is_known`] decides when they
+    /// can be sent.
     replies: BTreeMap<Revision, Vec<(RequestNo, Reply)>>,
     publications: Publications,
     timers: TimerTable<Timer>,
@@ -180,8 +183,8 @@ enum Phase {
         unfenced: Option<Revision>,
     },
     Serving,
-    /// Waits until the log has moved this node's leaderships to other
-    /// nodes, then until every shard has applied that revision.
+    /// Waits until a committed entry moves this node's partition leaderships to other nodes, then until every shard has
+    /// applied that revision.
     Leaving {
         left: Option<Revision>,
     },
@@ -200,8 +203,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Partitions found in the shard's journal. Set only from recovery until they are checked against the stored
-    /// partition-to-shard mapping.
+    /// Partitions that the shard recovered from its journal. `None` before recovery, and again once they have been
+    /// checked against the stored partition-to-shard mapping.
     recovered: Option<Vec<PartitionId>>,
     applied: Revision,
     stopped: bool,
@@ -290,7 +293,7 @@ impl Control {
         }
     }
 
-    /// Sets the node's named listeners. They are advertised as soon as no node of an older release is in the cluster.
+    /// Sets the node's named listeners. They are advertised once every node in the cluster supports named listeners.
     #[must_use]
     pub fn with_listeners(self, listeners: Vec<Advertised>) -> Self {
         Self { listeners, ..self }
@@ -518,7 +521,8 @@ impl Control {
         self.look_at_groups(true);
     }
 
-    /// Handles a metadata update. `publish` sends the changes to the shards, and runs only in phases that need it.
+    /// Handles a metadata update. Calls `publish` to send the changes to the shards, but only if the shards have their
+    /// first assignments and have not stopped.
     fn act_on_image(&mut self, publish: impl FnOnce(&mut Self)) {
         match self.phase {
             Phase::Starting => self.assign_when_all_recovered(),
@@ -689,8 +693,8 @@ impl Control {
         }
     }
 
-    /// Whether every shard will have applied `revision` by the time the reply reaches the client. The shard that the
-    /// request came from handles messages in order, so it is enough to send it the revision before the reply.
+    /// Whether every shard will have applied `revision` by the time the client gets the reply to request `no`. For the
+    /// shard that forwarded the request, it is enough that the revision was sent: shards handle messages in order.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.asker) {
             Some(Asker::Session { shard, .. }) => Some(shard),

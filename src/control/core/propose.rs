@@ -1,11 +1,12 @@
 //! Builds the next entry of the metadata log, and handles its outcome.
 //!
-//! Control core, pure. Commands are first applied to a copy of the image, the draft. So a request sees the changes of
-//! earlier ones in the same entry, and a request that changes nothing is answered without the log. Results from the
-//! draft are valid only if the entry is committed with the outcomes that the draft predicted.
+//! Control core, pure. Commands are first applied to the draft, a copy of the image. Each request therefore sees the
+//! changes of earlier requests in the same entry. A request that changes nothing is answered without a log write.
+//! Results from the draft are valid only if the entry is committed with the predicted outcomes.
 //!
-//! In a cluster the image may lack a change that another node has already acknowledged. So the image alone decides a
-//! request only after a barrier: any entry, even an empty one, that this node proposed after the request arrived.
+//! In a cluster, the image may lack a change that another node has already acknowledged. So a request is answered from
+//! the image alone only after a read barrier. The barrier is any committed entry, even an empty one, that this node
+//! proposed after the request arrived.
 
 use std::collections::BTreeSet;
 
@@ -29,15 +30,15 @@ use highwater_metadata::topic_config;
 #[derive(Debug)]
 pub(super) struct Proposed {
     pub(super) id: ProposalId,
-    /// Whether a snapshot has arrived after the entry was proposed. If
-    /// so, it may stay unknown whether the snapshot includes the entry.
+    /// Whether a snapshot was installed while the entry was in flight. If so, this node may never learn whether the
+    /// entry was committed.
     pub(super) in_doubt: bool,
     /// Expected outcomes of the entry's commands. They hold unless an entry of another node is committed first.
     drafted: Vec<Outcome>,
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
-    /// The entry is a barrier for all requests below this number.
+    /// The entry serves as the read barrier for all requests with a lower number.
     request_next: RequestNo,
 }
 
@@ -65,9 +66,10 @@ struct InEntry {
     no: RequestNo,
     /// Whether earlier entries held other parts of the request.
     goes_on: bool,
-    /// Whether the request needs this entry as a barrier.
+    /// Whether the request must wait for this entry as its read barrier, because the image may be stale.
     needs_barrier: bool,
-    /// `(index in the entry, indexes of the request items covered)` for each of the request's commands.
+    /// One pair per command of the request: the command's index in the entry, and the indexes of the request items that
+    /// get its results.
     steps: Vec<(usize, Vec<usize>)>,
     /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
     held: Vec<(Step, Outcome)>,
@@ -197,8 +199,8 @@ impl Control {
         self.proposal = Some(proposed);
     }
 
-    /// Returns the command that stores this node's listeners, if they differ from the stored ones and every node
-    /// supports the command.
+    /// Returns the command that stores this node's listeners. Returns `None` if they are already stored, or if some
+    /// node does not support the command.
     fn advertise_listeners(&mut self) -> Option<Command> {
         let epoch = self.this().filter(|this| this.listeners != self.listeners)?.epoch;
         let Some(old) = self.image.nodes.values().find(|node| node.feature_level < FeatureLevel::LISTENERS)
@@ -545,7 +547,8 @@ impl Control {
     }
 }
 
-/// Whether the sender repeats this request for as long as it is refused. A barrier for each try would flood the log.
+/// Whether the sender keeps retrying this request while it is refused. Such requests get no read barrier, because one
+/// barrier entry per retry would flood the log.
 fn is_repeated(request: &Request) -> bool {
     match request {
         Request::CreateTopics { topics, .. } => topics.iter().all(|topic| topic.automatic),

@@ -1,8 +1,8 @@
 //! Sends the shards their partitions: all of them at the start, then what each committed entry changes.
 //!
-//! Control core, pure. A partition's placement is made durable before it is sent to the owning shard. Pending changes
-//! are merged while placements are being stored or shards have yet to apply earlier changes. This bounds the backlog,
-//! and every shard still sees revisions in order.
+//! Control core, pure. The node durably stores a partition's placement (which shard owns it) before it assigns the
+//! partition to that shard. New changes are merged while that write is in flight, or while shards are still applying
+//! earlier changes. This bounds the backlog, and every shard still sees revisions in order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ struct Batch {
 }
 
 impl Batch {
-    /// Merges `later` into this batch. Returns `Err(later)` if it assigns a partition that this batch unassigns,
+    /// Merges `later` into this batch. Returns `Err(later)` if `later` assigns a partition that this batch unassigns,
     /// because one message cannot do both.
     fn merge(&mut self, later: Self) -> Result<(), Self> {
         if self.unassign.iter().any(|(id, _)| later.assign.contains(id)) {
@@ -112,9 +112,10 @@ impl Control {
         self.push_publication(all, strays.into_iter().collect(), changes);
     }
 
-    /// Compares placements with the logs that the shards hold. The logs take precedence: a log can outlive a placement
-    /// that was never stored, and logs move to other shards when the node starts with a different number of shards.
-    /// Logs of partitions that have no replica on this node any more, such as those of deleted topics, are unassigned.
+    /// Reconciles the stored partition-to-shard mapping with the logs that the shards recovered. The logs take
+    /// precedence, for two reasons: a log may exist although its placement was never stored, and logs move when the
+    /// node starts with a different number of shards. A log is unassigned if its partition no longer has a replica on
+    /// this node, for example because the topic was deleted.
     fn reconcile(&mut self) -> Result<Reconciled, ControlFatal> {
         let mut changes = Vec::new();
         let mut held: BTreeMap<PartitionId, Vec<ShardId>> = BTreeMap::new();

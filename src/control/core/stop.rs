@@ -5,9 +5,9 @@
 //! 3. It stops its shards, which flush.
 //! 4. It fences itself, so that the other nodes need not detect its absence.
 //!
-//! Without the second step, clients learn of the new leaders only from other nodes, together with the news that this
-//! node is gone. librdkafka 2 then forgets the node and all partitions that it believes to be there, and requests their
-//! new leaders only a second later.
+//! Without the second step, clients would learn of the new leaders from other nodes, in a response that no longer lists
+//! this node. librdkafka 2 then forgets the node and the partitions that it led, and waits a second before it looks up
+//! their new leaders.
 //!
 //! Control core, pure. Each step has a timeout. If a step is not committed in time, the other nodes complete the work
 //! by fencing the unresponsive node.
@@ -42,8 +42,8 @@ impl Control {
         self.is_registered && self.image.nodes.keys().any(|node| *node != self.node())
     }
 
-    /// Advances the handover of leaderships: first when the metadata log marks
-    /// this node as stopping, then when every shard has applied that revision.
+    /// Advances the leadership handover through its two waits. First, the metadata log must mark this node as stopping.
+    /// Then every shard must apply that revision.
     pub(super) fn go_on_leaving(&mut self) {
         if self.phase == (Phase::Leaving { left: None }) && self.this().is_none_or(|info| info.stopping) {
             self.phase = Phase::Leaving { left: Some(self.image.revision) };

@@ -25,16 +25,17 @@ const OF_MARKER: u64 = 1 << 61;
 /// Timeout for replicating a transaction marker.
 const MARKER_WAIT: Duration = Duration::from_secs(5);
 
-/// The requests about transactions that are in flight.
+/// Tracks the transaction requests in flight.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
     /// What to do with the result of each request to this or another node, by request number.
     then: BTreeMap<u64, Then>,
-    /// For each request to append markers, the results so far and the number still outstanding.
+    /// Progress of each request to append markers, by request number: `(result per marker, markers outstanding)`.
     marked: BTreeMap<u64, (Vec<Result<(), TxnError>>, usize)>,
-    /// For each marker being appended, the number of its request and its index in that request.
+    /// Maps each marker being appended to `(request number, index of the marker in that request)`.
     markers: BTreeMap<u64, (u64, usize)>,
-    /// Verifications that await a coordinator's answer, as `(coordinator, shard, number)`. Duplicates are dropped.
+    /// Pending checks that a partition is part of a transaction, as
+    /// `(coordinator, requesting shard, verification number)`. Used to drop duplicate requests.
     verifying: BTreeSet<(NodeId, ShardId, u64)>,
 }
 
@@ -44,7 +45,7 @@ pub(super) enum Then {
     Reply(Asker),
     /// Send the result to the shard. The fields are the coordinator, the shard and its verification numbers.
     Verified(NodeId, ShardId, Vec<u64>),
-    /// Append the offsets, if the group's `__consumer_offsets` partition is still in this leader epoch.
+    /// Commit the transaction's offsets, if the group's `__consumer_offsets` partition still has this leader epoch.
     Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
     Marked(Markers),
 }
@@ -141,7 +142,8 @@ impl Control {
         self.call(node, TxnRequest::Step(claim.id, step), then);
     }
 
-    /// Passes a shard's verifications to their coordinators, with one request for each transaction.
+    /// Asks the transaction coordinators, on behalf of a shard, to verify that partitions are part of their
+    /// transactions. Sends one request per transaction.
     pub(super) fn on_verifications(&mut self, shard: ShardId, verifications: Vec<Verification>) {
         let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for Verification { number, claim, producer, partition } in verifications {
@@ -186,7 +188,8 @@ impl Control {
         }
     }
 
-    /// Handles the group coordinator's reply to a request to append a marker to `__consumer_offsets`.
+    /// Handles the result of a transaction marker that the group coordinator was asked to append to
+    /// `__consumer_offsets`.
     pub(super) fn on_offsets_marked(&mut self, ask: AskId, reply: &GroupReply) {
         let result = match reply {
             GroupReply::CommitOffsets(Ok(())) => Ok(()),

@@ -11,12 +11,11 @@
 //!   would found a cluster of its own.
 //! - No further round can help: the result is [`Fatal`].
 //!
-//! Why at most one cluster is founded: a node proposes one set of founders at a time, and counts only responses to
-//! requests that it sent after it began to propose that set. Suppose node x founded a cluster with the set S, and node
-//! y another one with the set T, both on disks that still exist. Then x saw y propose S after x had switched to S for
-//! good, and y saw x propose T after y had switched to T for good. So y switched to T after x had switched to S, and x
-//! switched to S after y had switched to T: a contradiction. Sets that contain a disk from before a wipe, or from after
-//! it, are ordered in the same way.
+//! Why at most one cluster is founded: a node proposes one set of founders at a time. It counts a response only if it
+//! already proposed that set when it sent the request. Suppose node x founded a cluster with set S, node y founded
+//! another with set T, and both disks still exist. After its final switch to S, x saw y propose S, so y's final switch
+//! to T came later. By symmetry, x's final switch came later than y's: a contradiction. The same ordering holds if the
+//! sets contain a node's disk from before or after a wipe.
 //!
 //! No formation state has to survive a crash: a restarted node proposes anew. Only the result is stored.
 
@@ -57,12 +56,12 @@ pub const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a node retries after being rejected for a disk id mismatch. Some seeds may not
-/// know yet that the old disk is lost.
+/// How long a node keeps retrying after it is rejected for a disk id mismatch. The rejection may be temporary: some
+/// seeds may not know yet that the old disk was declared lost.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
-/// Delay before a node first reports why it is waiting; also the minimum interval between differing reports.
+/// Delay before a node first logs why it is waiting. Also the minimum delay before it logs a different reason.
 const SAY_AFTER: Duration = Duration::from_secs(1);
-/// Minimum time until a node repeats an unchanged report.
+/// Minimum delay before a waiting node logs the same reason again.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
 
 /// A node's identity, and whether it is in a cluster: the answer to [`wire::CALL_WHO`].
@@ -98,9 +97,10 @@ pub enum Standing {
 pub struct FormingConfig {
     /// This node, with its advertised address. A seed with the same address is this node itself.
     pub member: Member,
-    /// The configured seeds. Even if the list omits this node, it counts as a seed when all other seeds list it.
+    /// The configured seeds. A node that is missing from its own list still counts as a seed if all other seeds list
+    /// it.
     pub seeds: Vec<Endpoint>,
-    /// Seeds the jitter between rounds and the choice of the member to join through.
+    /// Random seed for the jitter between rounds, and for choosing which member gets the join request.
     pub seed: u64,
 }
 
@@ -305,8 +305,8 @@ pub struct Forming {
     /// The initial members that this node proposes in its responses; changes only between discovery rounds.
     proposal: Option<Founders>,
     pause: Duration,
-    /// Nodes that responded in the last round or have since sent this node a request. Both require the cluster's
-    /// secret, so the set is bounded by the cluster's size.
+    /// Nodes that responded in the last round, or sent this node a request since then. Only nodes that know the
+    /// cluster's secret can do either, so the set is no larger than the cluster.
     heard: BTreeSet<NodeId>,
     call_next: u64,
     outputs: VecDeque<Output>,

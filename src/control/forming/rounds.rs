@@ -62,8 +62,8 @@ pub(super) enum Verdict {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed responded, and none is in a cluster. If all other seeds propose the same initial members, `agree`
-    /// is the digest of that list.
+    /// Every seed responded, and none is in a cluster. If all other seeds propose the same founders, `agree` is the
+    /// digest of their proposal.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,
@@ -72,7 +72,8 @@ pub(super) enum Verdict {
     Waiting(String),
 }
 
-/// Evaluates the seeds' responses. `may_found` lets this node be an initial member even if its seed list omits it.
+/// Evaluates the seeds' responses. With `may_found`, a node that is missing from its own seed list can still be a
+/// founder, if all other seeds list it.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
@@ -204,8 +205,8 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     }
 }
 
-/// Returns the only node that a seed's name resolves to, and the node's proposal. The error explains why this seed
-/// cannot take part in founding a cluster.
+/// Returns the node behind a seed's name, and the digest of the founders that it proposes. The name must resolve to
+/// exactly one node. An error explains why the seed cannot take part in founding a cluster.
 fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Member, Option<Digest>), String> {
     let name = show(&asked.target);
     let mut found: Option<(&Member, Option<&Who>)> = None;

@@ -34,7 +34,7 @@ pub(super) struct Plan {
     pub wipes: usize,
     /// Whether some nodes omit themselves from their seed lists.
     pub brief: bool,
-    /// Whether all faults fall into the second in which the cluster forms.
+    /// Whether all faults are concentrated in the second or so during which the cluster forms.
     pub hot: bool,
     pub planted: Planted,
 }
@@ -78,7 +78,7 @@ pub(super) struct World {
     nodes: Vec<Node>,
     disks: u128,
     quiet: bool,
-    /// The disk of each node that a cluster's leader has admitted.
+    /// The nodes that each cluster has admitted, with their disk ids.
     joined: BTreeMap<(ClusterId, NodeId), DiskId>,
     pub foundings: BTreeSet<ClusterId>,
 }

@@ -177,9 +177,9 @@ impl View {
         others.min_by_key(|(id, node)| (node.behind.unwrap_or(u64::MAX), **id)).map(|(id, _)| *id)
     }
 
-    /// Returns a voter to replace a leader whose disk is full. The voter must have all log entries, which shows
-    /// that it has disk space. Returns `None` unless a majority of voters has all entries, since otherwise a new
-    /// leader could not commit either.
+    /// Returns a voter to replace a leader whose disk is full. The voter must have all log entries, which shows that it
+    /// has disk space. Returns `None` unless such voters form a majority, because a new leader could not commit without
+    /// one.
     fn successor_with_space(&self) -> Option<NodeId> {
         let has_space = |(id, node): &(&NodeId, &Node)| {
             **id != self.leader && node.votes && node.silent < HEARD_WITHIN && node.behind == Some(0)
@@ -270,8 +270,8 @@ pub enum Admission {
     Refuse(Refused),
 }
 
-/// Decides whether to admit a joining node. `was_here` is true if its id has ever been in the cluster. A removed member
-/// is refused: it may have voted, and with an empty disk it would vote a second time.
+/// Decides whether to admit a joining node. `was_here` tells whether a node id has ever been in the cluster. A removed
+/// member is refused: with an empty disk it has forgotten its votes, and could vote twice in one term.
 pub fn admit(
     cluster: ClusterId,
     nodes: &BTreeMap<NodeId, Node>,

@@ -69,7 +69,7 @@ fn can_be_set(resource: &ConfigResource, key: &str, image: &Image) -> bool {
     }
 }
 
-/// Returns the name of the setting that changes, and its new value if that does not depend on the old one.
+/// Returns the setting's name, and the new value for a `Set` operation. Other operations yield `None` as the value.
 fn setting(change: &ConfigChange) -> (&String, Option<&str>) {
     match &change.op {
         ConfigOp::Set(value) => (&change.key, Some(value)),
@@ -77,8 +77,8 @@ fn setting(change: &ConfigChange) -> (&String, Option<&str>) {
     }
 }
 
-/// Makes the checks that are not repeated when a change is applied: whether the value is within this node's limits,
-/// and whether every node supports it.
+/// Checks that the value is within this node's limits, and that every node supports it. These checks are not repeated
+/// when the change is applied.
 pub(super) fn check(name: &str, value: Option<&str>, basis: &Basis<'_>) -> Result<(), Refusal> {
     if let Some(value) = value {
         basis.defaults.check(name, value)?;

@@ -41,8 +41,8 @@ pub struct Basis<'a> {
     pub node: NodeId,
 }
 
-/// The properties common to all requests. A new kind of request is described here, and turned
-/// into commands in [`Plan::new`].
+/// The properties that every request has. To add a kind of request, handle it in `Terms::of`, and turn it into commands
+/// in [`Plan::new`].
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
     pub timeout: Duration,
@@ -157,8 +157,8 @@ pub struct Plan {
     slots: Vec<Option<Result<Done, Refusal>>>,
     /// Indexes of the items whose results rely on an entry that is not committed yet.
     tentative: Vec<usize>,
-    /// The partition of each item of an election request. `None` for other requests, and for an election without a
-    /// partition list until its partitions are determined.
+    /// For an election request, the partition of each item; `None` for other requests. If the election request lists no
+    /// partitions, this stays `None` until they have been chosen.
     partitions: Option<Vec<PartitionRef>>,
     /// Steps that are still to be proposed, in order.
     steps: VecDeque<Step>,
@@ -257,8 +257,8 @@ impl Plan {
         self.steps.push_back(Step { command, slots, weight, partitions });
     }
 
-    /// Raises the cluster's feature level before all other steps, if an item needs a higher one. `levels` has the level
-    /// that each item needs. From then on, nodes of releases below that level cannot join.
+    /// If an item needs a higher feature level than the cluster has, adds a first step that raises it. `levels` yields
+    /// the level that each item needs. Once the level is raised, nodes that do not support it cannot join.
     fn raise_level(&mut self, levels: impl Iterator<Item = FeatureLevel>, image: &Image) {
         let needed = levels.zip(0..).filter(|&(_, slot)| self.slots[slot].is_none()).max();
         if let Some((level, slot)) = needed.filter(|&(level, _)| level > image.feature_level) {
@@ -368,8 +368,8 @@ impl Plan {
         (self.terms.reply)(Results { items, partitions: self.partitions })
     }
 
-    /// Adds `Stage` commands for the replica sets that do not fit into the final command. Returns the number of staged
-    /// sets, and the remaining sets.
+    /// Splits a replica assignment that is too large for one command. All parts but the last become `Stage` commands.
+    /// Returns the number of partitions staged, and the replica sets that are left for the final command.
     fn stage(
         &mut self,
         by: NodeId,

@@ -8,8 +8,8 @@
 //! | `marks` | `round` | the journal's current round, whose changes are not in the tables, u64 little endian |
 //! | `entries` | index | an envelope with the term and the payload |
 //!
-//! In the journal, a change is `[what u8][index u64][length u32]`, little endian, followed by `length`
-//! bytes, which become the value in the table. Changes can be applied twice, as long as their order is kept.
+//! In the journal, a change is `[what u8][index u64][length u32]`, little endian, followed by `length` bytes, which
+//! become the value in the table. Replaying changes is safe as long as their order is kept.
 //!
 //! Every commit is flushed before it returns. Opening the database checks the checksum of every page. The log thread
 //! writes while the control core reads entries that are no longer in memory; redb allows both at the same time.
@@ -111,7 +111,7 @@ pub(super) struct Marks {
 pub(super) struct Db {
     pub file: PathBuf,
     opener: Mutex<Opener>,
-    /// The open database. `None` while it is being opened again after a failed write, and once the log is closed.
+    /// The open database. `None` while it is being reopened after a failed write, and after the log is closed.
     database: RwLock<Option<Database>>,
     /// The journal, which only the log thread uses. `None` once the log is closed.
     journal: Mutex<Option<Journal>>,
@@ -191,8 +191,8 @@ impl Db {
         Ok(In::Database)
     }
 
-    /// Closes the database and opens it again, because it accepts no writes after
-    /// a failed one. If this fails, call it again before anything is written.
+    /// Reopens the database, which is necessary after a failed write: redb then rejects all further writes. If
+    /// reopening fails, retry it before the next write.
     pub fn reopen(&self) -> Result<(), Failure> {
         let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
         *database = None;

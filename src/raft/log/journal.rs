@@ -10,10 +10,10 @@
 //! A record torn by a power failure ends the round. But an unreadable record that is followed by a higher-numbered
 //! record was once complete: the journal is damaged, and opening it fails.
 //!
-//! The last record has no successor, so another file, the mark, says that it was complete:
-//! `[magic u32][crc u32][disk u128][round u64][number u64]`, with the number of the next
-//! record. The mark is written after each record and not flushed, which costs next to
-//! nothing. After a power failure it may be a few seconds old, and then covers fewer records.
+//! That check cannot cover the last record, so a separate file, the mark, records how far the journal is complete. Its
+//! layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where `number` is that of the next record. The
+//! mark is written after each record but not flushed, so it costs almost nothing. After a power failure it may be a few
+//! seconds old, and then covers fewer records.
 
 use std::io;
 
@@ -55,7 +55,7 @@ fn mark_of(disk: DiskId) -> Mark {
     Framing { magic: *b"HWRM", owner: disk.0.to_le_bytes() }
 }
 
-/// Reads the mark file, which holds the `(round, number)` after the last record known to be durable.
+/// Reads the mark file and returns `(round, number)`. All records of that round below `number` are known to be durable.
 fn read_mark(mark: &Backend, disk: DiskId) -> io::Result<Option<(u64, u64)>> {
     let mut bytes = [0; MARK_BYTES];
     if mark.len()? < MARK_BYTES as u64 {
@@ -65,8 +65,8 @@ fn read_mark(mark: &Backend, disk: DiskId) -> io::Result<Option<(u64, u64)>> {
     Ok(mark_of(disk).read(&bytes, 0).map(|mark| (mark.round, mark.number)))
 }
 
-/// Creates the file of a new journal, and writes all of its `bytes`. Flushing blocks that
-/// were never written would cost more, because the file system has to allocate them first.
+/// Sizes a new journal file to `bytes`, and writes all of it once. This makes later flushes cheaper, because the file
+/// system has already allocated the blocks.
 pub(super) fn make(file: &impl StorageBackend, bytes: u64) -> io::Result<()> {
     if file.len()? != bytes {
         file.set_len(bytes)?;
@@ -133,8 +133,8 @@ impl Journal {
         Records::taken(self.changes.len() - self.recorded) <= self.len - self.at
     }
 
-    /// Makes the added changes durable. After an error it is unknown
-    /// whether they are durable; they can be added and written again.
+    /// Makes the pending changes durable. After an error they may or may not be durable, and it is safe to add and
+    /// write them again.
     pub fn write(&mut self) -> io::Result<()> {
         let changes = &self.changes[self.recorded..];
         let len = Records::taken(changes.len());

@@ -1,7 +1,7 @@
 //! The Raft log: votes and entries, which become durable in the order in which they were written.
 //!
-//! This code runs on the control core, and a dedicated thread writes and flushes. Entries are readable as soon as
-//! `append` returns, from the copies in memory, which are called the tail. The tail keeps all entries that the
+//! This code runs on the control core, and a dedicated thread writes and flushes. The latest entries are also kept in
+//! memory, in the *tail*, so they are readable as soon as `append` returns. The tail keeps all entries that the
 //! database does not have yet, and as many others as [`TAIL_BYTES_MAX`] allows. Older entries are read from the
 //! database, in short transactions.
 
@@ -45,8 +45,8 @@ pub const MARK_NAME: &str = "log.mark";
 
 /// Capacity of the log thread's write queue. openraft waits while the queue is full.
 const QUEUE_MAX: usize = 1024;
-/// Maximum number of bytes that one read returns, except for a single
-/// entry that is larger. It also bounds how much is sent at a time.
+/// Maximum size of one read in bytes, and therefore of the entries sent in one message. A single larger entry is still
+/// returned whole.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 /// Size limit of the in-memory tail in bytes. Above it, the oldest entries are evicted once they are in the database.
 const TAIL_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -254,7 +254,7 @@ impl LogReader {
         self.0.state.borrow().vote
     }
 
-    /// Whether a pending write has a waiter. Writes blocked on a full disk do not count.
+    /// Whether a caller is waiting for a write to become durable. Writes blocked on a full disk do not count.
     #[cfg(test)]
     pub fn is_writing(&self) -> bool {
         let waits_for_space = self.is_full() && !self.0.progress.ends.load(Ordering::Relaxed);
@@ -350,7 +350,7 @@ impl LogStore {
         self.queue.reserve().await.map_err(|_| io::Error::other("the thread of the metadata log has ended"))
     }
 
-    /// Counts one more pending write that has a waiter. Does not block.
+    /// Increments the count of pending writes that a caller waits for. Does not block.
     fn wait(&self) {
         self.reader.0.progress.waiting.fetch_add(1, Ordering::Release);
     }

@@ -22,7 +22,7 @@ use crate::store::crash_disk::CrashDisk;
 use crate::store::folder::Directory;
 
 const DISK: DiskId = DiskId(7);
-/// Size of the journal. It is so small that the database often has to take the journal's changes.
+/// Size of the journal. It is small, so that the journal often fills up and is applied to the database.
 const JOURNAL_BYTES: u64 = 20 * 1024;
 
 /// The disks of the log's database, of its journal and of the journal's mark.
@@ -49,9 +49,10 @@ impl Disks {
         self.journal.fail_writes(kind);
     }
 
-    /// Simulates a power failure while the log's thread may run. A disk that has crashed only seems to accept writes,
-    /// so the order of the crashes matters. The mark crashes first, so it covers no record that the journal did not
-    /// store. The database crashes last, so the journal has not overwritten a round that the database did not store.
+    /// Simulates a power failure while the log's thread may still be writing. The disks crash one by one, and a crashed
+    /// disk silently drops writes, so the order matters. The mark crashes first, so that it cannot cover a record that
+    /// the journal dropped. The database crashes last, so that the journal cannot overwrite changes that the database
+    /// dropped.
     fn crash(&self, random: &mut Xoshiro256PlusPlus) -> Self {
         let (mark, journal) = (self.mark.crash(random), self.journal.crash(random));
         Self { database: self.database.crash(random), journal, mark }
@@ -142,7 +143,8 @@ fn a_new_life_goes_on_where_the_last_one_ended() {
     });
 }
 
-/// Whichever block of the journal is damaged after a kill, the log is complete or refused; it never comes back shorter.
+/// Damages each block of the journal in turn after a kill. The log must either open complete or fail to open; it must
+/// never silently lose entries.
 #[test]
 fn what_was_promised_and_is_damaged_is_refused() {
     run(async {
@@ -173,7 +175,7 @@ fn what_was_promised_and_is_damaged_is_refused() {
     });
 }
 
-/// The entries written to the log, by index, the number of them acknowledged as durable, and the vote.
+/// What the test wrote to the log. The first `durable` entries were acknowledged as durable.
 #[derive(Clone, Debug, Default)]
 struct Promised {
     entries: Vec<LogEntry>,

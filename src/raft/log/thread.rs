@@ -1,11 +1,11 @@
 //! The writer of the Raft log: takes all queued writes, makes them durable with one flush, and reports the result.
 //!
 //! It has a thread of its own, except in the simulator. Votes and entries go through one queue, so that no entry is
-//! durable before the vote that it relies on. Commit index updates and purges have no waiter, so they are deferred
-//! until the next write that has one.
+//! durable before the vote that it relies on. No caller waits for commit index updates or purges, so they are deferred
+//! until the next write that has a waiter.
 //!
-//! When the disk is full, the writer retries until there is space or the node ends, and acknowledges nothing
-//! meanwhile. After any other failed write the state of the disk is unknown, so all waiting and all later writes fail.
+//! When the disk is full, the writer retries until there is space or the node stops, and acknowledges nothing
+//! meanwhile. Any other write error leaves the disk in an unknown state, so all pending and later writes fail.
 
 #![expect(clippy::disallowed_methods, reason = "driver: measures flushes, waits for space on the disk")]
 
@@ -22,7 +22,7 @@ use super::super::types::{LogEntry, LogId, TypeConfig, Vote};
 use super::db::{Db, In, Op};
 use crate::store::StoreError;
 
-/// Number of entries after which a batch takes no further writes.
+/// A batch takes no further writes once it holds this many log entries.
 const BATCH_ENTRIES_MAX: usize = 4096;
 /// Maximum number of deferred writes. At this limit they are written even without a waiter.
 const LAZY_MAX: usize = 256;

@@ -42,7 +42,7 @@ const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
 /// The content of the file `member`: the member's id and its last incarnation.
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
 
-/// An encoded command or, if the command is `None`, a read that goes through the log.
+/// A queued operation: an encoded command, or a linearizable read if `command` is `None`.
 pub(super) struct Proposal {
     pub command: Option<Bytes>,
     pub done: Done,
@@ -142,7 +142,7 @@ fn open(config: &StoreConfig, state: &mut Versioned) -> Result<(File, Storage, I
     Ok((lock, storage, Incarnation(last + 1)))
 }
 
-/// The callbacks of the log entry that this member has proposed.
+/// Completion callbacks for the commands and reads in this member's in-flight log entry.
 #[derive(Default)]
 struct Flight {
     commands: Vec<Done>,

@@ -55,8 +55,8 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// The listener for connections from other members.
     pub listener: TcpListener,
-    /// The initial members, configured identically on each. They form the group once each has reached all others. Any
-    /// other member waits for [`Store::add_member`].
+    /// The initial members. The list must be the same on all of them. They form the group once they have all reached
+    /// each other. A member that is not listed waits for [`Store::add_member`].
     pub founders: BTreeMap<NodeId, HostPort>,
     /// Authenticates the members to each other. Each group needs a secret of its own.
     pub secret: Secret,
@@ -230,7 +230,8 @@ impl<M: StateMachine> Store<M> {
         })
     }
 
-    /// Queues a message whose callback gets a `V` on the member's thread. `finish` maps that value to the result.
+    /// Queues an operation for the member's thread. That thread completes the operation with a `V`, which `finish` maps
+    /// to the caller's result.
     fn send<Q, V: 'static, T: Send + 'static>(
         &self,
         queue: &mpsc::Sender<Q>,

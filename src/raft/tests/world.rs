@@ -1,7 +1,7 @@
 //! A Raft group in one process, on disks in memory, over a network that delays and loses messages and can be cut.
 //!
-//! The clock is tokio's paused one, which advances only when no task is ready. The log's threads are real,
-//! so a task of each world keeps the runtime busy while any of them has a write that someone waits for.
+//! Tokio's clock is paused, so it advances only when no task is ready. The log threads run in real time. To keep the
+//! clock from jumping ahead, one task keeps the runtime busy while a caller waits for a log write.
 
 #![expect(clippy::disallowed_types, reason = "the control core and the log's thread share a disk")]
 
@@ -32,8 +32,8 @@ use crate::store::crash_disk::resize;
 /// Time limit of a scenario. None takes this long in virtual time unless something is stuck.
 pub(super) const STUCK: Duration = Duration::from_secs(120);
 
-/// An in-memory file that outlives the database on it. While the first flag is set, its operations fail; while the
-/// second is set, they report a full disk.
+/// An in-memory file that survives when its database is closed. The two flags inject faults: `.1` makes operations
+/// fail, and `.2` makes them report a full disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemoryDisk(Arc<RwLock<Vec<u8>>>, pub Arc<AtomicBool>, pub Arc<AtomicBool>);
 
@@ -96,15 +96,15 @@ pub(super) struct HubState {
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// How many of every 1000 calls are lost. Answers are lost at the same rate.
     pub lost: u32,
-    /// Number of answers to proposals out of 1000 that are lost.
+    /// How many of every 1000 answers to proposals are lost.
     pub lost_answers: u32,
     /// Whether the next answer to a snapshot chunk is lost.
     pub loses_chunk: bool,
     /// The node that is cut off from all others as soon as a leadership transfer is requested.
     pub lost_at_transfer: Option<NodeId>,
     pub delay_ms_max: u64,
-    /// Time when the last message from one node to another arrives,
-    /// for each class. Messages of one class keep their order.
+    /// Arrival time of the latest message for each `(sender, receiver, class)`. Used to keep the messages of one class
+    /// in order.
     pub arrives: BTreeMap<(NodeId, NodeId, Class), Instant>,
     pub random: Xoshiro256PlusPlus,
 }

@@ -52,7 +52,7 @@ struct World {
 struct FakeShard {
     told: VecDeque<FromControl<Arc<Image>, Reply>>,
     owned: BTreeMap<PartitionId, Assignment>,
-    /// Partitions that were taken away without ever being assigned, because the shard held a stray log of them.
+    /// Partitions that were unassigned without ever being assigned, because the shard held a leftover log for them.
     unassigned: Vec<PartitionId>,
     revision: Revision,
     view: Option<Arc<Image>>,
