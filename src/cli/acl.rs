@@ -36,7 +36,7 @@ pub enum AclCommand {
     #[command(mut_arg("principal", |arg| arg.required(true)), mut_arg("operation", |arg| arg.required(true)))]
     #[command(group(ArgGroup::new("resource").args(["topic", "group", "transactional_id", "cluster"]).multiple(true).required(true)))]
     Create(AclArgs),
-    /// List the ACLs that match the flags, with the prefixes and wildcards that cover a named resource
+    /// List the ACLs that match the flags, including prefixed and wildcard ACLs that cover a named resource
     List(AclArgs),
     /// Show the ACLs that match the flags exactly, and delete them with --execute
     Delete {
@@ -70,7 +70,7 @@ pub struct AclArgs {
     /// The cluster as a whole
     #[arg(long)]
     cluster: bool,
-    /// The names are prefixes
+    /// Treat the resource names as prefixes
     #[arg(long)]
     prefixed: bool,
     /// Only for clients at this IP address
@@ -159,7 +159,8 @@ impl AclArgs {
         }
     }
 
-    /// Returns the ACLs to create. An operation is left out for resources to which it does not apply.
+    /// Returns one ACL per combination of principal, operation and resource. Skips operations that do
+    /// not apply to the resource.
     fn combinations(&self) -> Result<BTreeSet<Acl>, Failure> {
         let usage = |why| Err(Failure::new(ExitStatus::Usage, why));
         let mut acls = BTreeSet::new();

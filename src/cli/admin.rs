@@ -45,19 +45,19 @@ impl AdminArgs {
         Duration::from_secs(self.timeout_s.into())
     }
 
-    /// Requests `path`, with the whole timeout for this one request.
+    /// Sends a GET request for `path`. Each call gets the full `--timeout`.
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
         Client::new(self)?.get(path)?.read()
     }
 
-    /// Posts a change like [`change`], with the whole timeout for this one change.
+    /// Posts a change, and retries it as [`change`] does. Each call gets the full `--timeout`.
     pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Failure> {
         insist(&mut Client::new(self)?, path, body)?.read()
     }
 }
 
 impl Answer {
-    /// Returns the body of a success, or the node's reason for a refusal.
+    /// Deserializes the body of a successful response. Otherwise fails with the node's error message.
     pub fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         let said =
             self.body["error"].as_str().or(self.body.as_str()).map(str::trim).filter(|said| !said.is_empty());
@@ -175,8 +175,8 @@ impl Client {
     }
 }
 
-/// Parses one `--admin` address. A loopback address without a scheme gets no TLS, because the admin port usually has
-/// none there.
+/// Parses one `--admin` address. A loopback address without a scheme uses plain HTTP, because an admin port on
+/// loopback usually has no TLS.
 fn port(text: &str, mut access: Access) -> Result<(String, Access), Failure> {
     let usage = || {
         Failure::new(ExitStatus::Usage, format!("--admin {text}: expected HOST:PORT, such as 127.0.0.1:9094"))
@@ -236,8 +236,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts a server that sends these bytes to its first client.
-    /// Returns its address, and a thread that returns the request.
+    /// Starts a server that sends `answer` to its first client. Returns the server's address and its thread, which
+    /// yields the client's request.
     fn server(answer: &'static str) -> (String, std::thread::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap().to_string();

@@ -21,20 +21,20 @@ use crate::runtime::boot::plan_cores;
 /// The subcommands of `highwater config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Print every error of a configuration, or the effective one with the origin of each value
+    /// Print all errors in a configuration, or else the effective configuration with the origin of each value
     ///
-    /// Reads the same layers as `serve`: defaults, profile, file, HIGHWATER_* variables, flags. Also fits the cores to
-    /// this host.
+    /// Reads the same layers as `serve`: defaults, profile, file, HIGHWATER_* variables, flags. Also checks the
+    /// configured cores against this host.
     Check(CheckArgs),
     /// Print a commented configuration with every key at its default
     ShowDefault,
     /// Show what a reload or a restart would change on each running node
     Diff(NodesArgs),
-    /// Let running nodes read their configuration again, as SIGHUP does for one
+    /// Make running nodes reload their configuration, as SIGHUP does for a single node
     Reload(NodesArgs),
     /// Change keys of running nodes until their next reload or restart
     Set {
-        /// log.level=debug, or cluster.replication.catch_up_bytes_per_second=50MiB
+        /// The keys to set, such as log.level=debug or cluster.replication.catch_up_bytes_per_second=50MiB
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = key_and_value)]
         settings: Vec<(String, String)>,
         /// The nodes to change.
@@ -76,7 +76,7 @@ impl ConfigCommand {
         Ok(String::from_utf8_lossy(&out).into_owned())
     }
 
-    /// Carries out the command, and prints to `out`. If it fails on some nodes, the results of the others are printed.
+    /// Runs the command and prints to `out`. If some nodes fail, the results from the other nodes are still printed.
     pub fn run_to(&self, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
             Self::ShowDefault => print(out, &render_reference()),

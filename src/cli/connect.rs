@@ -19,7 +19,7 @@ pub(super) type Connection = Client<Box<dyn Transport>>;
 /// The node to ask, and the format of its answer.
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
-    /// Address of a node for Kafka clients; of several, separated by commas, the first that answers is used
+    /// Kafka address of a node, or several separated by commas; the first that answers is used
     #[arg(long, short, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
     pub bootstrap: String,
     /// Print JSON instead of text
@@ -36,8 +36,8 @@ pub struct NodeArgs {
 /// The node to ask over its admin HTTP, and the format of its answer.
 #[derive(Debug, Clone, Args)]
 pub struct AdminArgs {
-    /// The `admin.addr` of any node, with or without https://; of several, separated by commas, the first that answers is
-    /// used. Without a login, a node accepts changes from its own host only
+    /// The `admin.addr` of any node, with or without https://, or several separated by commas; the first that answers
+    /// is used. Without a login, a node accepts changes only from its own host
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9094")]
     pub admin: String,
     /// Print JSON instead of text
@@ -54,8 +54,9 @@ pub struct AdminArgs {
 /// How a command gets access to a node.
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
-    /// Take addresses, TLS and login from ~/.config/highwater/NAME.yaml, or from this file. Without this flag or
-    /// HIGHWATER_CONTEXT they come from variables such as HIGHWATER_BOOTSTRAP and HIGHWATER_ADMIN, then from default.yaml
+    /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. If neither
+    /// this flag nor HIGHWATER_CONTEXT is set, they come from variables such as HIGHWATER_BOOTSTRAP and
+    /// HIGHWATER_ADMIN, then from default.yaml
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
     /// Use TLS; --tls-ca and --tls-cert imply it

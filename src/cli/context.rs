@@ -1,6 +1,6 @@
-//! Fills in the flags for addresses and credentials that a command line leaves out: first from `HIGHWATER_*` variables,
-//! then from a context file. A named context turns the variables off, because they may be for another cluster.
-//! Commands see only flags, so they all follow the same rules.
+//! Fills in the address and credential flags that are missing from a command line: first from `HIGHWATER_*` variables,
+//! then from a context file. If the user names a context, the variables are ignored, because they may be meant for
+//! another cluster. Commands see only the resulting flags, so the same precedence applies to every command.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,7 +19,7 @@ const PATHS: [&str; 4] = ["tls_ca", "tls_cert", "tls_key", "password_file"];
 /// Looks up an environment variable.
 type Variable<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
-/// Returns `line` with the flags that variables and the context file add to it.
+/// Returns the command line `line`, with missing flags filled in from environment variables and the context file.
 pub(super) fn complete(
     mut cli: clap::Command,
     mut line: Vec<OsString>,
@@ -86,7 +86,7 @@ fn read(path: &Path) -> Result<BTreeMap<String, OsString>, String> {
     Ok(values)
 }
 
-/// Returns a value as its flag takes it: the items of a list are separated by commas.
+/// Formats a YAML value as a flag argument. List items are joined with commas.
 fn text_of(node: &Node) -> Option<String> {
     match &node.value {
         Value::Text(text) => Some(text.clone()),

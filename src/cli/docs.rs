@@ -54,7 +54,8 @@ pub struct VersionArgs {
     json: bool,
 }
 
-/// The output of `highwater version --json`. Nodes of other releases read it before they restart into this one.
+/// The output of `highwater version --json`. A node that runs another release parses it before
+/// restarting into this binary.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Release {
     pub version: String,

@@ -1,8 +1,8 @@
 //! The command line of the `highwater` program. README.md in this folder is its manual.
 //!
-//! Runs on the main thread before any core starts. `main` parses with [`Cli::parse`] and carries out the [`Command`];
-//! a bare `highwater` is `highwater serve`. Each command has a file or folder of its name. They share `connect` and
-//! `context` (addresses and credentials), `admin` (HTTP), `values` and `output`.
+//! Runs on the main thread before any core starts. `main` parses with [`Cli::parse`] and carries out the [`Command`]; a
+//! bare `highwater` is `highwater serve`. Each command is in a file or folder with the same name. The commands share
+//! `connect` and `context` (addresses and credentials), `admin` (HTTP), `values` and `output`.
 
 pub mod acl;
 mod admin;
@@ -76,7 +76,7 @@ pub enum Command {
     /// Start a node (the default command)
     #[command(after_help = serve::SERVE_HELP)]
     Serve(ServeArgs),
-    /// Check a configuration, or compare, reload and change that of running nodes
+    /// Check a configuration, or diff, reload or change the configuration of running nodes
     #[command(subcommand)]
     Config(ConfigCommand),
     /// Create, change and delete topics, and write or read their records
@@ -100,7 +100,7 @@ pub enum Command {
     /// Show which nodes are alive as one node sees it, or change its gossip keys
     #[command(args_conflicts_with_subcommands = true, after_help = MEMBERS_HELP)]
     Members(MembersArgs),
-    /// Watch the problems, nodes, topics and groups of the cluster live
+    /// Show a live view of the cluster's problems, nodes, topics and groups
     Top(TopArgs),
     /// Back up a stopped node or the metadata of a running cluster
     #[command(subcommand, after_help = backup::HELP)]
@@ -111,7 +111,7 @@ pub enum Command {
     /// Look into the files of the log
     #[command(subcommand)]
     Log(LogCommand),
-    /// Check this host, set its kernel up for a node, or measure its disk
+    /// Check this host, tune its kernel for a node, or measure its disk
     #[command(subcommand, after_help = tune::HELP)]
     Tune(TuneCommand),
     /// Tools for development on your own machine

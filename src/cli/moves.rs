@@ -1,7 +1,7 @@
 //! Moves replicas between nodes, a few partitions at a time, and shows the progress.
 //!
-//! The cluster completes each move by itself. An interrupted command only starts no further ones, and continues when it
-//! is repeated.
+//! The cluster completes each started move by itself. Interrupting the command only keeps further moves from starting.
+//! Running the command again resumes the work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,8 +43,8 @@ pub(super) fn not_a_member(id: NodeId) -> Failure {
     refused(format!("node {id} is not in the cluster; `highwater cluster status` shows all"))
 }
 
-/// Returns the planner's input: the nodes that accept replicas, and each partition's replicas as they will be once the
-/// moves in progress complete.
+/// Returns the planner's input: the nodes that accept replicas, and each partition's replica set. A partition that is
+/// moving is listed with its target replicas.
 pub(super) fn site(layout: &Layout) -> (Vec<NodeView>, Vec<Placed>) {
     let nodes = layout.nodes.iter().filter(|(_, node)| node.takes_replicas);
     let nodes = nodes.map(|(id, node)| NodeView { rack: node.rack.clone(), ..NodeView::new(*id) });
@@ -68,7 +68,8 @@ pub(super) fn to_json(moves: &[Move<'_>]) -> Value {
         .collect()
 }
 
-/// Posts partitions to a route of `/partitions`, each with its new replicas if the route takes any.
+/// Posts the partitions to `/partitions/{route}`. Each partition comes with its new replicas, or with
+/// `None` if the route needs none.
 pub(super) fn post<'a>(
     admin: &AdminArgs,
     route: &str,

@@ -37,15 +37,16 @@ pub(super) enum Order {
     Rotate(Step),
 }
 
-/// One follower node's replication lag over the partitions that one other node leads.
+/// A follower's replication lag behind one leader node, aggregated over the partitions that it
+/// replicates from that node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Follower {
     pub out_of_sync: u64,
     pub lag_records: u64,
     pub lag_ms: u64,
-    /// Number of timed acknowledgements since the leader started.
+    /// Number of acknowledgements whose latency the leader has measured since it started.
     pub acks: u64,
-    /// Total latency of the timed acknowledgements.
+    /// Sum of the measured acknowledgement latencies.
     pub acks_us: u64,
 }
 

@@ -66,7 +66,7 @@ pub struct ListArgs {
 /// The arguments of `highwater partition move`.
 #[derive(Debug, Args)]
 pub struct MoveArgs {
-    /// All nodes that hold a replica afterwards, the leader first
+    /// The complete list of replica nodes after the move, with the leader first
     #[arg(long, required = true, value_name = "NODE,...", value_delimiter = ',')]
     to: Vec<u32>,
     /// Allow fewer replicas than the partitions have now; the other copies are deleted

@@ -14,11 +14,11 @@ use crate::error::{ExitStatus, Failure};
 
 /// How long to wait for a node's response before also trying the next address.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Replaces `PATIENCE` for an address that has already answered. It is longer, because another node may not have seen
-/// the command's changes yet.
+/// Used instead of `PATIENCE` for a node that has already answered. The wait is longer because switching nodes is
+/// risky: another node may not have seen this command's changes yet.
 const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
 
-/// The addresses that have answered this process, the latest first.
+/// The addresses from which this process has received a response, most recent first.
 static IN_USE: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Tries `attempt`, which must be idempotent, on the addresses and returns the first success. The next address is tried
@@ -65,7 +65,8 @@ pub(super) fn first_to_answer<T: Send + 'static>(
     Err(failures)
 }
 
-/// Waits for `request`, and shows `waiting` meanwhile. Calls `check` every second, and gives up if that fails.
+/// Runs `request`, and shows the text `waiting` until it completes. Calls `check` every second, and
+/// gives up if the check fails.
 pub(super) fn watch<T: Send + 'static>(
     waiting: &str,
     request: impl FnOnce() -> Result<T, Failure> + Send + 'static,

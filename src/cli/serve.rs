@@ -19,7 +19,7 @@ const READ_BYTES_MAX: u64 = FILE_BYTES_MAX as u64 + 1;
 /// The arguments of `highwater serve`, and of `highwater` without a subcommand.
 #[derive(Debug, Args, Default)]
 pub struct ServeArgs {
-    /// The configuration file (YAML); the variable HIGHWATER_CONFIG names it too
+    /// The configuration file (YAML); can also be set with HIGHWATER_CONFIG
     #[arg(long, short, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
     #[command(flatten)]
@@ -44,7 +44,7 @@ pub struct Overrides {
     /// `auto`, or cores such as 0-2: the first is the control core, the others are shards [default: auto]
     #[arg(long, value_name = "CORES")]
     cores: Option<String>,
-    /// Settings for a kind of host in place of the defaults: latency, throughput or dev
+    /// A preset that replaces the defaults: latency, throughput or dev
     #[arg(long, value_name = "NAME")]
     profile: Option<String>,
     /// Set any key, such as kafka.auto_create_topics=false; may be repeated
@@ -72,8 +72,8 @@ impl ServeArgs {
         words.into_iter().chain(self.config.clone().map(OsString::from)).chain(settings).collect()
     }
 
-    /// Loads the node's configuration from all layers. The format for log
-    /// lines and errors is returned even if the configuration is refused.
+    /// Loads the node's configuration from all layers. Also returns the log format, which is needed to print the error
+    /// if the configuration is invalid.
     pub fn load(&self) -> (LogFormat, Result<Loaded, Failure>) {
         let sources = self.overrides.sources();
         match with_file(sources.clone(), self.config.as_deref()) {

@@ -136,8 +136,8 @@ impl<'a> Supervisor<'a> {
         Ok(differences)
     }
 
-    /// Reads the secrets. Fails if the secret to use is not one that the node already accepts, because switching to it
-    /// would cut the node off from the cluster.
+    /// Reads the cluster secrets. Fails if the new active secret is not among those that the node already accepts,
+    /// because switching to it would cut the node off from the cluster.
     fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
         let found = secrets_of(config)?;
         if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {
@@ -248,7 +248,7 @@ fn secrets_of(config: &Config) -> Result<Vec<Fingerprint>, String> {
     Ok(both.iter().flatten().map(|secret| fingerprint(secret.bytes())).collect())
 }
 
-/// Returns the feature level of an installed release that has no `highwater version`.
+/// Infers the feature level of an installed binary that is too old to have the `version` subcommand.
 async fn unreported_level() -> Result<FeatureLevel, String> {
     let has_groups = run_program(vec!["group".into(), "--help".into()]).await?.status.success();
     Ok(if has_groups { FeatureLevel::STORE } else { FeatureLevel::FIRST })

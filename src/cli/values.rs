@@ -54,7 +54,7 @@ pub(super) fn position(text: &str) -> Result<Position, String> {
     })
 }
 
-/// Returns the time that was `text` ago, in ms since 1970.
+/// Parses an age such as `15min`, and returns the current time minus that age, in ms since 1970.
 fn age(text: &str) -> Option<i64> {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let seconds = match unit {
@@ -68,7 +68,7 @@ fn age(text: &str) -> Option<i64> {
     Some((highwater_shards::reactor::clock::wall_ms() - age_ms).max(0))
 }
 
-/// Reads a time of RFC 3339. Returns ms since 1970.
+/// Parses an RFC 3339 timestamp. Returns ms since 1970.
 fn date(text: &str) -> Option<i64> {
     if let Some(text) = text.strip_suffix('Z') {
         return utc(text);
@@ -80,7 +80,7 @@ fn date(text: &str) -> Option<i64> {
     Some((utc(local)? - if zone.starts_with('+') { ahead_ms } else { -ahead_ms }).max(0))
 }
 
-/// Reads a time of RFC 3339 that lacks its zone, as UTC.
+/// Parses an RFC 3339 timestamp that has no time zone, assuming UTC.
 fn utc(text: &str) -> Option<i64> {
     let (minutes, seconds) = text.rsplit_once(':')?;
     let seconds = seconds.parse::<f64>().ok().filter(|seconds| (0.0..61.0).contains(seconds))?;

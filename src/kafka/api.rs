@@ -58,8 +58,8 @@ macro_rules! apis {
 }
 
 apis! {
-    /// Versions 0 to 2 are advertised but refused, because librdkafka
-    /// compresses records only for brokers that list them.
+    /// Versions 0 to 2 are refused. They are still advertised, because librdkafka compresses records only if the
+    /// broker lists these versions.
     Produce = 0, versions 0..=13, flexible from 9;
     Fetch = 1, versions 4..=18, flexible from 12;
     ListOffsets = 2, versions 1..=10, flexible from 6;
@@ -120,7 +120,8 @@ apis! {
 }
 
 impl ApiKey {
-    /// Returns version `number` of this API, with whether it is flexible. Does not check that it is supported.
+    /// Returns the `Version` for `number`, which records whether the encoding is flexible. Does not check that this
+    /// node supports the version.
     pub const fn version(self, number: i16) -> Version {
         Version { number, flexible: number >= self.flexible_from() }
     }

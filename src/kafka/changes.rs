@@ -18,8 +18,8 @@ use highwater_metadata::request::Reply;
 
 /// Maximum number of in-flight changes per connection. Further changes start as earlier changes are answered.
 pub(super) const CHANGES_MAX: usize = 64;
-/// Maximum total size of one connection's in-flight change requests, in bytes. No more changes start at this limit,
-/// because a response may be a hundred times as large as its request.
+/// Maximum total size of one connection's in-flight change requests, in bytes. Further changes wait once it is reached.
+/// The limit is low because a response may be a hundred times as large as its request.
 pub(super) const CHANGES_BYTES_MAX: usize = 128 << 10;
 
 /// Whether requests of this API change metadata and can start

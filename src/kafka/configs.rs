@@ -1,5 +1,5 @@
-//! DescribeConfigs and ListConfigResources, answered from the cluster metadata and the node's own settings, and
-//! AlterConfigs and IncrementalAlterConfigs, which the control core carries out.
+//! The config APIs. DescribeConfigs and ListConfigResources are answered from the cluster metadata and the node's own
+//! settings. The control core carries out AlterConfigs and IncrementalAlterConfigs.
 //!
 //! The cluster's defaults are stored under the names of topic settings. Clients see them under the names of broker
 //! settings, and may use either name.
@@ -307,7 +307,8 @@ pub(super) fn list(
     Ok(header.answer(&response))
 }
 
-/// Converts AlterConfigs into a request that sets each of its values. The responses of both APIs have the same fields.
+/// Converts an AlterConfigs request into IncrementalAlterConfigs, with one SET operation per value. The responses of
+/// both APIs have the same fields.
 fn incremental(request: AlterConfigsRequest) -> IncrementalAlterConfigsRequest {
     let set =
         |messages::AlterableConfig { name, value }| AlterableConfig { name, config_operation: 0, value };

@@ -122,7 +122,7 @@ fn coordinator(
     }
 }
 
-/// Returns the id and the address of the broker that leads a slot.
+/// Returns the id, host and port of the coordinator: the broker that leads the internal topic partition in `slot`.
 fn leader_of(brokers: Brokers<'_>, listener: &Listener, slot: Slot) -> Option<(i32, String, i32)> {
     let node = slot.coordinator.filter(|&node| brokers.serves(node))?;
     let id = brokers.replica(node, slot.partition);

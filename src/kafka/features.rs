@@ -1,5 +1,6 @@
-//! The features in ApiVersions, and UpdateFeatures (KIP-584). Kafka's features have fixed levels, from which clients and
-//! tools learn how the cluster behaves. `highwater.version` is the cluster's own feature level, and can be raised.
+//! UpdateFeatures, and the features that ApiVersions reports (KIP-584). Kafka's features are reported at fixed
+//! levels, which tell clients and tools how the cluster behaves. `highwater.version` is the cluster's own feature
+//! level, and can be raised.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 

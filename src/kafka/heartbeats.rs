@@ -9,9 +9,10 @@ use std::time::Duration;
 use highwater_metadata::groups::request::GroupRequest;
 use highwater_shards::time::Instant;
 
-/// Maximum time for which a heartbeat is delayed for batching. The minimum session timeout is 6 s.
+/// Maximum time for which a heartbeat is delayed for batching. This is far below the minimum session timeout of 6 s.
 pub(super) const WINDOW: Duration = Duration::from_millis(25);
-/// Number of heartbeats per batching window that are sent immediately, so that a shard with few members delays none.
+/// Number of heartbeats that are sent without delay in each batching window. A shard with few members stays below it,
+/// and never delays a heartbeat.
 pub(super) const UNHELD_MAX: u32 = 4;
 
 /// Counts the heartbeats of all connections of one shard.

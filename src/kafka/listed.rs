@@ -1,8 +1,8 @@
 //! The brokers listed in Metadata responses: nodes that serve clients, and nodes that recently stopped serving.
 //!
-//! Since version 2.10, librdkafka drops a broker that Metadata no longer lists, but still treats it as the group's
-//! coordinator and waits minutes for it. While the broker stays listed, the client fails to connect and looks up the
-//! new coordinator. So a restarting node is never removed from the list.
+//! Since version 2.10, librdkafka drops a broker that Metadata no longer lists. If that broker was a group's
+//! coordinator, the client still waits minutes for it. If the broker stays listed instead, the client fails to connect
+//! and looks up the new coordinator. So a node stays listed while it restarts.
 //!
 //! Pure. Runs on each shard core.
 

@@ -1,6 +1,6 @@
-//! Produce: submits records to the shards that own their partitions, and answers when all of
-//! these shards have replied. Requests and responses are decoded and encoded without the tables
-//! in `messages`. So records are slices of the frame, and nothing is allocated per record.
+//! Produce: submits records to the shards that own their partitions, and answers when all of these shards have
+//! replied. It uses a dedicated codec instead of the tables in `messages`, so that records stay slices of the frame
+//! and nothing is allocated per record.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 

@@ -34,7 +34,7 @@ pub(super) enum Waiting {
         allow_replication_factor_change: bool,
     },
     Elect(Asking<OfPartition>),
-    /// A request to elect leaders for all partitions that need one. The field has the topics that the response lists.
+    /// A request to elect leaders for all partitions that need one. Holds the topics to list in the response.
     ElectAll(Vec<String>),
 }
 
@@ -45,7 +45,7 @@ pub(super) struct OfPartition {
     index: i32,
     error_code: i16,
     error_message: Option<String>,
-    /// Whether this is a placeholder without a partition, which only makes the response list the topic.
+    /// Whether this entry is a placeholder without a partition. Its only purpose is to list the topic in the response.
     is_heading: bool,
 }
 
@@ -80,7 +80,8 @@ fn by_topic<T, P>(
     out
 }
 
-/// Rejects overlong topic names. Each partition gets a copy of its topic's name, so they would use too much memory.
+/// Rejects overlong topic names. Each partition gets a copy of its topic's name, so long names
+/// would use too much memory.
 fn check_names<'a>(r: &Reader<'_>, mut names: impl Iterator<Item = &'a String>) -> Result<(), DecodeError> {
     if names.any(|name| name.len() > NAME_LEN_MAX) { Err(r.error(DecodeKind::LongTopicName)) } else { Ok(()) }
 }

@@ -157,8 +157,8 @@ pub(super) struct Header {
     pub is_over_quota: bool,
 }
 
-/// How many bits of a [`Token`] hold the index of a partition
-/// in a request. The other bits hold the number of the request.
+/// Number of bits in a [`Token`] that hold a partition's index within its request. The other
+/// bits hold the request number.
 const PART_BITS: u32 = 20;
 const PART_MASK: u64 = (1 << PART_BITS) - 1;
 /// Mask for the request number in a [`Token`]. Request numbers wrap to 0 after this value.
@@ -166,7 +166,7 @@ pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
 /// The partition index in a [`Token`] that stands for the request as a
 /// whole. No request has so many partitions ([`super::wire::ELEMENTS_MAX`]).
 const WHOLE: u64 = PART_MASK;
-/// The token of the timer that ends throttling. No request has enough partitions to collide with it.
+/// The token of the timer that ends throttling. Its value is above any partition index that a request can have.
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
 /// The token of a login's deadline and of its requests to the control core.
 pub(super) const LOGIN: Token = Token(PART_MASK - 8);
@@ -193,7 +193,7 @@ impl Header {
     }
 }
 
-/// Splits a token into the number of a request and the index of a partition in it.
+/// Splits a token into `(request number, index of the partition within the request)`.
 pub(super) fn parts_of(token: Token) -> (u64, usize) {
     (token.0 >> PART_BITS, usize::try_from(token.0 & PART_MASK).expect("20 bits"))
 }

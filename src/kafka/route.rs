@@ -98,7 +98,8 @@ pub fn route_read(
     Ok(((shard, id), leads))
 }
 
-/// Compares a client's leader epoch with the partition's, for a request that is answered without the partition's shard.
+/// Checks a client's leader epoch against the partition's epoch in the metadata. Used for requests that are answered
+/// without asking the partition's shard.
 pub fn check_epoch(topic: &Topic, index: i32, current: Option<LeaderEpoch>) -> Result<(), ErrorCode> {
     match current.zip(topic.partition(PartitionIndex(index.cast_unsigned()))) {
         Some((current, state)) if current < state.leader_epoch => Err(ErrorCode::FencedLeaderEpoch),
@@ -124,12 +125,12 @@ pub fn followers_in(image: &Image, this: NodeId, partition: PartitionId, rack: &
 /// Number of broker ids that are reserved for the shards of one node (`routing: core`).
 const SHARDS_PER_NODE: i32 = 1024;
 
-/// The brokers that Kafka clients see. A node is either one broker, or one broker per shard
-/// (`routing: core`), so that a client connects straight to the core that owns a partition.
+/// The brokers that Kafka clients see. A node normally appears as one broker. With `routing: core`, each shard appears
+/// as its own broker, so that a client connects straight to the core that owns a partition.
 #[derive(Clone, Copy, Debug)]
 pub struct Brokers<'i> {
     pub image: &'i Image,
-    /// The local node. It knows the owning shard only for local partitions.
+    /// The local node. A partition's owning shard is known only for replicas on this node.
     pub this: NodeId,
 }
 

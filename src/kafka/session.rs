@@ -151,7 +151,7 @@ impl Front for Kafka {
         self.listed.on_view(now, view);
     }
 
-    /// Whether any node can serve clients. Requests are held until then, because some clients take minutes to retry
+    /// Whether any node can serve clients. Requests are held until one can, because some clients take minutes to retry
     /// after an empty broker list. Also true if the metadata has no nodes, since there is no cluster to wait for.
     fn is_ready(&self, view: &Self::View) -> bool {
         view.nodes.is_empty() || Brokers { image: view, this: self.config.node }.controller().is_some()
@@ -304,8 +304,9 @@ impl Front for Kafka {
         }
     }
 
-    /// Starts the queued Produce requests of an `acks=0` client, which closes as soon as it has written the last one.
-    /// Other clients repeat their requests on a new connection.
+    /// Starts the queued Produce requests of an `acks=0` client that has disconnected. Such a client may
+    /// disconnect right after writing its last request. Requests of other clients are dropped, because those
+    /// clients retry on a new connection.
     fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frames: Vec<Bytes>) {
         for frame in std::mem::take(&mut session.waiting).into_iter().chain(frames) {
             let may_start =
@@ -565,7 +566,7 @@ impl Kafka {
         Ok(())
     }
 
-    /// Charges a request to the client's quotas, and holds back its next requests if it is over one of them.
+    /// Charges a request to the client's quotas. If a quota is exceeded, delays the client's next requests.
     fn charge(
         &mut self,
         cx: &mut Cx<'_, Self>,

@@ -1,7 +1,8 @@
-//! Replication throttles (KIP-73): turns the rates of nodes and the throttled replicas of topics into rates for shards.
+//! Replication throttles (KIP-73): computes each shard's rate limits from the per-node rates and each topic's
+//! list of throttled replicas.
 //!
 //! Leaders push records, so they enforce the followers' rates too. A follower's rate is divided among the leaders that
-//! replicate to it, and each leader's share among its sending shards.
+//! replicate to it. Each leader divides its share among its sending shards.
 //!
 //! Pure. Runs on each shard core when the metadata changes. Topics are scanned only while some
 //! node has a throttle rate.

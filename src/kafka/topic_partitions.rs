@@ -1,7 +1,8 @@
 //! DescribeTopicPartitions (KIP-966): partitions with their eligible leader replicas, page by page.
 //!
-//! Only admin clients use this API. With `routing: core` it names each node by its first broker, so that every node
-//! gives the same answer, and a finished reassignment equals its plan.
+//! Only admin clients use this API. With `routing: core`, each shard is a broker, but this API always identifies a
+//! node by its first broker id. That way every node gives the same answer, and the replica list after a
+//! reassignment matches the requested list.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 

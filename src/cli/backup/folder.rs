@@ -84,7 +84,7 @@ pub(super) fn back_up(data_dir: &Path, backup: &Path) -> Result<Manifest, Failur
     Ok(manifest)
 }
 
-/// Reads the node's id from a copy of its store in `scratch`, because opening a store writes to it.
+/// Reads the node's id from its metadata store. Opening a store writes to it, so this opens a copy in `scratch`.
 fn owner(data_dir: &Path, scratch: &Path) -> io::Result<Option<NodeId>> {
     fs::create_dir(scratch)?;
     for name in names(data_dir)?.iter().filter(|name| name.to_string_lossy().starts_with(FILE_NAME)) {
@@ -206,7 +206,8 @@ impl Content {
         Ok(())
     }
 
-    /// Reads every file under `from`, checks or records its checksum, and writes it durably under `to`, if given.
+    /// Reads every file under `from`, and verifies its checksum or records a missing one. If `to` is given, also
+    /// copies the files there durably.
     fn copy(&mut self, from: &Path, to: Option<&Path>) -> Result<(), Failure> {
         let folders: Vec<_> = self.folders.iter().filter_map(|folder| Some(to?.join(folder))).collect();
         folders.iter().try_for_each(|folder| fs::create_dir_all(folder).map_err(file_error(folder)))?;

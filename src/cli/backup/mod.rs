@@ -47,7 +47,7 @@ pub enum BackupCommand {
 pub enum RestoreCommand {
     /// Check the backup of a node, and copy it into an empty data directory
     Node(FolderArgs),
-    /// Create in a running cluster what a backup of the metadata has and the cluster lacks
+    /// Restore a metadata backup into a running cluster, creating only what is missing
     Metadata(FileArgs),
 }
 
@@ -59,7 +59,7 @@ pub struct FolderArgs {
     /// The node's data directory [default: that of its configuration]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The node's configuration file; the variable HIGHWATER_CONFIG names it too
+    /// The node's configuration file; can also be set with HIGHWATER_CONFIG
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Print JSON instead of text
@@ -77,7 +77,8 @@ pub struct FileArgs {
 }
 
 impl FolderArgs {
-    /// Returns the data directory, and the configured node unless only `--data-dir` is given.
+    /// Returns the data directory and the configured node id. The id is `None` if `--data-dir` is
+    /// given without `--config`.
     fn locate(&self) -> Result<(PathBuf, Option<NodeId>), Failure> {
         if let (Some(data_dir), None) = (&self.data_dir, &self.config) {
             return Ok((data_dir.clone(), None));

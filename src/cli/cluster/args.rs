@@ -23,7 +23,7 @@ pub enum ClusterCommand {
     Remove(RemoveArgs),
     /// Let a dead node that lost its disk come back under its id, with an empty data directory
     Replace(ReplaceArgs),
-    /// Make another node the leader of the metadata
+    /// Transfer the metadata leadership to another node
     TransferLeader(TransferArgs),
     /// Move all leaderships off a node, and keep new partitions away from it until `undrain`
     Drain(DrainArgs),
@@ -37,7 +37,7 @@ pub enum ClusterCommand {
     Disk(AdminArgs),
     /// Replace the secret that the nodes share, without a restart
     RotateSecret(RotateArgs),
-    /// Restart one node after the other with the program that is installed on its host; also for downgrades
+    /// Restart the nodes one at a time, each with the binary installed on its host; also for downgrades
     #[command(visible_alias = "restart")]
     Upgrade(UpgradeArgs),
 }
@@ -63,7 +63,7 @@ impl ClusterCommand {
 /// The arguments of `highwater cluster join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Address at which a node of the cluster listens for other nodes, its `cluster.cluster_addr`
+    /// The `cluster.cluster_addr` of a node in the cluster: the address at which it listens for other nodes
     #[arg(value_name = "HOST:PORT", value_parser = host_port)]
     pub through: String,
     /// The node's admin address, the output format and the timeout.
@@ -77,7 +77,7 @@ pub struct RemoveArgs {
     /// The id of the node
     #[arg(value_name = "NODE")]
     pub node: u32,
-    /// Remove a dead node although it holds replicas: they are dropped wherever others remain
+    /// Remove a dead node even if it holds replicas; each is dropped if its partition has another replica
     #[arg(long)]
     pub force: bool,
     /// The node's admin address, the output format and the timeout.
@@ -129,13 +129,13 @@ pub enum MembersCommand {
 /// The subcommands of `highwater members keys`.
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
-    /// Show the keys, which of them is in use, and how many datagrams arrived under each
+    /// Show the keys, which one is in use, and how many datagrams were received with each key
     List(AdminArgs),
-    /// Accept datagrams under another key as well
+    /// Add a key, and also accept datagrams that use it
     Install(InstallArgs),
-    /// Send datagrams under an installed key
+    /// Use an installed key for outgoing datagrams
     Use(KeyArgs),
-    /// Refuse datagrams under a key that is not in use
+    /// Remove a key that is not in use, and stop accepting datagrams with that key
     Remove(KeyArgs),
 }
 
@@ -178,8 +178,8 @@ pub struct DevClusterArgs {
     /// Folder for the data of the nodes and the secret that they share
     #[arg(long, value_name = "DIR", default_value = "./highwater-dev")]
     pub data_dir: PathBuf,
-    /// Port of node 1 for Kafka clients; the next two are for other
-    /// nodes and for metrics, and each further node uses ports 10 higher
+    /// Kafka port of node 1. The next two ports are for traffic between nodes and for metrics. Each further
+    /// node adds 10 to all three
     #[arg(long, value_name = "PORT", default_value_t = 9092, value_parser = clap::value_parser!(u16).range(1024..=65_000))]
     pub port: u16,
     /// Set any key on all nodes, such as log.level=warn; may be repeated

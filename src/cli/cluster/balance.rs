@@ -90,7 +90,8 @@ impl DrainArgs {
         report(admin, id, true, out)
     }
 
-    /// Waits until the node leads no partition. A partition keeps its leader while no other replica is in sync.
+    /// Waits until the node leads no partition. The node can hand a partition over only when
+    /// another replica is in sync.
     fn wait_for_handover(&self, id: NodeId) -> Result<(), Failure> {
         let mut progress = Progress::new();
         loop {

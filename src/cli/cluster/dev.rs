@@ -1,7 +1,8 @@
 //! `highwater dev cluster`: runs several nodes as child processes on this machine.
 //!
-//! The command runs on the main thread. A node that is killed or stopped starts again after a while, so that one can
-//! watch the others take over. If a node fails by itself, the others are stopped too, so that the failure is noticed.
+//! The command runs on the main thread. A node that is killed or stopped restarts after a delay, so that
+//! the user can watch the failover. If a node exits with an error, all other nodes are stopped, so that the
+//! user notices the failure.
 
 use std::fs;
 use std::io::Write as _;
@@ -42,7 +43,7 @@ impl DevClusterArgs {
     /// Runs the nodes until a signal ends them.
     ///
     /// # Errors
-    /// When a node ended by itself, or not cleanly.
+    /// When a node exits with an error, or does not stop cleanly.
     pub fn run(&self) -> Result<(), Failure> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|e| environment(format!("cannot start the async runtime: {e}")))?;
@@ -169,7 +170,7 @@ impl Node {
     /// Keeps the node running until `stopping` becomes true. Starts the node again when it was killed or stopped.
     ///
     /// # Errors
-    /// When the node failed by itself, or did not stop cleanly.
+    /// When the node exits with an error, or does not stop cleanly.
     async fn keep(self, mut child: Child, mut stopping: watch::Receiver<bool>) -> Result<(), Failure> {
         let number = self.number;
         loop {

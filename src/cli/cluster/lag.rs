@@ -20,7 +20,8 @@ use crate::error::Failure;
 const WINDOW: Duration = Duration::from_secs(1);
 /// A follower counts as behind after lagging for this long. Shorter lag is normal while records are in flight.
 const BEHIND_MS: u64 = 500;
-/// A follower is slow if its acknowledgement latency is this many times another follower's, and at least [`SLOW_US`].
+/// A follower counts as slow if its acknowledgement latency is at least this multiple of the fastest follower's. The
+/// latency must also be at least [`SLOW_US`].
 const SLOW_FACTOR: u64 = 3;
 const SLOW_US: u64 = 2000;
 

@@ -75,8 +75,8 @@ fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
     Ok((answer.read()?, answer.read()?))
 }
 
-/// Repeats the removal request until the node is gone. A removal takes several steps, and a new leader
-/// does not know of earlier requests.
+/// Repeats the removal request until the node is gone. A removal takes several steps, and if the metadata leader
+/// changes in between, the new leader does not know about the request.
 fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let RemoveArgs { node: id, force, admin } = args;
     let id = *id;

@@ -23,9 +23,9 @@ Offsets can be reset while the group has no members. `reset-offsets` shows what 
 pub enum GroupCommand {
     /// List all groups
     List(NodeArgs),
-    /// Show the members of groups, what each partition is read up to, and how much is left
+    /// Show the members of groups, and each partition's committed offset and lag
     Describe(GroupArgs),
-    /// Let a group without members go on from other offsets
+    /// Change the committed offsets of a group that has no members
     ResetOffsets(ResetArgs),
     /// Delete groups without members, with their offsets
     Delete(GroupArgs),
@@ -51,7 +51,7 @@ pub struct ResetArgs {
     /// Topics, or single partitions of them [default: all that the group has offsets of]
     #[arg(long = "topic", value_name = "TOPIC[:PARTITION]", value_parser = target)]
     pub targets: Vec<Target>,
-    /// Where to go on: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS since 1970
+    /// Where to resume: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS since 1970
     #[arg(long, value_name = "POSITION", value_parser = position)]
     pub to: Position,
     /// Do it; without this flag the new offsets are only shown

@@ -265,7 +265,7 @@ fn describe_one(
     Ok((group, all))
 }
 
-/// Returns a function that sends a ListOffsets request to the leader of partitions.
+/// Returns a function that connects to a given leader and sends it a ListOffsets request.
 fn ask(
     node: &NodeArgs,
 ) -> impl FnMut(

@@ -43,7 +43,7 @@ impl LogCommand {
     }
 }
 
-/// Facts from checkpoints and journals that decide how much of each segment must be present and valid.
+/// Facts collected from checkpoints and journals. They determine how much of each segment must be present and valid.
 #[derive(Debug, Default)]
 struct Known {
     /// For each segment, how many of its bytes the checkpoint guarantees. `None` if two checkpoints name the segment.

@@ -61,8 +61,8 @@ struct Pass<'a> {
 /// Maximum number of findings that are printed for one file.
 const FINDINGS_MAX: usize = 1_000;
 
-/// The findings of one file, each with its position. `more_from` is
-/// the position of the first finding that exceeds [`FINDINGS_MAX`].
+/// The first [`FINDINGS_MAX`] findings in one file, each with its position. `more_from` is the position of the first
+/// finding that was left out.
 #[derive(Default)]
 struct Findings {
     first: Vec<(u64, String)>,

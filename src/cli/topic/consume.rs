@@ -21,7 +21,7 @@ use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 
-/// How long one round over all leaders waits when there are no new records.
+/// Total long-poll time for one round of fetches when there are no new records. It is split among the leaders.
 const ROUND_WAIT_MS: usize = 200;
 const PARTITION_BYTES_MAX: i32 = 1 << 20;
 const FETCH_BYTES_MAX: i32 = 16 << 20;
@@ -171,7 +171,8 @@ impl ConsumeArgs {
         }
     }
 
-    /// Formats up to `left` of the fetched records that are in `range`. Advances `range` and decrements `left`.
+    /// Formats the fetched records whose offsets are in `range`, at most `left` of them. Advances
+    /// `range` and decrements `left`.
     fn render(
         &self,
         data: &PartitionData,

@@ -419,8 +419,8 @@ fn known(value: i32) -> Value {
     if value < 0 { Value::Null } else { value.into() }
 }
 
-/// Formats a number with its noun, such as `4 partitions`, and puts the text
-/// `before` in front of it. Returns an empty text if the number is not known.
+/// Returns the prefix `before` followed by a count such as `4 partitions`. Returns an empty string if
+/// `count` is negative (unknown).
 fn counted(count: i32, noun: &str, before: &str) -> String {
     match count {
         1 => format!("{before}1 {noun}"),

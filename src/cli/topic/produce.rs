@@ -34,19 +34,20 @@ const LINE_BYTES_MAX: u64 = 64 << 20;
 /// The arguments of `highwater topic produce`.
 #[derive(Debug, Args)]
 pub struct ProduceArgs {
-    /// The topic, or one partition of it. In a topic, a key goes to the same partition as with Kafka's Java client
+    /// The topic, or one partition of it. If no partition is given, keys are mapped to partitions
+    /// as in Kafka's Java client
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
     target: Target,
     /// The key of every record that has none of its own
     #[arg(long, short)]
     key: Option<String>,
-    /// Each line is a key, this text, and a value
+    /// Split each line into a key and a value at this separator
     #[arg(long, short = 'K', value_name = "TEXT", conflicts_with = "format", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     key_separator: Option<String>,
     /// A header of every record; may be repeated
     #[arg(long, short = 'H', value_name = "NAME=VALUE", value_parser = key_and_value)]
     header: Vec<(String, String)>,
-    /// What a line of the input is
+    /// The format of each input line
     #[arg(long, value_enum, default_value = "text")]
     format: Input,
     #[command(flatten)]
@@ -119,7 +120,7 @@ struct Producer<'a> {
     router: Router<'a>,
     /// Each partition with its next sequence number and its unsent records.
     lanes: Vec<(i32, BatchProducer, BatchWriter)>,
-    /// Chooses the partition of records without a key. It advances with every send.
+    /// Round-robin counter that selects the partition for records without a key. It advances with every send.
     turn: usize,
     /// Size of the unsent records.
     bytes: usize,

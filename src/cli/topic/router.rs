@@ -115,7 +115,7 @@ impl<'a> Router<'a> {
         Ok(answer)
     }
 
-    /// Turns the error code of a partition into a failure, which [`Self::retry`] retries if that can help.
+    /// Converts a partition's error code into a failure. [`Self::retry`] retries the failure if the code is retriable.
     pub fn check(&self, partition: i32, code: i16, message: Option<&str>) -> Result<(), Failure> {
         let status = match code {
             0 => return Ok(()),

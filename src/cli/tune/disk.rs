@@ -107,8 +107,8 @@ fn measure(folder: &Path, time: Duration) -> io::Result<Measured> {
     })
 }
 
-/// Writes a block of `bytes` bytes at each block index in `places`, stopping after `time` but not before the first
-/// write. Returns the latencies in microseconds.
+/// Writes a block of `bytes` bytes at each block index in `places`. Stops once `time` has elapsed, but writes at least
+/// one block. Returns the latencies in microseconds.
 fn write_for(
     file: &DirectFile,
     bytes: u64,
@@ -133,8 +133,8 @@ fn write_for(
 }
 
 /// Derives storage settings from the disk's speed and size. A checkpoint is due after one to two seconds of writing at
-/// full speed, which bounds crash recovery. The journal holds four checkpoint intervals within a tenth of the disk.
-/// Compaction gets an eighth of the bandwidth.
+/// full speed, which bounds the crash recovery time. The journal holds four checkpoint intervals, and is sized to fit
+/// in a tenth of the disk. Compaction gets an eighth of the bandwidth.
 ///
 /// The journal file size is left unchanged, because it limits the batch size, on which all nodes must agree.
 pub fn settings(measured: &Measured, journal_file_bytes: u64) -> Settings {

@@ -49,12 +49,14 @@ impl Host {
         numbers.into_iter().map(|number| format!("{folder}/{prefix}{number}")).collect()
     }
 
-    /// Returns the change that gives a setting this value, or `None` if it has the value or does not exist.
+    /// Returns the change that sets `path` to `new`. Returns `None` if the setting already has
+    /// that value or does not exist.
     pub fn change(&self, path: &str, new: &'static str) -> Option<Change> {
         Some(Change { file: self.root.join(path), old: self.value(path).filter(|old| old != new)?, new })
     }
 
-    /// Returns the name of the whole disk under a folder, or `None` for a file system without a block device.
+    /// Returns the name of the disk (not the partition) that holds `folder`, or `None` if its file
+    /// system has no block device.
     pub fn disk_under(&self, folder: &Path) -> Option<String> {
         let device = fs::metadata(folder).ok()?.dev();
         let link = format!("sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
@@ -99,7 +101,7 @@ impl Change {
     }
 }
 
-/// Returns a file's first line, or the chosen word of a line such as `always [madvise] never`.
+/// Returns a file's first line. For a line such as `always [madvise] never`, returns only the word in brackets.
 fn value(file: &Path) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
     let line = text.lines().next().unwrap_or_default().trim();

@@ -29,7 +29,7 @@ pub(super) const HELP: &str = "Examples:\n  \
 pub enum TuneCommand {
     /// Say what helps or hinders a node on this host; changes nothing, and fails if a node would not start
     Check(HostArgs),
-    /// Change the kernel settings that `check` advises until the next reboot, and print how to undo each
+    /// Apply the kernel settings that `check` recommends, and print how to undo each; they last until the next reboot
     Apply(ApplyArgs),
     /// Measure the disk, and print or write storage settings that fit it; run it while the disk is idle
     Disk(DiskArgs),
@@ -101,7 +101,7 @@ impl Common {
         Ok(load_or_refuse(&self.sources()?)?.config)
     }
 
-    /// Returns the data directory, or the existing folder under which it would be created.
+    /// Returns the data directory, or its nearest existing ancestor if the directory does not exist yet.
     fn folder(&self) -> Result<PathBuf, Failure> {
         let data_dir = match &self.data_dir {
             Some(data_dir) => data_dir.clone(),

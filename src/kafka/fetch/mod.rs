@@ -1,10 +1,10 @@
 //! Fetch: reads from the shards that own the partitions, and answers once there are enough bytes, a partition has an
 //! error, or the client's maximum wait is over. Record bytes are sent without being copied.
 //!
-//! A client that sends its rack (KIP-392) is redirected to an in-sync follower in that rack, if the leader is in
-//! another rack and knows that the follower's log contains the requested offset. Every in-sync follower serves such a
-//! client, up to the follower's high watermark. If a follower rejects the fetch, the client falls back to the leader. A
-//! client without a rack reads from leaders only.
+//! A client may send its rack (KIP-392). A leader in another rack then redirects the client to an in-sync follower in
+//! the client's rack, provided that the follower is known to have the requested offset. Every in-sync follower serves
+//! such a client, up to the follower's high watermark. If a follower rejects the fetch, the client falls back to the
+//! leader. A client without a rack reads from leaders only.
 //!
 //! Pure. Runs on the shard core that has the client's connection. With [`sessions`], a request reads only the partitions
 //! that may have changed.
@@ -200,7 +200,7 @@ impl Fetch {
         self.partitions.push(partition);
     }
 
-    /// Uses the client's rack to decide which partitions from index `first` on can be read from followers. This is a
+    /// Decides from the client's rack whether followers may serve each partition in `partitions[first..]`. This is a
     /// separate step because the rack comes after the partitions in a request.
     fn choose_replicas(&mut self, first: usize, this: NodeId, image: &Image, rack: &str) {
         for partition in &mut self.partitions[first..] {
@@ -520,8 +520,8 @@ fn without_partitions(header: &Header, code: ErrorCode, session: i32) -> Bytes {
     w.finish_frame(0)
 }
 
-/// A response under construction. To avoid copies, `records` holds the record bytes separately, each with its insertion
-/// point in the buffer of all other fields.
+/// A response under construction. Record bytes are kept in `records` to avoid copying them, and `w` holds all other
+/// fields. Each entry of `records` has the position in `w` at which its bytes belong.
 struct Parts {
     w: Writer,
     records: Vec<(usize, Vec<Bytes>)>,

@@ -158,7 +158,8 @@ impl Session {
 }
 
 impl Fetch {
-    /// Adds the session's partitions that need a read to this request. Returns whether any others are parked.
+    /// Adds to this request every partition of the session that needs a read. Returns whether the session
+    /// also has parked partitions.
     pub(super) fn take_due(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, header: &Header) -> bool {
         let due = std::mem::take(&mut kafka.fetch_sessions.of(header).due);
         let session = &kafka.fetch_sessions.by_conn[&header.conn];

@@ -40,6 +40,6 @@ pub(super) struct Entry {
     pub(super) bytes_max: usize,
     /// The high watermark, last stable offset and log start offset that were last sent to the client.
     pub(super) told: Option<[i64; 3]>,
-    /// The token of the latest subscription to new records, which may have ended.
+    /// The token of the partition's latest watch (a subscription to new records). The watch may already have ended.
     pub(super) watch: Option<Token>,
 }

@@ -17,8 +17,8 @@ use crate::messages::admin::{CreatePartitionsRequest, CreateTopicsRequest, Delet
 use crate::request::{Header, KafkaConfig};
 use crate::wire::{DecodeError, Reader};
 
-/// The fixed cost charged for each request, in percent of a second. Shards work in batches and do not
-/// time individual requests.
+/// The cost of one request against the request quota, in percent of a second. The cost is fixed because shards work in
+/// batches and do not time individual requests.
 const REQUEST_PERCENT: f64 = 0.005;
 /// Maximum throttle time for the request and connection quotas. Responses do not report this delay, so it must
 /// stay below client timeouts.
@@ -40,7 +40,7 @@ struct Allowance {
     per_second: f64,
 }
 
-/// The quotas of one connection, with the metadata and names for which they were looked up.
+/// The cached quotas of one connection. `quotas`, `user` and `client_id` are the inputs of the last lookup.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     quotas: OrdMap<Entity, Rates>,
@@ -48,13 +48,13 @@ pub(crate) struct Meter {
     client_id: String,
     /// Indexed by [`Quota`].
     allowances: [Option<Allowance>; QUOTAS.len()],
-    /// Whether the last Fetch was throttled. If so, the next Fetch is served; otherwise clients that share the quota
-    /// could starve this connection.
+    /// Whether the last Fetch was throttled. The Fetch after a throttled one is always served, so that other clients
+    /// that share the quota cannot starve this connection.
     has_waited: bool,
 }
 
 impl Meter {
-    /// Looks the quotas up again if they or the client's names have changed.
+    /// Repeats the quota lookup if the cluster's quotas, the user or the client id have changed.
     pub fn refresh(&mut self, image: &Image, client: Client<'_>) {
         if self.quotas.ptr_eq(&image.quotas) && self.user == client.user && self.client_id == client.id {
             return;
@@ -131,7 +131,8 @@ impl Meter {
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))
     }
 
-    /// Whether to keep a new connection: true if a short pause brings its IP address back within the connection quota.
+    /// Whether to accept a new connection. It is accepted if its IP address is within the connection quota, or
+    /// will be after a short pause.
     pub fn admits(&self, config: &KafkaConfig, now: Instant) -> bool {
         self.charge(config, now, Quota::Connections, 0.0) < UNANNOUNCED_MAX
     }

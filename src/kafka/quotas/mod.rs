@@ -53,8 +53,8 @@ fn entity_type(name: &str) -> Result<EntityType, Refusal> {
         .ok_or_else(|| invalid(format!("entity type '{name}' is not user, client-id or ip")))
 }
 
-/// Checks that an entity or filter names each entity type at most once, and `ip` only alone. `count` is the number of
-/// components in the request, and `parts` holds them by type.
+/// Checks that an entity or filter names each entity type at most once, and does not combine `ip` with another type.
+/// `count` is the number of components in the request, and `parts` holds them by type.
 fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), Refusal> {
     if parts.len() < count || (count > 1 && parts.contains_key(&EntityType::Ip)) {
         return Err(invalid("name each entity type once, and ip only by itself"));
@@ -62,7 +62,7 @@ fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), R
     Ok(())
 }
 
-/// The entity types that a filter requires, each with the required name, or with `None` if any name matches.
+/// Maps each entity type in a filter to the name that must match. `None` matches any name.
 type Filter<'a> = BTreeMap<EntityType, Option<&'a Option<String>>>;
 
 fn filter(components: &[ComponentData]) -> Result<Filter<'_>, (ErrorCode, Refusal)> {

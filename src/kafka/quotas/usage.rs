@@ -1,8 +1,8 @@
-//! How much of their quotas the clients of a node have used.
+//! Tracks the quota usage of a node's clients.
 //!
 //! A client's connections may be on any shards, so all shards share this table of atomics. Only requests that have a
-//! quota touch it. An account is one number: the time at which the quota has paid for everything charged so far (the
-//! generic cell rate algorithm). Once that time has passed, the account's slot is free.
+//! quota touch it. Each account is one timestamp, as in the generic cell rate algorithm: the time at which its usage so
+//! far is paid off at the quota's rate. Once that time has passed, the account's slot is free.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -36,7 +36,8 @@ impl fmt::Debug for QuotaUsage {
 }
 
 impl QuotaUsage {
-    /// Charges the account with this hash `seconds` worth of its quota. Returns the throttle time for its clients.
+    /// Adds usage to the account whose hash is `account`. `seconds` is the amount used, divided by the quota's rate.
+    /// Returns the throttle time for the account's clients.
     pub(super) fn charge(&self, now: Instant, account: u64, seconds: f64) -> Duration {
         let buckets = self.0.get_or_init(|| (0..BUCKETS).map(|_| Default::default()).collect());
         let bucket = &buckets[account as usize % BUCKETS];

@@ -13,7 +13,8 @@ use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::acl::ResourceType;
 use highwater_metadata::security::authorizer::Subject;
 
-/// The ACLs do not allow an operation. The resource's name is left out, because the client may know only its id.
+/// The error for an operation that the ACLs do not allow. It omits the resource's name, because the client may know
+/// the resource only by its id.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("not authorized: this needs an ACL that allows `{}` on the {}", .operation.name(), .resource_type.name())]
 pub(crate) struct Denied {
@@ -102,8 +103,8 @@ impl Kafka {
         self.authorize(image, header, operation, Resource::Topic(name))
     }
 
-    /// Returns the topic lookup `found` if the sender may do `operation` on the topic. Otherwise returns an
-    /// authorization error, which does not reveal whether a topic with that name exists.
+    /// Returns `found`, the result of a topic lookup, if the sender may do `operation` on the topic. Otherwise returns
+    /// an authorization error, which does not reveal whether a topic with that name exists.
     #[inline]
     pub(crate) fn authorize_found<'i>(
         &self,
@@ -121,7 +122,8 @@ impl Kafka {
         found
     }
 
-    /// Checks that the sender may get the id of an idempotent producer. Any writable topic is enough (KIP-679).
+    /// Checks that the sender may get a producer id for idempotent writes. Write access to any
+    /// topic is enough (KIP-679).
     pub(crate) fn authorize_idempotence(&self, image: &Image, header: &Header) -> Result<(), Denied> {
         if self.subject(header).is_none_or(|subject| image.security.acls.allows_any_write(subject)) {
             return Ok(());

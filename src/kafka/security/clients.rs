@@ -1,4 +1,4 @@
-//! The user of each connection of one shard, and the counters and log of logins and refusals. Pure.
+//! Tracks the user of each connection on one shard. Also counts and logs logins and refusals. Pure.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -108,7 +108,7 @@ impl Exchange {
         }
     }
 
-    /// Returns why the token was refused, until the client acknowledges the refusal.
+    /// Returns why the token was refused. This is `Some` only until the client acknowledges the refusal.
     pub fn refusal(&self) -> Option<&str> {
         if let State::InvalidToken(why) = &self.state { Some(why) } else { None }
     }

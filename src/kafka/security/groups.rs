@@ -49,7 +49,8 @@ pub(crate) fn authorize(
     }
 }
 
-/// Returns the groups with which the sender may do `operation`, and moves the others to the end of `groups`.
+/// Returns the groups on which the sender may do `operation`. Also reorders `groups` so that
+/// the denied groups come last.
 pub(crate) fn permitted(
     kafka: &Kafka,
     image: &Image,

@@ -1,5 +1,5 @@
-//! Authenticates one connection: by its TLS certificate, or by SaslHandshake and SaslAuthenticate (KIP-152), which a
-//! client repeats before its login expires (KIP-368).
+//! Authenticates one connection, either by its TLS certificate or by SaslHandshake and SaslAuthenticate (KIP-152). A
+//! SASL client re-authenticates before its login expires (KIP-368).
 //!
 //! Pure. An unauthenticated client is limited to a few small requests and one login attempt, within a deadline.
 
@@ -52,7 +52,7 @@ pub(crate) struct Login {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Ready,
-    /// Waits for the node's verdict.
+    /// Waiting for the control core to check the client's login.
     Checking,
     /// The connection has to be closed.
     Failed,
@@ -128,8 +128,8 @@ impl Login {
         }
     }
 
-    /// Whether the frame may be handled as a request. If not, it was consumed as a SASL
-    /// message, or the login has failed.
+    /// Whether the frame may be handled as a request. `false` means that the frame was consumed as a SASL message, or
+    /// that the login has failed.
     #[inline]
     pub fn admits(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, frame: &Bytes) -> bool {
         cx.now < self.authenticated_until || self.admits_without_login(kafka, cx, frame)
@@ -211,7 +211,7 @@ impl Login {
         kafka.config.security.mechanisms.iter().copied().filter(is_offered).collect()
     }
 
-    /// Handles SaslAuthenticate, and sends its response now or after the node's verdict.
+    /// Handles SaslAuthenticate. Responds at once, or after the control core has checked the login.
     pub fn authenticate(
         &mut self,
         kafka: &mut Kafka,

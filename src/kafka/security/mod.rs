@@ -60,7 +60,8 @@ impl Mechanism {
 pub struct SecurityConfig {
     /// The mechanisms that listeners with SASL offer.
     pub mechanisms: Vec<Mechanism>,
-    /// How long a SASL login is valid (KIP-368). `None` means as long as the connection or the token.
+    /// How long a SASL login is valid (KIP-368). With `None`, it lasts until the connection
+    /// closes or the token expires.
     pub reauthenticate_after: Option<Duration>,
     /// Maps the subjects of client certificates to users.
     pub mapping_rules: MappingRules,

@@ -6,8 +6,9 @@ use std::str::FromStr;
 
 use regex::bytes::{Captures, Regex, RegexBuilder};
 
-/// Rules such as `RULE:^CN=([^,]+),.*$/$1/L,DEFAULT`. The first rule whose pattern matches the whole subject gives the
-/// user, in lower case after `L` and in upper case after `U`. `DEFAULT` gives the subject itself.
+/// Rules such as `RULE:^CN=([^,]+),.*$/$1/L,DEFAULT`. The user name comes from the first rule whose pattern
+/// matches the whole subject. A trailing `L` converts the name to lower case, and `U` to upper case. `DEFAULT`
+/// uses the subject unchanged.
 #[derive(Clone, Debug)]
 pub struct MappingRules {
     text: String,

@@ -101,7 +101,7 @@ pub fn verify_password(image: &Image, user: &str, password: &[u8]) -> bool {
     })
 }
 
-/// Returns the values of the first attributes of a message, which must have these names.
+/// Returns the values of a message's first `N` attributes. Fails unless their names match `names`.
 fn attributes<'a, const N: usize>(message: &'a str, names: [&str; N]) -> Result<[&'a str; N], ScramError> {
     let mut parts = message.split(',');
     let values = names.map(|name| parts.next().and_then(|part| part.strip_prefix(name)).unwrap_or_default());
@@ -121,7 +121,8 @@ fn unescape(name: &str) -> String {
     name.replace("=2C", ",").replace("=3D", "=")
 }
 
-/// Splits a message into the authorization id of its GS2 header (RFC 5801), which may be empty, and the rest.
+/// Parses a message's GS2 header (RFC 5801). Returns the authorization id, which may be empty,
+/// and the rest of the message.
 pub(super) fn split_gs2(message: &str) -> Option<(String, &str)> {
     let (id, rest) = message.strip_prefix(['n', 'y'])?.strip_prefix(',')?.split_once(',')?;
     Some((unescape(if id.is_empty() { id } else { id.strip_prefix("a=")? }), rest))

@@ -10,7 +10,7 @@ use crate::messages::offsets::{
     DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
 };
 
-/// Returns a request for one topic. Each partition has the offset before which records are to be deleted.
+/// Returns a request for one topic. `partitions` holds `(partition index, first offset to keep)`.
 fn request(topic: &str, partitions: &[(i32, i64)]) -> DeleteRecordsRequest {
     let partition = |&(partition_index, offset)| DeleteRecordsPartition { partition_index, offset };
     DeleteRecordsRequest {

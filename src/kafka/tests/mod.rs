@@ -191,7 +191,7 @@ impl Client {
         self.kafka.in_flight(&self.session)
     }
 
-    /// Takes the answers that were sent so far. Checks the length of each and removes it.
+    /// Takes the responses sent so far. Checks and strips the length prefix of each.
     pub fn frames(&mut self) -> Vec<Bytes> {
         let sent = self.sent.drain(..);
         sent.map(|parts| {
@@ -222,7 +222,7 @@ impl Client {
     }
 }
 
-/// Decodes an answer, and checks that its table encodes it to the same bytes.
+/// Decodes a response, and checks that encoding it again yields the same bytes.
 pub fn decoded<C: Call>(version: i16, frame: &Bytes) -> (i32, C::Response) {
     let (correlation, response) = decode_response::<C>(version, frame).unwrap();
     let again = super::api::response_frame(C::API, C::API.version(version), correlation, &response);

@@ -70,7 +70,7 @@ impl Client {
         (request, self.response::<C>(C::API.version_max()).1)
     }
 
-    /// Whether the request has no effect but a response with an authorization error.
+    /// Whether the request gets an authorization error and has no other effect.
     fn gets_denied<C: Call<Response: Debug>>(mut self, version: i16, body: &C) -> bool {
         self.request(version, 1, body);
         if !(self.ops.is_empty() && self.asks.is_empty()) {
@@ -81,7 +81,8 @@ impl Client {
     }
 }
 
-/// Checks that `rights` are sufficient for the request, and that each is necessary even with all other operations.
+/// Checks that `rights` are sufficient for the request. Also checks that each right is necessary: denying it fails the
+/// request, even if all other operations on its resource are allowed.
 fn needs<C: Call<Response: Debug>>(version: i16, rights: &[Right], body: C) -> ApiKey {
     let api = C::API;
     assert!(!Client::with_rights(rights).gets_denied(version, &body), "{api:?} {version} with {rights:?}");

@@ -23,7 +23,8 @@ pub fn refused(request: &TxnRequest) -> TxnResult {
     }
 }
 
-/// Returns what a request asks the control core for, and the response after a refusal.
+/// Sends a request and has the control core refuse it. Returns the request that reached the control core, if any,
+/// and the client's response.
 fn refuse<C: Call>(version: i16, body: &C) -> (Option<TxnRequest>, C::Response) {
     let mut client = Client::new();
     client.request(version, 1, body);

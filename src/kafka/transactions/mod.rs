@@ -1,5 +1,5 @@
-//! Producer ids and transactions: translates the requests of producers for the control core, and its replies into
-//! responses. `tools.rs` has the requests of operators.
+//! Producer ids and transactions: translates producer requests into control core requests, and the control core's
+//! replies into responses. Requests from operator tools are in `tools.rs`.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 

@@ -1,9 +1,9 @@
 //! The primitive types of the Kafka protocol: a bounded [`Reader`], a [`Writer`], and [`Wire`],
 //! which a type implements to be used in message tables.
 //!
-//! Pure; used on every shard core and by clients of the protocol (the command line, tests). A frame cannot
-//! make the reader allocate many times its size. For this, declared lengths and counts are compared with the
-//! remaining bytes before anything is allocated, and one message has at most [`ELEMENTS_MAX`] array elements.
+//! Pure; used on every shard core and by clients of the protocol (the command line, tests). Two checks keep a small
+//! frame from causing a large allocation. Declared lengths and counts are compared with the remaining bytes before
+//! anything is allocated, and one message has at most [`ELEMENTS_MAX`] array elements.
 //!
 //! Source: the Kafka protocol guide, "Protocol Primitive Types", and KIP-482 (flexible versions).
 
@@ -61,7 +61,7 @@ pub enum DecodeKind {
     /// A string is longer than the protocol allows.
     #[error("a string has more than 32,767 bytes")]
     LongString,
-    /// A topic name is too long to be repeated for each of its partitions.
+    /// A topic name is too long. The limit bounds memory use, because the name is copied for each partition.
     #[error("a topic name has more than 249 bytes")]
     LongTopicName,
     /// A request repeats a name so often that its response could be huge.
