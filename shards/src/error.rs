@@ -19,7 +19,8 @@ pub enum PartitionError {
     /// The offset lies outside the log or, for a deletion, above the high watermark.
     #[error("the offset lies outside the log")]
     OffsetOutOfRange,
-    /// A new leader's high watermark has not reached its epoch's start yet, or a follower still lacks the offset.
+    /// A new leader's high watermark is still below the start of its epoch, or a follower has not
+    /// replicated the offset yet.
     #[error("the high watermark of this epoch is not known yet")]
     OffsetNotAvailable,
     /// A batch has a wrong length or CRC.
@@ -72,10 +73,11 @@ pub enum PartitionError {
     /// The log could not be read from disk.
     #[error("the log could not be read")]
     StorageFailed,
-    /// The partition is not part of the producer's ongoing transaction, or a batch that must be transactional is not.
+    /// The partition is not part of the producer's ongoing transaction, or the producer sent a
+    /// non-transactional batch during a transaction.
     #[error("the batch is not part of its producer's ongoing transaction")]
     NotInTransaction,
-    /// The transactional id has another producer id, or has expired.
+    /// The transactional id is mapped to a different producer id, or has expired.
     #[error("the producer id does not belong to the transactional id")]
     WrongProducerId,
     /// A newer transaction coordinator has written a marker for the producer.

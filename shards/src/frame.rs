@@ -1,11 +1,10 @@
 //! Splits a byte stream into frames. Each frame is preceded by its length as 4
 //! bytes, big-endian. Clients and peers both use this framing.
 //!
-//! Pure: it never touches a socket. A frame that lies whole within a received slice is copied once. Small frames that
-//! follow each other share one allocation, because pipelined requests arrive by the hundred in one slice, and an
-//! allocation for each would take longer than the rest of the driver's work on them. If much of a large frame is still
-//! missing, the driver takes the half-filled body out ([`FrameAssembler::take_body`]), receives straight into it and
-//! puts it back, so that its bytes are not copied a second time.
+//! Pure: it never touches a socket. A frame that lies whole within a received slice is copied once. Consecutive small
+//! frames share one allocation. One slice may hold hundreds of pipelined requests, and allocating for each would
+//! dominate the driver's work on them. If much of a large frame is still missing, the driver takes out the partial body
+//! ([`FrameAssembler::take_body`]), receives directly into it and puts it back. This avoids a second copy.
 //!
 //! The memory that a frame takes depends on the bytes received, never on the announced
 //! length: a body's capacity is at most 64 KiB or four times the bytes in it, whichever
@@ -19,11 +18,11 @@ pub const PREFIX: usize = 4;
 /// Initial capacity of a frame's buffer in bytes, capped at the frame's length.
 const STEP: usize = 64 * 1024;
 
-/// Largest ratio between the capacity of a frame's buffer and the bytes received into it. A larger ratio would
-/// copy fewer bytes while the buffer grows, but let a stalled sender hold more memory for each byte that it sent.
+/// A frame's buffer grows to at most this multiple of the bytes received. A larger factor would mean less copying
+/// during growth, but would let a stalled sender tie up more memory.
 const GROWTH: usize = 4;
 
-/// Largest size of a frame that may share an allocation with the frames next to it, in bytes.
+/// Frames of up to this many bytes may share an allocation with adjacent frames.
 const SMALL: usize = 1024;
 
 /// Largest size of an allocation that small frames share, in bytes, including their length

@@ -15,7 +15,7 @@ use crate::mail::{Answer, Op, Token};
 use crate::stats::{FrontStats, LoginStats};
 use crate::time::Instant;
 
-/// Replication throttles, by partition and follower outside its ISR.
+/// Replication throttles, keyed by partition and follower node. They apply to followers outside the ISR.
 pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
 
 /// The rate limits, in bytes per second, on a leader shard's sends to a throttled follower. Both limits apply.
@@ -28,7 +28,7 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// Returns each limit with the node that it applies to; `None` stands for all followers together.
+    /// Returns each limit as `(node, bytes per second)`. The node is `None` for the limit that all followers share.
     pub(crate) fn limits(self, follower: NodeId) -> impl Iterator<Item = (Option<NodeId>, u64)> {
         self.leader
             .map(|rate| (None, rate))
@@ -141,7 +141,7 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_view(&mut self, now: Instant, view: &Self::View) {}
 
-    /// Whether this metadata snapshot suffices to serve clients. Requests wait for the first snapshot that does; later
+    /// Whether this metadata snapshot suffices to serve clients. Requests wait until this first returns `true`; later
     /// snapshots are not checked. The default returns `true`.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn is_ready(&self, view: &Self::View) -> bool {
@@ -232,7 +232,7 @@ pub enum Act<F: Front> {
     },
     /// Lowers the limit on the length of this client's frames, for example until it has logged in.
     LimitFrames {
-        /// The limit in bytes; `None` restores that of the node.
+        /// The limit in bytes; `None` restores the node's limit.
         bytes_max: Option<u32>,
     },
 }
@@ -278,7 +278,7 @@ impl<F: Front> Cx<'_, F> {
         self.acts.push(Act::CancelTimer { token });
     }
 
-    /// Lowers the limit on the length of this client's frames. `None` restores that of the node.
+    /// Lowers the limit on the length of this client's frames. `None` restores the node's limit.
     pub fn limit_frames(&mut self, bytes_max: Option<u32>) {
         self.acts.push(Act::LimitFrames { bytes_max });
     }

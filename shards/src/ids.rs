@@ -28,8 +28,8 @@ number! {
     Offset(u64)
 }
 number! {
-    /// The number of a leader's term in one partition. It grows
-    /// by one at each election, and never when the ISR changes.
+    /// The number of a leader's term in one partition. It grows by one at each election, but not for an
+    /// ISR change alone.
     LeaderEpoch(u32)
 }
 number! {
@@ -49,7 +49,8 @@ number! {
     PartitionIndex(u32)
 }
 number! {
-    /// A position in the replicated log of metadata changes. Each shard receives revisions in ascending order (I7).
+    /// A position in the replicated log of metadata changes. Each shard receives revisions in ascending order (the
+    /// simulator's invariant I7).
     Revision(u64)
 }
 number! {

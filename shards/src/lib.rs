@@ -1,5 +1,8 @@
 //! The data plane of Highwater: everything that a pinned shard core owns and runs.
 //!
+//! A module marked "pure" does no I/O and reads no clock. Labels such as R4 refer to the replication rules in this
+//! crate's `README.md`.
+//!
 //! The modules form layers, and each imports only lower ones:
 //! - 0, vocabulary: [`ids`], [`time`], [`batch`], [`frame`], [`mail`], [`stats`], [`observation`], [`transaction`],
 //!   and [`stream`] (the replication protocol between shards of different nodes)

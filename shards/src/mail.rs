@@ -53,8 +53,7 @@ pub enum Op {
     Append {
         /// How far the records must be replicated before the client is answered.
         acks: Acks,
-        /// Time at which the operation is answered with
-        /// [`PartitionError::TimedOut`] if it still waits for other replicas.
+        /// If the append still waits for other replicas at this time, it fails with [`PartitionError::TimedOut`].
         deadline: Instant,
         /// The encoded record batches, as the producer sent them.
         records: Bytes,
@@ -64,8 +63,8 @@ pub enum Op {
         /// Whether a follower may serve the read, up to the follower's high watermark
         /// (KIP-392). Otherwise only the leader may.
         from_follower: bool,
-        /// Followers that are nearer to the client than the leader (KIP-392). If the leader knows that one
-        /// of them holds `offset`, it names that follower in [`ReadOut::nearer`] and returns no records.
+        /// Followers that are nearer to the client than the leader (KIP-392). If one of them is known to hold `offset`,
+        /// the leader returns no records and names that follower in [`ReadOut::nearer`].
         nearer: Vec<NodeId>,
         /// The leader epoch that the client believes to be current (R4).
         current_epoch: Option<LeaderEpoch>,
@@ -75,9 +74,9 @@ pub enum Op {
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
-        /// If fewer bytes than this are available, the shard also sets a watch on the partition; 0 disables the watch.
-        /// The watch fires once, as an [`Answer::Readable`] with this read's token, when more records are available or
-        /// this replica stops serving the partition.
+        /// If fewer bytes than this are available, the shard also registers a long poll (watch); 0 disables it. The
+        /// watch fires once, when more records are available or this replica stops serving the partition. The session
+        /// then gets an [`Answer::Readable`] with this read's token.
         watch_below_bytes: u32,
     },
     /// Cancels the long poll (watch) registered by the [`Self::Read`] with the same token. There is no response.
@@ -102,8 +101,8 @@ pub enum Op {
         /// The new log start offset, or `None` for the high watermark. An offset above the high watermark is refused
         /// with [`PartitionError::OffsetOutOfRange`]. An offset below the log start is accepted and changes nothing.
         before: Option<Offset>,
-        /// Time at which the operation is answered with [`PartitionError::TimedOut`]
-        /// if the deletion is not known to be durable yet.
+        /// If the deletion is not known to be durable by this time, the operation fails with
+        /// [`PartitionError::TimedOut`].
         deadline: Instant,
     },
     /// Runs a [`Self::Read`] or [`Self::Locate`] with `read_committed` isolation: the last stable offset takes the place
@@ -320,15 +319,15 @@ pub struct LogConfig {
     pub compact: bool,
     /// Age at which a segment is deleted, measured by its newest record. `None` sets no limit.
     pub retention_ms: Option<i64>,
-    /// The oldest segment is deleted if the segments after it have at least this size together. `None` sets no limit.
+    /// The oldest segment is deleted if the remaining segments still total at least this size. `None` sets no limit.
     pub retention_bytes: Option<u64>,
     /// Age that records must have before they are compacted.
     pub compaction_lag_ms: i64,
-    /// Age at which a closed segment is compacted whatever `dirty_permille` is. `None` sets no limit.
+    /// Age at which a closed segment is compacted regardless of `dirty_permille`. `None` sets no limit.
     pub compaction_lag_ms_max: Option<i64>,
     /// How long a compacted log keeps a tombstone, which is the record that deletes a key.
     pub tombstone_ms: i64,
-    /// Share of the log that must be uncompacted before a compaction begins, in thousandths.
+    /// Minimum dirty ratio (the uncompacted share of the log) that triggers a compaction, in thousandths.
     pub dirty_permille: u32,
 }
 
@@ -378,7 +377,7 @@ pub struct IsrChange {
 /// high watermark keeps waiting for the members of the proposed ISR until an [`Assignment`] arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IsrRefusal {
-    /// A proposed member is fenced or stopping, or its node has a later registration than the proposal names.
+    /// A proposed member is fenced or stopping, or the proposal has an outdated registration epoch for it.
     Ineligible,
     /// The change was never proposed to the cluster.
     NotAttempted,
@@ -410,8 +409,8 @@ pub enum FromControl<V, R> {
         /// The outcome of the request.
         reply: R,
     },
-    /// All nodes of the cluster. This message is sent whenever one of them has
-    /// changed, before any delta whose assignments name the changed nodes.
+    /// All nodes of the cluster. This message is sent whenever a node changes. It precedes any delta
+    /// that refers to the changed node.
     Nodes(Arc<[PeerNode]>),
     /// Reports that a proposal of [`ToControl::AlterIsr`] was definitely refused.
     IsrRefused {
@@ -431,7 +430,7 @@ pub enum FromControl<V, R> {
         /// The operation to execute.
         op: Op,
     },
-    /// The coordinator's answer to requests of a [`ToControl::Verify`].
+    /// The coordinator's answer to one or more requests from a [`ToControl::Verify`].
     Verified {
         /// The [`Verification::number`] of each request.
         numbers: Vec<u64>,

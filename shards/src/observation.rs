@@ -1,7 +1,7 @@
 //! A detailed view of one shard for operators: every replica, every outgoing stream, and a sample of timed appends.
 //!
-//! Values only. Unlike [`crate::stats`], an observation grows with the number of partitions, so a shard makes one only
-//! while an operator is watching.
+//! This module has only data types. Unlike [`crate::stats`], an observation grows with the number of partitions, so a
+//! shard makes one only while an operator is watching.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub struct Replica {
     pub size_bytes: u64,
     /// Bytes appended to the log, as leader or as follower.
     pub bytes_written: u64,
-    /// On a leader, each follower that lacks records, with the number of these records.
+    /// On a leader, `(follower, records behind)` for each follower that lags.
     pub lags: Vec<(NodeId, u64)>,
 }
 
@@ -68,17 +68,17 @@ pub struct Stream {
     pub shard: ShardId,
     /// Number of partitions that the follower subscribes to.
     pub partitions: u64,
-    /// How many of these replicas are outside the ISR.
+    /// Number of subscribed partitions for which the follower is outside the ISR.
     pub out_of_sync: u64,
     /// Record bytes sent since the stream was opened.
     pub bytes_sent: u64,
     /// Record bytes that may be sent before the follower has to grant more. `credit_bytes <= window_bytes`.
     pub credit_bytes: u64,
-    /// The credit of a stream with nothing in flight.
+    /// The flow-control window: the value of `credit_bytes` when nothing is in flight.
     pub window_bytes: u64,
     /// Records that the follower lacks, summed over its partitions.
     pub lag_records: u64,
-    /// Longest time since one of the follower's in-sync replicas was last caught up.
+    /// Time since the follower was last caught up, as the maximum over its in-sync replicas.
     pub lag_us: u64,
 }
 

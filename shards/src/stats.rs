@@ -1,6 +1,7 @@
 //! Counters that a shard keeps about itself.
 //!
-//! Values only. The control core requests a snapshot by message, so that no counter is shared between cores.
+//! This module has only data types. The control core requests a snapshot by message, so that no counter
+//! is shared between cores.
 
 use std::time::Duration;
 
@@ -103,13 +104,14 @@ pub struct ReplicationStats {
     pub dials: u64,
     /// The part of `dials` that failed.
     pub dials_failed: u64,
-    /// How many replication streams to leaders ended although this shard did not close them.
+    /// Replication streams to leaders that were closed by the peer or the network, not by this shard.
     pub streams_broken: u64,
     /// Record bytes sent to followers.
     pub bytes_out: u64,
     /// The part of `bytes_out` that was sent to followers outside the ISR.
     pub bytes_out_catch_up: u64,
-    /// The part of `bytes_out_catch_up` that was sent with priority, because the followers did not catch up otherwise.
+    /// The part of `bytes_out_catch_up` that was sent with raised priority, because a follower's lag
+    /// was not shrinking fast enough.
     pub bytes_out_urgent: u64,
     /// Record bytes received from leaders and appended.
     pub bytes_in: u64,
@@ -142,8 +144,8 @@ pub struct FollowerStats {
     pub out_of_sync: u64,
     /// Largest number of records that one of the node's replicas lacks.
     pub lag_records_max: u64,
-    /// Longest time since one of the node's replicas was last caught up. A
-    /// replica that was never caught up in its leader epoch counts as zero.
+    /// Time since a replica was last caught up, as the maximum over the node's replicas. A replica that was never
+    /// caught up in its leader epoch counts as zero.
     pub lag_max: Duration,
     /// Time from sending records to an in-sync replica until it
     /// acknowledges them. Each stream measures one send at a time.

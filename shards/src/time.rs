@@ -1,4 +1,4 @@
-//! An [`Instant`], which drivers read from the clock and pure code only compares, and a table of timers.
+//! The [`Instant`] type and a table of timers. Drivers read instants from the clock; pure code only compares them.
 //!
 //! Nothing here reads a clock.
 

@@ -53,8 +53,8 @@ impl BatchBuilder {
         self
     }
 
-    /// Uses `body` as the compressed records of the batch, and `records` as their
-    /// number. Neither is checked, so that invalid batches can be built as well.
+    /// Sets the batch's compressed records to `body` and its record count to `records`. Neither is checked, so that
+    /// invalid batches can be built as well.
     #[must_use]
     pub fn compressed(mut self, codec: Compression, timestamp_ms: i64, records: u32, body: &[u8]) -> Self {
         self.set_codec(codec);
@@ -81,7 +81,7 @@ impl BatchBuilder {
         self.attributes.0 = (self.attributes.0 & !Attributes::CODEC) | codec as u16;
     }
 
-    /// Builds the batch without the largest timestamp, as Sarama before 1.45.1 sends it.
+    /// Builds the batch with the header's max timestamp left at -1, as Sarama before 1.45.1 sends it.
     pub fn build_without_max_timestamp(&self) -> Bytes {
         let mut batch = BytesMut::from(&self.build()[..]);
         batch[35..43].copy_from_slice(&(-1_i64).to_be_bytes());

@@ -1,5 +1,5 @@
-//! Builds fillers: batches without records that take up offsets. They fill the gaps that compaction has
-//! left in a log. A leader sends them to its followers, because a follower's log may not have gaps.
+//! Builds fillers: empty batches that occupy a range of offsets. They fill the gaps that compaction has left in a log.
+//! A leader sends them to its followers, because a follower's log may not have gaps.
 //!
 //! Unlike a gap, a filler carries the leader epoch of its offsets. A replica that assigned a gap to the wrong epoch
 //! would report a wrong end offset for that epoch.
@@ -10,10 +10,10 @@ use super::rebuild::set_crc;
 use super::{HEADER_BYTES, MAGIC, PREFIX_BYTES};
 use crate::ids::{LeaderEpoch, Offset};
 
-/// Largest number of offsets that one batch can take up.
+/// Largest number of offsets that one batch can span.
 pub const FILLER_OFFSETS_MAX: u64 = 1 << 31;
 
-/// Returns a batch without records that takes up `offsets` offsets, the first of which is `base`.
+/// Returns an empty batch that starts at `base` and spans `offsets` offsets.
 ///
 /// # Panics
 /// If `offsets` is 0 or more than [`FILLER_OFFSETS_MAX`].

@@ -22,10 +22,9 @@ const TIMED_BYTES_MIN: usize = 1024 * 1024;
 
 /// Returns the largest timestamp of the batch's records, in ms since the epoch, or -1 if they have none.
 ///
-/// The timestamp is in the header, unless the producer left that field at -1, as Sarama
-/// before 1.45.1 always does, or at 0, as librdkafka does for records without timestamps.
-/// In these cases it is computed from the records, as in Kafka. If
-/// compressed records are damaged or too large, only the part that was decompressed counts.
+/// The value normally comes from the header. If the header field is -1 or 0, the value is computed from the records, as
+/// in Kafka. Sarama before 1.45.1 always sends -1, and librdkafka sends 0 for records without timestamps. If compressed
+/// records are damaged or too large, only the part that was decompressed counts.
 pub fn max_timestamp_ms(header: &BatchHeader, batch: &[u8]) -> i64 {
     max_timestamp_counted(header, batch, &mut Excess::default())
 }
@@ -48,9 +47,9 @@ pub(super) fn max_timestamp_counted(header: &BatchHeader, batch: &[u8], excess: 
 /// Returns the first record of the stored `batch` that is at or after `from` and has a timestamp of at least
 /// `timestamp_ms`. `None` means that all timestamps in the batch are smaller, or that compaction left no record.
 ///
-/// The header's max timestamp may match although no record does. The result is then the first offset of the batch at or
-/// after `from`, so that a consumer that starts there misses nothing. The returned timestamp is that of the batch's
-/// first record, or the batch's largest one if compaction has changed the batch.
+/// If the header's max timestamp matches but no record does, the result falls back to the batch's first offset at or
+/// after `from`. A consumer that starts there misses nothing. The fallback carries the first record's timestamp, or the
+/// max timestamp if compaction has changed the batch.
 pub fn first_at_or_after(
     header: &BatchHeader,
     batch: &[u8],
@@ -89,7 +88,8 @@ pub fn largest_timestamp(header: &BatchHeader, batch: &[u8], from: Offset) -> Op
     Some(found.unwrap_or(last))
 }
 
-/// Returns the offsets and timestamps of the records at or after `from`, or none if the records cannot be decompressed.
+/// Returns the offsets and timestamps of the records at or after `from`, or `None` if the records
+/// cannot be decompressed.
 fn timestamps<'a>(
     header: &'a BatchHeader,
     batch: &'a [u8],

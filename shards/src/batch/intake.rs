@@ -24,8 +24,9 @@ pub struct Intake {
 }
 
 impl Intake {
-    /// Returns `batches` as the topic stores them at the time `wall_ms`. The result's bytes are in `out`. A build
-    /// without codecs keeps the producer's codec, and does not check the age of compressed records.
+    /// Applies the topic's settings to `batches`, writes the resulting batches to `out` and returns
+    /// them. `wall_ms` is the leader's wall-clock time. A build without codecs keeps the producer's
+    /// codec, and does not check the age of compressed records.
     ///
     /// # Errors
     /// When records are too old or cannot be decompressed, or a rewritten batch is larger than `batch_bytes_max`.

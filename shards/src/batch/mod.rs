@@ -60,15 +60,15 @@ use crate::transaction::Producer;
 pub const HEADER_BYTES: usize = 61;
 /// Size of the first two fields of a batch, in bytes: base offset and length. The length field does not count them.
 pub const PREFIX_BYTES: usize = 12;
-/// Size of the first part of a batch, which its CRC does not cover, in
-/// bytes: base offset, length, leader epoch, magic and the CRC itself.
+/// Size in bytes of the leading fields that the CRC does not cover: base offset, length, leader epoch,
+/// magic and the CRC itself.
 pub const OUTSIDE_CRC_BYTES: usize = 21;
-/// Size of the first part of a batch, which [`put_patched`] rewrites, in bytes: base offset, length and leader epoch.
+/// Size in bytes of the leading fields that [`put_patched`] rewrites: base offset, length and leader epoch.
 pub const PATCHED_PREFIX_BYTES: usize = 16;
 /// Largest number of batches that a produce request may have for one partition. Real clients send one.
 pub const RECORD_SET_BATCHES_MAX: usize = 1024;
-/// Largest size that records may have when decompressed, in bytes. It limits a record set that
-/// is produced to a compacted topic, and a single batch that compaction or a search reads.
+/// Limit on the decompressed size of records, in bytes. It applies to a whole record set produced to a compacted topic,
+/// and to each batch read by compaction or by a search.
 pub const UNPACKED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 const MAGIC_AT: usize = 16;
@@ -174,11 +174,12 @@ pub struct BatchProducer {
     pub base_sequence: Sequence,
 }
 
-/// The base sequence -1, which markers and transactional offset commits have.
+/// The base sequence -1 ("none"), used by transaction markers and transactional offset commits.
 const NO_SEQUENCE: Sequence = Sequence(u32::MAX);
 
 impl BatchProducer {
-    /// Returns the fields of a transactional batch that a node writes on behalf of `producer`.
+    /// Returns the producer fields, without a sequence number, for a transactional batch that a node
+    /// writes on behalf of `producer`.
     pub fn without_sequence(producer: Producer) -> Self {
         Self { id: producer.id, epoch: producer.epoch, base_sequence: NO_SEQUENCE }
     }
@@ -216,7 +217,7 @@ impl BatchHeader {
         Some(Producer { id: producer.id, epoch: producer.epoch })
     }
 
-    /// Returns the number of offsets that the batch takes up. After compaction, it may hold fewer records.
+    /// Returns the number of offsets that the batch spans. After compaction, the record count may be smaller.
     pub fn offsets(&self) -> u64 {
         u64::from(self.last_offset_delta) + 1
     }
@@ -232,7 +233,7 @@ impl BatchHeader {
         self.attributes.has_delete_horizon().then_some(self.base_timestamp_ms)
     }
 
-    /// Returns the timestamp of the batch's record with this timestamp delta, in ms since the epoch.
+    /// Converts a record's timestamp delta to its timestamp, in ms since the epoch.
     pub fn timestamp_ms(&self, delta_ms: i64) -> i64 {
         match self.attributes.timestamp_type() {
             TimestampType::Create => self.base_timestamp_ms.wrapping_add(delta_ms),
@@ -403,7 +404,7 @@ impl<'a> Batches<'a> {
         self.records.len()
     }
 
-    /// Returns the number of offsets that all batches take up together.
+    /// Returns the total number of offsets that the batches span.
     pub fn offsets(&self) -> u64 {
         self.first.offsets() + self.rest.iter().map(BatchHeader::offsets).sum::<u64>()
     }
@@ -415,8 +416,8 @@ impl<'a> Batches<'a> {
             .fold(self.first.max_timestamp_ms, |max_ms, header| max_ms.max(header.max_timestamp_ms))
     }
 
-    /// Returns the header of the only batch if an idempotent producer sent it, and `None` for other producers.
-    /// A record set of an idempotent producer never has more than one batch ([`validate_produced`]).
+    /// Returns the batch's header if an idempotent producer sent it, otherwise `None`. An idempotent producer's record
+    /// set always has exactly one batch ([`validate_produced`]).
     pub fn idempotent(&self) -> Option<&BatchHeader> {
         self.first.producer.is_some().then_some(&self.first)
     }
@@ -428,14 +429,14 @@ impl<'a> Batches<'a> {
 /// Compressed records are checked only if the topic requires keys. All batches
 /// together may then have at most [`UNPACKED_BYTES_MAX`] of decompressed records.
 ///
-/// The returned headers contain the largest timestamp even if the producer has left it out.
+/// If the producer left out a batch's max timestamp, it is computed for the returned header.
 ///
 /// Control batches are refused. A batch of an idempotent producer must come alone and with base offset 0.
 pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, BatchError> {
     validate_counted(records, limits, &mut Excess::default())
 }
 
-/// Works like [`validate_produced`], and adds the bytes decompressed beyond the ordinary ratio to `excess`.
+/// Like [`validate_produced`], but also adds to `excess` any bytes decompressed beyond the ordinary compression ratio.
 pub(crate) fn validate_counted<'a>(
     records: &'a [u8],
     limits: Limits,
@@ -548,8 +549,8 @@ pub fn put_patched(out: &mut BytesMut, batch: &[u8], base: Offset, epoch: Leader
     out.put_slice(&batch[PATCHED_PREFIX_BYTES..]);
 }
 
-/// Returns the decompressed records of a stored `batch`. If they are not compressed, the result is a
-/// part of `batch`. Otherwise they are decompressed into `unpacked`, whose previous content is lost.
+/// Returns the decompressed records of a stored `batch`. Uncompressed records are borrowed from `batch`. Compressed
+/// records are decompressed into `unpacked`, overwriting its content.
 ///
 /// Fails if the decompressed records are larger than
 /// `unpacked_bytes_max`. In this case `unpacked` holds a part of them.

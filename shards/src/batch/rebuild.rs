@@ -37,7 +37,7 @@ pub fn put_rebuilt(out: &mut Vec<u8>, original: &[u8], new: Rebuilt<'_>) {
     set_crc(batch);
 }
 
-/// Writes the right CRC into a batch that was changed.
+/// Recomputes the CRC of a modified batch in place.
 pub(super) fn set_crc(batch: &mut [u8]) {
     let crc = crc_fast::crc32_iscsi(&batch[OUTSIDE_CRC_BYTES..]);
     batch[CRC_AT..OUTSIDE_CRC_BYTES].copy_from_slice(&crc.to_be_bytes());

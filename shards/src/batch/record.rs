@@ -151,7 +151,8 @@ pub(super) fn timestamps(records: &[u8], header: &BatchHeader) -> impl Iterator<
 pub struct Record<'a> {
     /// The record's offset, counted from the batch's base offset.
     pub offset_delta: u32,
-    /// The record's timestamp in ms, counted from the batch's base timestamp. The sum of both wraps as it does in Java.
+    /// The record's timestamp in ms, relative to the batch's base timestamp. Adding the two wraps on
+    /// overflow, as in Java.
     pub timestamp_delta_ms: i64,
     /// The record's key; `None` for a null key.
     pub key: Option<&'a [u8]>,
@@ -160,7 +161,7 @@ pub struct Record<'a> {
     /// The bytes of the whole record, including its length.
     pub bytes: &'a [u8],
     attributes: u8,
-    /// The bytes of the record from the key's length on: key, value and headers.
+    /// The encoded key, value and headers, starting at the key's length field.
     fields: &'a [u8],
 }
 
@@ -187,8 +188,8 @@ impl<'a> Record<'a> {
 
 /// Iterates over the records of a stored batch, in which compaction may have left gaps.
 ///
-/// The bytes must be exactly as many well-formed records as the header says. Their offset deltas must
-/// ascend and not exceed the last one of the batch. Otherwise the iterator returns an error and then ends.
+/// The records must be well-formed, and their count must match the header. Their offset deltas must ascend and not
+/// exceed the header's last offset delta. Otherwise the iterator returns an error and then ends.
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
     left: &'a [u8],

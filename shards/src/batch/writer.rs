@@ -124,7 +124,7 @@ impl BatchWriter {
         self.bytes.into()
     }
 
-    /// Sets the timestamps of the batch, which otherwise follow from the records.
+    /// Sets the batch's base and max timestamps, which are otherwise derived from the records.
     pub fn set_timestamp(&mut self, timestamp_ms: i64) {
         self.timestamps_ms = Some((timestamp_ms, timestamp_ms));
     }

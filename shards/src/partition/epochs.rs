@@ -1,7 +1,8 @@
 //! The leader-epoch cache of one partition: where each leader's records begin. Pure.
 //!
-//! The cache gives the end offset of each leader epoch. A follower uses that offset to find where its log diverges from
-//! the leader's, and a consumer to detect that records it has read were truncated (KIP-101, KIP-279, KIP-320).
+//! The cache gives the end offset of each leader epoch. A follower uses that offset to find where its
+//! log diverges from the leader's. A consumer uses it to detect a truncation of records that it has
+//! already read (KIP-101, KIP-279, KIP-320).
 
 use crate::ids::{LeaderEpoch, Offset};
 use crate::mail::EpochEnd;
@@ -19,8 +20,8 @@ struct Entry {
 }
 
 impl EpochCache {
-    /// Registers that `epoch` begins at `start`. If this epoch or a later one is already known, nothing changes, so
-    /// that each append may call this. An earlier epoch that began at the same offset has no records and is forgotten.
+    /// Registers that `epoch` begins at `start`. Does nothing if this epoch or a later one is already known, so it is
+    /// safe to call on every append. An earlier epoch with the same start offset is empty, and is removed.
     pub fn begin(&mut self, epoch: LeaderEpoch, start: Offset) {
         if self.entries.last().is_some_and(|last| last.epoch >= epoch) {
             return;

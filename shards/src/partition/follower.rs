@@ -89,9 +89,8 @@ impl Partition {
         (end, last.flatten())
     }
 
-    /// Returns where to truncate after the leader has reported a divergence (R20). `epoch` is the
-    /// leader's largest epoch that does not exceed the epoch of the follower's last record. `end`
-    /// is the leader's end offset for `epoch`.
+    /// Returns where to truncate after the leader has reported a divergence (R20). `epoch` and `end` come from the
+    /// leader: its largest epoch at or below the follower's last epoch, and that epoch's end offset.
     pub fn truncation_for_divergence(&self, epoch: LeaderEpoch, end: Offset) -> Truncation {
         let own = self.epochs.end_of(epoch, self.ends.log);
         let end = match own {
@@ -108,8 +107,8 @@ impl Partition {
     /// range (R24). Either that offset lies outside the leader's log, which spans `start` to `end`,
     /// or the two logs share no leader epoch.
     ///
-    /// An empty log that begins after `end` is truncated to `end`. Any other log is
-    /// emptied, and begins again at `start` or at its present start, whichever is later.
+    /// An empty log that begins after `end` is truncated to `end`. Any other log is emptied and restarts at `start` or
+    /// at its current log start, whichever is later.
     pub fn truncation_for_range(&self, start: Offset, end: Offset) -> Truncation {
         if self.ends.log == self.log_start && self.ends.log > end {
             return Truncation::Cut { end };
@@ -120,9 +119,9 @@ impl Partition {
     /// Checks that a batch from the leader continues this log.
     /// Returns the base offset and the leader epoch of the batch.
     ///
-    /// The base offset may lie before the log's end in one case: the leader deleted the
-    /// first records of the batch, and this log is empty and begins within the batch. The
-    /// caller must then truncate the log to the base offset before it appends the batch.
+    /// The base offset may be below the log end offset only if this log is empty and starts inside the batch. That
+    /// happens when the leader has deleted the batch's first records. The caller must then truncate the log to the base
+    /// offset before it appends the batch.
     ///
     /// # Errors
     /// [`Misfit`] says why the batch does not continue this log.

@@ -118,8 +118,8 @@ impl Partition {
         }
     }
 
-    /// Returns an ISR proposal if the ISR should change, and keeps it as the
-    /// pending one. Followers that lag are removed only if `lag_max` is given.
+    /// If the ISR should change, returns a proposal and records it as pending. Followers that lag are
+    /// removed only if `lag_max` is given.
     pub fn propose_isr(
         &mut self,
         now: Instant,
@@ -147,8 +147,8 @@ impl Partition {
         }
     }
 
-    /// Ends the pending ISR proposal that was made at `partition_epoch`, because
-    /// it was definitely refused. Then advances the high watermark if possible.
+    /// Drops the pending ISR proposal based on `partition_epoch`, after a definite refusal. Then
+    /// advances the high watermark if possible.
     pub fn on_isr_refused(&mut self, now: Instant, partition_epoch: crate::ids::PartitionEpoch) {
         if let Role::Leader(leader) = &mut self.role {
             leader.in_sync.on_refused(now, partition_epoch);
@@ -195,7 +195,7 @@ impl Partition {
         self.in_sync().is_some_and(|in_sync| !in_sync.has_quorum(self.config.isr_min))
     }
 
-    /// Returns the new log start for a deletion of the records before `before`; `None` means the high watermark.
+    /// Returns the new log start offset for a DeleteRecords request. If `before` is `None`, the high watermark is used.
     ///
     /// # Errors
     /// [`PartitionError::OffsetOutOfRange`] if `before` lies above the high

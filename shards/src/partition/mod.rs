@@ -29,8 +29,8 @@ use waiters::Waiters;
 
 #[derive(Debug)]
 enum Role {
-    /// The replica is offline: the partition has not been assigned since recovery, is
-    /// assigned to other nodes, or has no leader.
+    /// The replica is offline. Its partition has no leader, is assigned to other nodes, or has not been
+    /// assigned since recovery.
     None,
     Leader(Leader),
     Follower(Follower),
@@ -232,8 +232,8 @@ impl Partition {
         self.ledger.clone_from(&state.ledger);
     }
 
-    /// Adds the replica's high watermark, leader epochs, producers and transactions to
-    /// `state`, which a checkpoint will hold. [`Self::restore`] reads them back.
+    /// Saves the replica's high watermark, leader epochs, producers and transactions in `state` for a checkpoint.
+    /// [`Self::restore`] reads them back.
     pub fn note(&self, state: &mut LogState) {
         state.high_watermark = self.high_watermark;
         state.epochs = self.epochs.to_list();
@@ -242,8 +242,8 @@ impl Partition {
         state.ledger.clone_from(&self.ledger);
     }
 
-    /// Applies a batch that recovery found in the journal. `is_noted` means that the restored leader epochs,
-    /// producers and high watermark already include the batch, so that only the end of the log changes.
+    /// Applies a batch that recovery found in the journal. If `is_noted` is set, the restored state (leader epochs,
+    /// producers, high watermark) already includes the batch, and only the log end offset changes.
     pub fn replay(&mut self, now: Instant, header: &BatchHeader, base: Offset, is_noted: bool) {
         if !is_noted {
             // A checkpoint that was made while this replica led contains the
@@ -383,10 +383,10 @@ impl Partition {
     /// Returns the offset below which a consumer may read, which is the high watermark. A
     /// follower answers only if `from_follower` is set (KIP-392).
     ///
-    /// A record that a follower has served stays readable. A follower truncates its log only to the end of a leader
-    /// epoch, and every leader has all records that were committed before its epoch. So no truncation goes below a
-    /// high watermark that was announced, unless an election was unclean. After an unclean election, a reader
-    /// beyond the end of a follower's log must ask the leader, because only the leader knows where the log ends.
+    /// A record that a follower has served stays readable. A follower truncates only where its log diverges from the
+    /// leader's, and every leader has all previously committed records. So only an unclean election can truncate below
+    /// an announced high watermark. A reader may then be beyond the end of a follower's log. It must ask the leader,
+    /// because only the leader knows where the log ends.
     ///
     /// # Errors
     /// - [`PartitionError::OffsetOutOfRange`] if `from` lies outside the log

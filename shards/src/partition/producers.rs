@@ -1,11 +1,11 @@
 //! The idempotent producer state of one partition, used to detect duplicate and out-of-order batches.
 //!
 //! Pure; owned by the partition's shard. This module reads batch headers, never records. A checkpoint saves the state,
-//! and recovery replays the batches after the checkpoint. As long as a batch may still be truncated, the state that it
-//! replaced is kept too. So the state matches the log after every truncation.
+//! and recovery replays the batches after the checkpoint. While a batch can still be truncated, an undo log keeps its
+//! producer's previous state. A truncation restores that state, so the producer state keeps matching the log.
 //!
-//! The rules are those of KIP-98, KIP-360 and Apache Kafka's `ProducerStateManager`.
-//! Kafka keeps no replaced states, and reads the log again after a truncation instead.
+//! The rules are those of KIP-98, KIP-360 and Apache Kafka's `ProducerStateManager`. Kafka has no undo log, and instead
+//! rereads the log after a truncation.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub const PRODUCERS_MAX: usize = 10_000;
 /// producer's state may be reduced to its next expected sequence number.
 pub const UNDO_MAX: usize = 1_024;
 
-/// The granularity of idle times, which avoids moving a busy producer in `by_idleness` on every batch.
+/// The granularity of idle times. It is coarse so that a busy producer is not moved in `by_idleness` on every batch.
 const IDLE_GRAIN: Duration = Duration::from_secs(1);
 
 /// The result of checking a batch.
@@ -132,9 +132,9 @@ impl Producers {
         if batch.base_sequence == expected { Ok(Check::New) } else { Err(PartitionError::OutOfOrderSequence) }
     }
 
-    /// Registers a batch that is in the log at `base_offset`, without checking it again.
-    /// It was appended by this node as the leader (after [`Self::check`]), received from
-    /// the leader, or found during recovery. No truncation goes below `settled`.
+    /// Registers a batch that is in the log at `base_offset`, without checking it again. The batch may come from a
+    /// producer (after [`Self::check`]), from the leader, or from recovery. Undo entries below `settled` are dropped,
+    /// because no truncation reaches them.
     pub fn record(&mut self, now: Instant, header: &BatchHeader, base_offset: Offset, settled: Offset) {
         let Some((BatchProducer { id, epoch, base_sequence }, last)) =
             header.producer.zip(header.last_sequence())
@@ -193,8 +193,8 @@ impl Producers {
         self.by_id.iter().map(|(&id, producer)| producer.state(id)).collect()
     }
 
-    /// Returns the producer states that were replaced by batches at or after `settled`, ordered
-    /// by offset, for a checkpoint. Batches before `settled` cannot be truncated any more.
+    /// Returns the undo log for a checkpoint: the producer state before each batch at or after `settled`, in offset
+    /// order. Batches before `settled` cannot be truncated any more.
     pub fn superseded(&self, settled: Offset) -> Vec<Superseded> {
         let superseded = |undo: &Undo| Superseded {
             id: undo.id,
@@ -228,9 +228,9 @@ impl Producers {
     /// Undoes the batches at or after `end`, the new end of the log.
     /// Producers that have no batch before `end` are forgotten.
     ///
-    /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. That producer must
-    /// resume with its oldest truncated batch that is still tracked, which is the oldest batch that the client can
-    /// retry. Accepting a later batch first would lose the earlier batches.
+    /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. The producer must
+    /// then resume with the oldest of its tracked batches that were truncated. The client cannot retry anything older,
+    /// and accepting a later batch first would lose the batches before it.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {

@@ -1,7 +1,8 @@
 //! The transaction rules of a replica: its last stable offset, and which batches and markers a leader accepts. Pure.
 //!
-//! A batch opens a transaction only after the coordinator has verified that transaction, so every open transaction gets
-//! a marker. Verifications and markers are valid in one leader epoch, and [`Stamp`]s order them within it.
+//! A batch opens a transaction only after the coordinator has verified it. So the coordinator knows
+//! every open transaction, and will end it with a marker. Verifications and markers are valid in one
+//! leader epoch, and [`Stamp`]s order them within it.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,8 @@ impl Partition {
         self.is_fully_replicated
     }
 
-    /// Registers a transactional batch that was appended. Compaction has removed the aborted records before `compacted`.
+    /// Registers a transactional batch that was appended. Also forgets the aborted transactions that ended before
+    /// `compacted`, because compaction has removed their records.
     pub fn record_transactional(&mut self, entry: Entry, compacted: Offset) {
         let settled = self.settled();
         let ledger = self.ledger.get_or_insert_default();
@@ -65,7 +67,7 @@ impl Partition {
         self.fence(producer.id).is_some_and(|fence| producer.epoch < fence.epoch)
     }
 
-    /// Returns the producer's id and epoch as of its open transaction, or `None` if it has no open transaction.
+    /// Returns the producer id and epoch under which the producer's open transaction began, or `None` if none is open.
     fn open_transaction(&self, id: ProducerId) -> Option<Producer> {
         Some(Producer { id, epoch: self.ledger()?.open().get(&id)?.epoch })
     }
@@ -77,10 +79,10 @@ impl Partition {
             && !self.is_fenced(producer)
     }
 
-    /// Registers a batch that waits for verification. An unknown producer may normally begin at any sequence number. So
-    /// its first batch is noted here: if that batch fails, a later one must not be accepted as the first.
-    /// `begins_at_zero` means that the producer must begin at sequence 0 (KIP-890), even if this leader has not seen
-    /// that batch.
+    /// Registers a batch that waits for verification. An unknown producer may normally begin at any
+    /// sequence number, so if its first batch failed, a later batch could be accepted in its place. To
+    /// prevent that, once the leader has seen a new producer's sequence 0, it refuses to start that producer at
+    /// any other sequence. `begins_at_zero` applies this rule even if sequence 0 was never seen (KIP-890).
     pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
         if let Role::Leader(leader) = &mut self.role
             && (begins_at_zero || batch.base_sequence.0 == 0)
@@ -120,7 +122,8 @@ impl Partition {
         }
     }
 
-    /// Returns the stamp of the producer's last marker. Its serial is 0 if an earlier leader wrote the marker.
+    /// Returns the stamp of the producer's last marker. The stamp's `serial` is 0 if an earlier leader
+    /// wrote the marker.
     fn last_stamp(&self, id: ProducerId) -> Stamp {
         let own = self.leader().ok().and_then(|leader| leader.marked.get(&id).copied());
         let stored =
@@ -128,8 +131,8 @@ impl Partition {
         own.or(stored).unwrap_or_default()
     }
 
-    /// Allows `producer` to open a transaction if `stamp` is newer than its last marker, and returns whether it is
-    /// newer. The verification must have been requested in the current leader epoch.
+    /// Returns whether `stamp` is newer than the producer's last marker. If so, `producer` may now open a transaction.
+    /// The verification must have been requested in the current leader epoch.
     pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
         if is_current && let Role::Leader(leader) = &mut self.role {

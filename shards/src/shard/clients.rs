@@ -13,8 +13,9 @@ use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
 use crate::time::Instant;
 
-/// How long a client may wait for the node to be ready before it is disconnected, so that it tries another node. Kafka
-/// clients wait 10 s for their first response, and then assume that the node runs a very old version.
+/// How long a client may wait for the node to be ready before it is disconnected, so that it tries
+/// another node. This must be below 10 s: after that long without a first response, Kafka clients
+/// assume that the node runs a very old version.
 const EARLY_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Clients<F: Front> {
@@ -37,8 +38,8 @@ struct Client<F: Front> {
     /// The client's TLS certificate, kept until its session is opened.
     certificate: Option<ClientCertificate>,
     unsent_bytes: usize,
-    /// Frames queued while the client's requests are paused. The driver stops receiving during a pause, so these are
-    /// only the frames that it had already read.
+    /// Frames queued while the client's requests are paused. The driver stops receiving during a pause, so the queue
+    /// holds only frames that were already read.
     waiting: VecDeque<Bytes>,
     receiving: bool,
     closing: bool,

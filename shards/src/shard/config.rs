@@ -34,17 +34,17 @@ pub struct ReplicationConfig {
     pub unsent_bytes_max: usize,
     /// The round-robin quantum: the record bytes sent for one partition before the next partition is served.
     pub turn_bytes: usize,
-    /// The limit on record bytes in flight on one stream to followers outside the ISR. Records are in flight until the
-    /// follower acknowledges receiving them or, under `Durability::Fsync`, flushing them.
+    /// The per-stream limit on in-flight catch-up bytes, which are records sent to followers outside the ISR. Records
+    /// are in flight until the follower acknowledges receiving them or, under `Durability::Fsync`, flushing them.
     ///
-    /// The limit exists because catch-up records in a follower's journal delay later records that producers wait for.
-    /// At the limit, each follower outside the ISR is still served occasionally. Each such send carries a quarter of
-    /// the limit, capped at `turn_bytes`. If a follower's lag does not shrink, its limit grows up to sixteenfold.
+    /// The limit protects produce latency: in a follower's journal, new records queue behind catch-up records. At the
+    /// limit, each follower outside the ISR is still served occasionally. Each such send carries a quarter of the
+    /// limit, capped at `turn_bytes`. If a follower's lag does not shrink, its limit grows up to sixteenfold.
     pub catch_up_in_flight_max: usize,
-    /// While this many segment reads are in progress on a stream, the stream's followers outside the ISR must wait.
+    /// Maximum number of concurrent segment reads per stream. At the limit, followers outside the ISR must wait.
     pub reads_in_flight_max: usize,
     /// The shard-wide rate limit on record bytes sent to followers outside the ISR. With `None`, these followers get
-    /// the capacity that in-sync followers leave unused, and more while their lag does not shrink.
+    /// the capacity that in-sync followers leave unused. They get more if their lag does not shrink.
     pub catch_up_bytes_per_second: Option<u64>,
     /// How long a high watermark update may be delayed to piggyback on records.
     pub watermark_delay: Duration,

@@ -144,7 +144,7 @@ pub enum Output<F: Front> {
     LimitFrames {
         /// The client's connection.
         conn: ConnId,
-        /// The limit in bytes; `None` restores that of the node.
+        /// The limit in bytes; `None` restores the node's limit.
         bytes_max: Option<u32>,
     },
     /// Closes the connection. If `flush` is set, queued bytes are written first.

@@ -1,9 +1,8 @@
 //! The state machine of one core: its partitions, their logs, and its connections. Pure.
 //!
-//! The shard owns all of this state, so that none of it is locked or shared. Read its parts
-//! in this order: `clients.rs` has the sessions of clients, `replicas/` the partitions and
-//! what is done with them, and `replication/` the streams to other nodes. Each part has its
-//! own state, timers and outputs, and borrows what it needs from the others.
+//! The shard owns all of this state, so that none of it is locked or shared. Read its parts in this order: `clients.rs`
+//! (client sessions), `replicas/` (partitions and their operations), and `replication/` (streams to other nodes). Each
+//! part has its own state, timers and outputs, and borrows what it needs from the others.
 //!
 //! A driver passes a batch of inputs one by one, and then drains the outputs. The disk operations
 //! of the log come last in the drain, so that one flush serves all appends of the batch.
@@ -48,8 +47,9 @@ pub trait Machine {
     /// The client protocol that the state machine serves.
     type Front: Front;
 
-    /// Sets the wall-clock time at `now` to `wall_ms`, in ms since the epoch. A driver calls this before the first
-    /// input, and at least every [`WALL_CLOCK_EVERY`] while it runs, because the wall clock may be set at any time.
+    /// Reports that the wall clock reads `wall_ms` (ms since the epoch) at the monotonic time `now`. A
+    /// driver calls this before the first input, and at least every [`WALL_CLOCK_EVERY`] while it runs,
+    /// because the wall clock may be set at any time.
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         let _ = (now, wall_ms);
     }
@@ -70,7 +70,8 @@ pub trait Machine {
         false
     }
 
-    /// Takes a client's verified certificate. This directly follows the connection's [`ClientInput::Opened`].
+    /// Handles a client's verified certificate. The driver calls this right after the connection's
+    /// [`ClientInput::Opened`].
     fn on_certificate(&mut self, conn: ConnId, certificate: ClientCertificate) {
         let _ = (conn, certificate);
     }

@@ -29,7 +29,7 @@ impl<'a, M> Messages<'a, M> {
         Self::from(frame, 0)
     }
 
-    /// Continues in the same frame at the [`Self::position`] of an earlier iterator.
+    /// Resumes decoding `frame` at the [`Self::position`] of an earlier iterator.
     pub fn from(frame: &'a Bytes, position: usize) -> Self {
         Self { fields: Fields { frame, at: position.min(frame.len()) }, failed: false, kind: PhantomData }
     }

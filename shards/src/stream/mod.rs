@@ -1,5 +1,5 @@
-//! The messages of the replication protocol, and their bytes. Two shards of different nodes speak this protocol when
-//! one of them follows partitions that the other leads. Pure; it knows nothing of the state of partitions.
+//! The messages of the replication protocol, and their wire format. A follower's shard speaks this protocol with the
+//! leader's shard on another node. Pure; it knows nothing of the state of partitions.
 //!
 //! A stream is a connection that the follower has opened. A frame ([`crate::frame`])
 //! holds one message after the other. A message consists of its kind (one byte) and
@@ -66,7 +66,7 @@ pub struct Hello {
     pub batch_bytes_max: u32,
 }
 
-/// A follower's request for the records that follow the end of its log. It corresponds to Kafka's fetch (R19).
+/// A follower's request for the records from its log end offset onward. It corresponds to Kafka's fetch (R19).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Subscribe {
     /// Identifies the subscription in later messages. The follower never reuses a handle on a stream.
@@ -124,8 +124,8 @@ pub enum Refusal {
     FencedEpoch,
     /// The follower's leader epoch is newer than the leader's.
     UnknownEpoch,
-    /// The leader does not know the follower as a replica, or the
-    /// follower belongs to an earlier incarnation of its node.
+    /// The leader does not know the follower as a replica, or the request comes from an earlier
+    /// incarnation of the follower's node.
     NotReplica,
     /// The refusal is temporary: the node is stopping, has no leadership lease, or could not read its log.
     Unavailable,

@@ -1,7 +1,8 @@
 //! The open and the aborted transactions of one log. Pure.
 //!
-//! The ledger is derived from the log's batches alone. Leaders, followers, journal replay and a rebuild from segments
-//! all pass them to [`Ledger::record`], and a checkpoint stores the result. A log without transactions has no ledger.
+//! The ledger is derived from the log's batches alone. Batches go through [`Ledger::record`] on leaders, on followers,
+//! during journal replay, and during a rebuild from segments. A checkpoint stores the result. A log without
+//! transactions has no ledger.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -58,19 +59,21 @@ pub struct Ledger {
     open: BTreeMap<ProducerId, Begun>,
     /// The first offset of each transaction in `open`.
     firsts: BTreeSet<Offset>,
-    /// Transactions whose markers may still be truncated, with producer and marker offset, in the order of the markers.
+    /// Ended transactions whose markers may still be truncated, as
+    /// `((producer, marker offset), first batch)`, in marker order.
     pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
     /// The aborted transactions, by producer and marker offset.
     pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
     /// Aborted transactions that ended before this offset are forgotten, because their records are deleted.
     pub(crate) forgotten: Offset,
     /// The last marker of each producer, used for fencing. A truncation does not undo these entries, because the
-    /// coordinator stored the epochs before it sent the marker.
+    /// coordinator persisted the epochs before sending the marker, so they stay valid without it.
     pub(crate) fences: BTreeMap<ProducerId, Fence>,
 }
 
 impl Ledger {
-    /// Registers the log's next transactional batch. Only an unclean election truncates below `settled`.
+    /// Registers the log's next transactional batch. Markers below `settled` are treated as final, because only an
+    /// unclean election can truncate them.
     pub fn record(&mut self, entry: Entry, settled: Offset) {
         let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
         let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {
@@ -135,8 +138,8 @@ impl Ledger {
 
     /// Undoes the batches at or after `end`, the new end of the log.
     ///
-    /// A commit marker below the `settled` offset passed to `record` is not undone. Its transaction's records stay
-    /// readable, which is safe because a coordinator never reverses a decision.
+    /// A commit marker is not undone if it lies below the `settled` offset that `record` was given. Its transaction's
+    /// records stay readable, which is safe because a coordinator never reverses a decision.
     pub fn cut(&mut self, end: Offset) {
         self.open.retain(|_, begun| begun.first < end);
         self.firsts.retain(|first| *first < end);
@@ -159,14 +162,14 @@ impl Ledger {
         }
     }
 
-    /// Forgets all transactions of a log that is empty and continues at `start`. A follower that skips deleted records
-    /// never gets the markers among them.
+    /// Forgets all transactions, because the log is now empty and continues at `start`. This includes open
+    /// transactions: a follower that skips deleted records may have skipped their markers too.
     pub fn clear(&mut self, start: Offset) {
         *self = Self { fences: std::mem::take(&mut self.fences), forgotten: start, ..Self::default() };
     }
 }
 
-/// Picks the batches that a `read_committed` consumer delivers from the result of one read.
+/// Filters the batches of one read down to those that a `read_committed` consumer delivers to its application.
 #[derive(Debug)]
 pub struct CommittedFilter<'a> {
     ahead: &'a [Aborted],

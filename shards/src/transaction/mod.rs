@@ -51,7 +51,8 @@ pub struct Stamp {
 pub struct Claim {
     /// The producer's `transactional.id`.
     pub id: Arc<str>,
-    /// Whether the request adds its partitions to the transaction (KIP-890). Otherwise the producer has added them.
+    /// Whether the request adds its partitions to the transaction (KIP-890). Otherwise the producer
+    /// must have added them beforehand.
     pub adds: bool,
 }
 
@@ -62,7 +63,7 @@ pub struct Verification {
     pub number: u64,
     /// The transaction.
     pub claim: Claim,
-    /// The producer of the batch that waits.
+    /// The producer whose batch waits for the verification.
     pub producer: Producer,
     /// The partition that the batch is for.
     pub partition: PartitionId,
@@ -87,7 +88,8 @@ pub enum Ending {
     Forced(Producer),
 }
 
-/// An aborted transaction, as a Fetch response lists it. It lasts until the producer's next marker.
+/// An aborted transaction, as a Fetch response lists it. The transaction extends from `first` to the
+/// producer's next marker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Aborted {
     /// The offset of the transaction's first record.

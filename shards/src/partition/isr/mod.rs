@@ -41,11 +41,11 @@
 //! assert_eq!(proposed.into_iter().map(|(node, _)| node).collect::<Vec<_>>(), [leader, a]);
 //! ```
 //!
-//! Only the cluster's metadata decides what the ISR is. While an ISR proposal is pending, the leader counts the
-//! members of the committed ISR and those of the proposed one. This larger, safe set is called the *maximal*
-//! ISR (KIP-497). So a replica that is to enter holds the high watermark back from the moment of the proposal,
-//! and a replica that is to leave holds it back until the change is committed. One proposal is pending at a
-//! time (R6). It ends with the next committed change of the partition, or when it is known to be refused (R10).
+//! Only the cluster's metadata decides what the ISR is. While an ISR proposal is pending, the leader counts the members
+//! of the committed ISR and those of the proposed one. This larger, safe set is called the *maximal* ISR (KIP-497). So
+//! the high watermark waits for a joining replica as soon as the proposal is made, and for a leaving replica until the
+//! change is committed. At most one proposal is pending (R6). It stays pending until the partition's next committed
+//! change or a definite refusal (R10).
 
 use std::time::Duration;
 
@@ -126,7 +126,7 @@ struct Replica {
     registration: Option<RegistrationEpoch>,
     /// When the replica was last caught up to the leader's log end; `None` if never in this leader epoch.
     caught_up: Option<Instant>,
-    /// The time of the replica's last acknowledgement, and the end of the leader's log at that time.
+    /// The time of the replica's last acknowledgement, and the leader's log end offset at that time.
     heard: Option<(Instant, Offset)>,
 }
 
@@ -135,8 +135,8 @@ impl Replica {
         self.in_sync || self.proposed
     }
 
-    /// Whether this follower is at the leader's log end, or was there within the last `lag_max`
-    /// (R5). Not meant for the leader's replica.
+    /// Whether this follower is at the leader's log end, or was there within the last `lag_max` (R5). Do not call this
+    /// for the leader's own replica.
     fn is_caught_up(&self, now: Instant, log_end: Offset, lag_max: Duration) -> bool {
         self.ends.log == log_end || self.caught_up.is_some_and(|at| now - at <= lag_max)
     }
@@ -231,8 +231,8 @@ impl InSync {
         self.replicas.iter_mut().find(|r| r.node == node)
     }
 
-    /// Updates the leader's own progress. A follower that had the leader's whole log before this update counts as
-    /// caught up until `now`. This must be registered here, because an idle follower sends no acknowledgements.
+    /// Updates the leader's own progress. Followers that had the whole log before this update are marked as caught up
+    /// at `now`. An idle follower sends no acknowledgements, so its caught-up time would otherwise be stale.
     pub fn on_local(&mut self, now: Instant, ends: Ends) {
         assert!(ends.flushed <= ends.log, "a replica cannot have flushed what it does not have");
         let this = self.this;
@@ -329,14 +329,14 @@ impl InSync {
         self.replicas.iter().filter(|r| r.counts()).count() >= self.quorum(configured)
     }
 
-    /// Returns the smallest log end among the members of the committed and the proposed ISR, in memory or on disk as
-    /// `durability` requires.
+    /// Returns the smallest end offset in the maximal ISR (committed plus proposed members). `durability` selects
+    /// flushed ends or in-memory ends.
     pub fn common_end(&self, durability: Durability) -> Option<Offset> {
         self.replicas.iter().filter(|r| r.counts()).map(|r| r.ends.of(durability)).min()
     }
 
-    /// Returns the log end of `node` if it is a follower in the committed ISR whose
-    /// log holds `offset` or ends there. For any other node the result is `None`.
+    /// Returns the log end offset of `node` if it can serve a read at `offset`, otherwise `None`. The node must be a
+    /// follower in the committed ISR, with `log start <= offset <= log end`.
     pub fn end_of_holder(&self, node: NodeId, offset: Offset) -> Option<Offset> {
         let replica = self.replicas.iter().find(|r| r.node == node && r.node != self.this)?;
         let is_known = replica.in_sync && replica.registration.is_some();
@@ -348,8 +348,8 @@ impl InSync {
         self.replicas.iter().all(|r| r.node == self.this || !r.counts() || r.log_start >= start)
     }
 
-    /// Returns a new ISR if the present one should change, and keeps it as the pending proposal. Replicas that
-    /// have reached `bar` enter the ISR (R7). Followers that lag leave it, but only if `lag_max` is given.
+    /// If the ISR should change, returns the new ISR and records it as the pending proposal. Replicas that have reached
+    /// `bar` enter the ISR (R7). Followers that lag leave it, but only if `lag_max` is given.
     pub fn propose_isr(
         &mut self,
         now: Instant,
@@ -402,8 +402,8 @@ impl InSync {
         self.propose_isr(now, partition_epoch, lag_max, bar, standing)
     }
 
-    /// Ends the pending ISR proposal that was made at `partition_epoch`, because
-    /// it was definitely refused. The committed ISR remains valid (R10).
+    /// Drops the pending ISR proposal based on `partition_epoch`, after a definite refusal. The
+    /// committed ISR remains valid (R10).
     pub fn on_refused(&mut self, now: Instant, partition_epoch: PartitionEpoch) {
         if self.isr_proposal == Some(partition_epoch) {
             self.isr_proposal = None;

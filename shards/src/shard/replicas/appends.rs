@@ -1,4 +1,5 @@
-//! Appends of clients: checks them, writes them to the log, and answers them once enough replicas have the records.
+//! Handles appends from clients: validates them, writes them to the log, and answers once enough
+//! replicas have the records.
 
 use std::collections::VecDeque;
 
@@ -189,8 +190,8 @@ impl Replicas {
         }
     }
 
-    /// Sends the delayed responses whose records are durable. They cannot wait for the journal's backlog to clear,
-    /// because replication and other producers may keep it high indefinitely.
+    /// Sends the delayed responses whose records are durable. Waiting for the journal's backlog to clear could take
+    /// forever, because replication and other producers may keep refilling it.
     pub(super) fn release_flushed(&mut self, upto: Marker) {
         while self.held.front().is_some_and(|held| held.marker <= upto)
             && let Some(held) = self.held.pop_front()

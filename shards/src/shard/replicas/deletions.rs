@@ -1,5 +1,5 @@
-//! Deletions of records that clients request. A deletion is answered once it is durable on this node
-//! and known to every in-sync follower, so that no later leader serves the deleted records again.
+//! Handles DeleteRecords requests. A deletion is answered once it is durable on this node and known to every in-sync
+//! follower, so that no later leader serves the deleted records again.
 
 use std::collections::VecDeque;
 
@@ -13,8 +13,8 @@ use crate::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deletion {
-    /// The position up to which the journal must be flushed to make
-    /// the deletion durable, or `None` once that has happened.
+    /// The deletion is durable once the journal is flushed up to this position. `None` means that it is
+    /// already durable.
     marker: Option<Marker>,
     to: ReplyTo,
     slot: Slot,

@@ -68,13 +68,13 @@ pub struct Replicas {
     pub is_stopping: bool,
     /// Leadership lease expiry; `None` means no limit.
     lease: Option<Instant>,
-    /// Append responses that are delayed while the disk is behind. This slows producers down, which limits how many
-    /// records of partitions with `Durability::Replicated` a crash can destroy.
+    /// Append responses that are delayed while the disk is behind. The delay slows producers down, and so limits the
+    /// unflushed records that a crash can lose under `Durability::Replicated`.
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     excess: Excess,
-    /// The time of the current event loop iteration, and the value of `excess` before its first append. Appends are
-    /// refused once `excess` has grown too much within one iteration.
+    /// The time of the current event loop iteration, and a snapshot of `excess` from before the iteration's first
+    /// append. Once `excess` has grown too much within one iteration, appends that need decompression are refused.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,

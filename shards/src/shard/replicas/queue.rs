@@ -68,7 +68,8 @@ impl Replicas {
         None
     }
 
-    /// Takes the first queued append if the log has room for it, or will refuse it because the shard is stopping.
+    /// Pops the first queued append once the log has room for it. A stopping shard pops it regardless,
+    /// in order to refuse it.
     pub fn next_admitted(&mut self) -> Option<(ReplyTo, PartitionId, Op)> {
         loop {
             let len = self.queue.appends.front()?.records.len();

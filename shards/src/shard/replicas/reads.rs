@@ -25,8 +25,9 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
     pub is_committed: bool,
-    /// The ledger's `forgotten` offset when the read began. If deletion or compaction advances it past the read's start
-    /// during a disk read, a `read_committed` read is repeated.
+    /// The transaction ledger's `forgotten` offset when the read began. Deletion or compaction may advance that offset
+    /// past the read's start during a disk read. A `read_committed` read is then repeated, because the ledger no longer
+    /// knows which of its records are aborted.
     pub forgotten: Offset,
 }
 
@@ -130,8 +131,8 @@ impl Replicas {
         }
     }
 
-    /// Answers a read with the records that were found. If they are fewer bytes than
-    /// `watch_below_bytes`, the client is notified later when more can be read.
+    /// Answers a read with the records that were found. If their size is below `watch_below_bytes`, the client is
+    /// notified later when more can be read.
     fn finish_read(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, records: Vec<Bytes>) {
         let Some(partition) = self.partitions.get_mut(slot) else {
             let error = ReadError { error: PartitionError::NotOwned, ends: None };
@@ -159,7 +160,7 @@ impl Replicas {
         self.answer(to, Answer::Read(Ok(out)));
     }
 
-    /// Completes a disk read. A read for a follower is instead returned to the caller, together with its result.
+    /// Completes a disk read. If the read was for a follower, returns it with its result for the caller to handle.
     pub fn on_read(
         &mut self,
         ticket: u64,

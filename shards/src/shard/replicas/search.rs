@@ -31,8 +31,7 @@ pub(super) struct Search {
 #[derive(Clone, Copy, Debug)]
 enum Goal {
     AtOrAfter(i64),
-    /// Finds the largest timestamp. Any timestamp that beats the best batch so far lies
-    /// above `known_ms` and is at most `upto_ms`.
+    /// Finds the largest timestamp. The range still to search is above `known_ms`, up to and including `upto_ms`.
     Largest {
         known_ms: i64,
         upto_ms: i64,
@@ -44,7 +43,7 @@ impl Search {
         Self { below, high_watermark: below, goal: Goal::AtOrAfter(timestamp_ms), best: None, questions: 0 }
     }
 
-    /// Begins a search for the first record with the largest timestamp, which is at most `upto_ms`.
+    /// Begins a search for the first record with the largest timestamp. `upto_ms` is an upper bound for that timestamp.
     pub fn largest(upto_ms: i64, below: Offset) -> Self {
         let goal = Goal::Largest { known_ms: TIMESTAMP_MS_MIN - 1, upto_ms };
         Self { below, high_watermark: below, goal, best: None, questions: 0 }

@@ -58,8 +58,8 @@ impl Partitions {
         slots.into_iter()
     }
 
-    /// Registers that the log in `slot` is on disk up to `end` once the journal is flushed up to `marker`.
-    /// Successive appends to one partition in one chunk share an entry, which holds the end of the last one.
+    /// Registers that the log in `slot` is on disk up to `end` once the journal is flushed up to `marker`. Consecutive
+    /// appends with the same `marker` and `slot` share one entry, which keeps the latest `end`.
     pub fn note_flushing(&mut self, marker: Marker, slot: Slot, end: Offset) {
         match self.flushing.back_mut() {
             Some((m, s, e)) if *m == marker && *s == slot => *e = end,
@@ -78,8 +78,8 @@ impl Partitions {
         Some((slot, end))
     }
 
-    /// Adjusts the pending flushes to a log that was truncated to
-    /// `end`, so that none of them reports a later offset as on disk.
+    /// Caps the log's pending flush entries at `end` after a truncation, so that no truncated offset is
+    /// reported as durable.
     pub fn forget_flushing(&mut self, slot: Slot, end: Offset) {
         for (_, _, flushing) in self.flushing.iter_mut().filter(|(_, s, _)| *s == slot) {
             *flushing = end.min(*flushing);

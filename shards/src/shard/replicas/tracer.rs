@@ -23,7 +23,7 @@ pub struct Tracer {
     /// An append is traced only if it is written to the log during `from..until`.
     from: Instant,
     until: Instant,
-    /// The append that last left the queue for the journal, with its arrival time.
+    /// The append most recently dequeued after waiting for journal space, and its arrival time.
     dequeued: Option<(ReplyTo, Instant)>,
     running: Option<Running>,
     /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.
@@ -77,7 +77,7 @@ impl Tracer {
         self.running = Some(Running { slot, end, arrived, trace });
     }
 
-    /// Returns the running trace if its records are in the log of `slot` before `end`.
+    /// Returns the running trace if it belongs to `slot` and all its records lie before `end`.
     fn reached(&mut self, slot: Slot, end: Offset) -> Option<&mut Running> {
         self.running.as_mut().filter(|running| running.slot == slot && running.end <= end)
     }

@@ -1,7 +1,8 @@
-//! Transactional appends: batches of clients that wait for verification, and the control core's markers and offsets.
+//! Transactional appends: client batches that wait for verification, and the markers and offset commits
+//! that the control core writes.
 //!
-//! The first batch of a transaction waits here while the coordinator verifies it, and the producer's later batches
-//! queue behind it, so that they keep their order. Only a definite answer ends the wait before its deadline.
+//! The first batch of a transaction waits here while the coordinator verifies the transaction. The producer's later
+//! batches queue behind it to keep their order. The wait lasts until a definite answer arrives or the deadline passes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -22,7 +23,7 @@ const RETRY: Duration = Duration::from_millis(200);
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Memory limit for the batches that wait for verification. Further batches are refused with `Overloaded`.
 const BYTES_MAX: usize = 64 << 20;
-/// The memory that a waiting batch needs besides its bytes and its transactional id, roughly.
+/// Approximate memory overhead of a waiting batch, excluding its bytes and its transactional id.
 const OVERHEAD_BYTES: usize = 512;
 
 /// The appends that wait for verification.
@@ -137,8 +138,8 @@ impl Replicas {
         self.answer(to, Answer::Appended(Err(error)));
     }
 
-    /// Runs an [`Op::WriteTransactional`]. A repeated marker is not appended again, but its answer waits until the
-    /// whole log is committed, because the log holds the original marker.
+    /// Runs an [`Op::WriteTransactional`]. A duplicate marker is not appended again. The original may still be
+    /// uncommitted, so the answer waits until the high watermark reaches the current log end.
     pub(super) fn write_transactional(
         &mut self,
         slot: Slot,

@@ -5,13 +5,13 @@
 //! records to send, they are served round-robin, up to a size limit each. Followers outside the ISR get the capacity
 //! that the in-sync followers leave over, and read from segments if necessary.
 //!
-//! Followers outside the ISR have a low in-flight limit, because catch-up records in a follower's journal delay later
-//! records that producers wait for. A follower whose log is busy lowers the limit further (see [`super::following`]).
-//! Each follower outside the ISR is still served occasionally. If its lag does not shrink, it gets priority, even at
-//! the cost of produce latency (see [`super::urgency`]). So no follower starves.
+//! Followers outside the ISR have a low in-flight limit, which protects produce latency: in a follower's journal, new
+//! records queue behind catch-up records. A follower whose log is busy lowers the limit further (see
+//! [`super::following`]). Each follower outside the ISR is still served occasionally. If its lag does not shrink, it
+//! gets priority, even at the cost of produce latency (see [`super::urgency`]). So no follower starves.
 //!
-//! Nothing is sent on a stream whose credit is used up or that has too
-//! many unsent bytes. Its followers fall behind, but lose no records.
+//! A stream pauses when its credit is used up or it has too many unsent bytes. Its followers fall
+//! behind, but lose no records.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -46,10 +46,10 @@ pub(super) struct Outflow {
     credit: i64,
     /// The follower's initial credit grant, which caps `credit`.
     window: i64,
-    /// Subscriptions of in-sync followers to which records must be
-    /// sent. A subscription is at most once in `ready` or `behind`.
+    /// In-sync followers' subscriptions that have records to send. A subscription appears at most once
+    /// across `ready` and `behind`.
     ready: VecDeque<Handle>,
-    /// Subscriptions of followers outside the ISR to which records must be sent.
+    /// Subscriptions that have records to send to followers outside the ISR.
     behind: VecDeque<Handle>,
     /// The time at which a subscription in `behind` was last served.
     caught_up_at: Instant,
@@ -99,7 +99,7 @@ impl Outflow {
         Some(sub)
     }
 
-    /// Registers that no records of the subscription are in flight any more.
+    /// Stops counting the subscription's catch-up bytes as in flight.
     fn arrived(&mut self, handle: Handle) {
         if let Some(sub) = self.subs.get_mut(&handle) {
             self.catching_up -= std::mem::take(&mut sub.under_way.0);
@@ -283,7 +283,7 @@ impl Replication {
         }
     }
 
-    /// Ends the subscriptions of nodes that are no longer replicas, after a change of the replicas.
+    /// Ends the subscriptions of nodes that a reassignment has removed from the partition's replicas.
     pub fn dismiss_strangers(&mut self, replicas: &mut Replicas, slot: Slot) {
         let Some(in_sync) = replicas.partitions.get(slot).and_then(Partition::in_sync) else { return };
         let subscribers = self.subscribers.get(&slot).into_iter().flatten();
@@ -393,7 +393,7 @@ impl Replication {
         }
     }
 
-    /// Sends a stream's followers the records that they lack, as far as its limits allow.
+    /// Sends pending records to a stream's followers, as far as the stream's limits allow.
     pub(super) fn pump(&mut self, replicas: &mut Replicas, conn: ConnId) {
         loop {
             let config = &self.config;

@@ -36,9 +36,9 @@ use following::{Following, Inbox};
 pub use leading::StreamRead;
 use leading::{Outflow, Subscriber};
 
-/// Followers outside the ISR are sent records only while less than 1/`CATCH_UP_SHARE` of the stream's credit is in
-/// use. The limit is half of the credit for followers with raised catch-up priority, and for the periodic sends
-/// that prevent starvation.
+/// Followers outside the ISR are sent records only while less than 1/`CATCH_UP_SHARE` of the stream's
+/// credit is in use. That fraction rises to 1/2 for followers with raised catch-up priority, and for
+/// the periodic sends that prevent starvation.
 const CATCH_UP_SHARE: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -78,7 +78,8 @@ pub(super) struct Replication {
     /// Followers outside the ISR are sent no records before this time.
     catch_up_from: Instant,
     throttles: Throttles,
-    /// The time until which each throttle blocks sends, by follower node; `None` is the throttle for all followers.
+    /// The time until which each throttle blocks sends, by follower node. The key `None` is the
+    /// throttle that all followers share.
     throttled_until: BTreeMap<Option<NodeId>, Instant>,
     /// The subscriptions that a throttle has paused, see `throttled_until`.
     throttled: Vec<(ConnId, crate::stream::Handle)>,
@@ -366,8 +367,8 @@ impl Replication {
         }
     }
 
-    /// Handles a change of the cluster's nodes. If a node has registered anew,
-    /// the streams and the progress of its earlier incarnations no longer count.
+    /// Handles a change of the cluster's nodes. If a node has re-registered, the streams and progress of its earlier
+    /// incarnations are discarded.
     pub fn on_nodes(&mut self, replicas: &mut Replicas, nodes: &[PeerNode]) {
         let standing = |n: &PeerNode| (n.node, NodeStatus { epoch: n.epoch, eligible: n.eligible });
         self.nodes = nodes.iter().map(standing).collect();
@@ -447,7 +448,7 @@ impl Replication {
         stats
     }
 
-    /// Returns the lag and the acknowledgement times of each node that follows partitions of this shard.
+    /// Returns the lag and acknowledgement latencies of each node that follows a partition led by this shard.
     pub fn follower_stats(&self, replicas: &Replicas) -> Vec<FollowerStats> {
         let mut followers: BTreeMap<NodeId, FollowerStats> = BTreeMap::new();
         for partition in replicas.partitions.iter() {

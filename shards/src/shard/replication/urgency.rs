@@ -18,7 +18,7 @@ const URGENCY_MAX: u8 = 4;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CatchUpUrgency {
     urgency: u8,
-    /// The time of the last check, with the follower's position and the end of the log at that time.
+    /// `(time, follower's position, log end offset)` as of the last check.
     seen: Option<(Instant, Offset, Offset)>,
     /// Whether the follower has been sent the whole log since the last check.
     was_at_end: bool,
@@ -66,8 +66,8 @@ impl CatchUpUrgency {
 mod tests {
     use super::*;
 
-    /// Returns the urgency after each second. `seconds` holds the number of records that were appended in
-    /// each second, and the number that the follower was sent. The follower lacks 1,000 records at first.
+    /// Returns the urgency after each second. Each element of `seconds` is
+    /// `(records appended, records sent to the follower)`. The follower starts 1,000 records behind.
     fn urgencies(seconds: &[(u64, u64)]) -> Vec<u8> {
         let (mut next, mut end) = (0, 1000);
         let mut urgency = CatchUpUrgency::default();

@@ -24,7 +24,7 @@ pub(super) const fn on(node: NodeId) -> At {
 pub(super) struct Wire {
     pub dialer: At,
     pub acceptor: At,
-    /// Frames on their way to the dialer, and to the acceptor.
+    /// Frames in flight, as `[to the dialer, to the acceptor]`.
     queues: [VecDeque<Bytes>; 2],
     pub open: [bool; 2],
 }
@@ -36,7 +36,7 @@ pub(super) struct Cluster {
     pub fenced: BTreeSet<NodeId>,
     /// Nodes whose disks complete no write and no flush.
     pub slow_disks: BTreeSet<NodeId>,
-    /// Pairs of nodes. Frames from the first node to the second one are held back.
+    /// `(sender, receiver)` pairs whose frames are held back.
     pub held: BTreeSet<(NodeId, NodeId)>,
     /// Nodes that nobody can connect to, and that connect to nobody.
     pub cut_off: BTreeSet<NodeId>,
@@ -333,7 +333,7 @@ impl Cluster {
         self.run();
     }
 
-    /// Ends the node's process. Returns its files, without what was not flushed.
+    /// Simulates a crash of the node. Returns its files, which lack any unflushed data.
     pub fn kill(&mut self, node: NodeId) -> BTreeMap<FileName, Vec<u8>> {
         let rig = self.rigs.remove(&on(node)).expect("it runs");
         self.break_streams(node);
@@ -495,7 +495,7 @@ impl Cluster {
         self.rigs[&on(node)].shard.snapshot().replication
     }
 
-    /// Asserts that all three replicas have the same logs of this many records, and that all records are committed.
+    /// Asserts that all three replicas have identical logs with `records` records, all of them committed.
     #[track_caller]
     pub fn assert_same(&mut self, index: u32, records: u64) {
         self.settle();

@@ -197,8 +197,8 @@ fn r22_records_that_come_late_from_the_same_leader_are_dropped() {
     );
 }
 
-/// Sends `node` records that its leader never sent, under the
-/// node's own subscription. Returns whether the node appended them.
+/// Injects a forged batch into the subscription of `node`, as if its leader had sent it. Returns
+/// whether the node appended the batch.
 fn forge(cluster: &mut Cluster, node: NodeId, leader_epoch: u32, base: u64, batch_epoch: u32) -> bool {
     let end = cluster.ends(node, 0).2;
     let (&conn, _) =

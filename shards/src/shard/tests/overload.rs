@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Appends until `queued` appends wait for room. Returns the tokens of those that are not answered.
+/// Appends until `queued` appends are waiting for room in the log. Returns the tokens of the unanswered appends.
 fn overload(rig: &mut Rig, queued: usize) -> Vec<u64> {
     let records = batch(&"a".repeat(400_000));
     let (mut sent, mut waiting) = (0, Vec::new());

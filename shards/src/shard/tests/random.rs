@@ -1,8 +1,8 @@
 //! Tests three shards under random faults. Acknowledged records stay and high watermarks only grow. When the faults are
 //! over, all replicas end up with the same log.
 //!
-//! The controller of this test elects leaders from the ISR, commits or refuses the ISR proposals that are still
-//! current, and removes a node that restarts from the ISR, as the real one does.
+//! The test's controller behaves like the real one. It elects leaders from the ISR, and commits or refuses ISR
+//! proposals that are still current. When a node restarts, the controller removes it from the ISR.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::cluster::*;
 use super::*;
 use crate::mail::IsrRefusal;
 
-/// A small random generator with a seed, so that a failure repeats.
+/// A small seeded random generator, which makes failures reproducible.
 struct Random(u64);
 
 impl Random {
@@ -32,11 +32,11 @@ struct Run {
     isr: Vec<NodeId>,
     config: PartitionConfig,
     values: u32,
-    /// Appended values that are not acknowledged yet, by the node that was asked and the token of the request.
+    /// Appended values that are not acknowledged yet, keyed by `(target node, request token)`.
     waiting: BTreeMap<(NodeId, u64), String>,
     /// Acknowledged values by offset.
     acked: BTreeMap<u64, String>,
-    /// The last high watermark seen of each node, since the node started.
+    /// Each node's last observed high watermark since its most recent start.
     watermarks: BTreeMap<NodeId, u64>,
     dead: BTreeMap<NodeId, BTreeMap<FileName, Vec<u8>>>,
 }

@@ -1,4 +1,4 @@
-//! Tests of replication streams: which of them exist, how they end and are made again, and how much they may hold.
+//! Tests of replication streams: when they are opened, closed and reconnected, and how much they may buffer.
 
 use super::cluster::*;
 use super::*;

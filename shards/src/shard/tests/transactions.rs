@@ -70,7 +70,7 @@ impl Rig {
         ending
     }
 
-    /// Returns the records and the number of markers that a consumer finds with reads of `limit` bytes.
+    /// Consumes the log in reads of `limit` bytes. Returns the records and the number of markers seen.
     fn consume(&mut self, is_committed: bool, limit: u32) -> (String, usize) {
         let (mut found, mut markers, mut next) = (Vec::new(), 0, self.replica().log_start());
         loop {
@@ -116,8 +116,8 @@ impl Rig {
     }
 }
 
-/// Writes interleaved transactions: `a` is aborted, `b` and `c` are committed, `d` stays open at offset 6, and `e` is
-/// committed after it.
+/// Writes interleaved transactions: `a` is aborted, `b` and `c` are committed, `d` stays open at offset
+/// 6, and the later `e` is committed.
 fn interleave(rig: &mut Rig) {
     rig.send(P, 0, "a");
     rig.send(Q, 0, "b");

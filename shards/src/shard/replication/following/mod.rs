@@ -7,12 +7,12 @@
 //! subscribes at the shard that owned the partition last, or else at the first shard.
 //! If that shard is not the owner, it redirects the follower to the right one.
 //!
-//! Messages from a leader name their subscription by its handle, which is never used twice. So late messages,
-//! which belong to an earlier leader epoch or position in the log, are recognised and dropped (R22).
+//! Each subscription has a handle that is never reused, and the leader's messages carry it. So the follower can
+//! recognise and drop late messages for an earlier leader epoch or log position (R22).
 //!
-//! While the log cannot accept records, the stream stalls and the leader gets no new flow-control credit. While
-//! the log is merely busy, the follower withholds part of the credit. Leaders then send less to replicas
-//! outside the ISR, which no producer waits for.
+//! While the log cannot accept records, the stream stalls and the leader gets no new flow-control
+//! credit. While the log is merely busy, the follower withholds part of the credit. Leaders then send
+//! less to replicas outside the ISR. That delays no producer.
 
 mod taking;
 
@@ -36,8 +36,8 @@ use crate::time::Instant;
 /// The remote node and shard of a replication connection.
 pub(super) type LinkId = (NodeId, ShardId);
 
-/// After this many consecutive subscriptions without records, every retry uses backoff. Until then, a follower
-/// resubscribes immediately after a truncation.
+/// Once this many subscriptions in a row have ended without delivering records, every retry uses backoff. Until then, a
+/// follower resubscribes immediately after a truncation.
 const MENDS_MAX: u32 = 64;
 
 #[derive(Debug, Default)]
@@ -108,7 +108,7 @@ pub(super) struct Inbox {
     stalled: Option<Records>,
     /// Received record bytes that have not yet been returned to the leader as credit.
     consumed: u32,
-    /// Partitions whose acknowledgements wait until the kernel has accepted earlier bytes.
+    /// Partitions whose acknowledgements are deferred because the stream has too many unsent bytes.
     pub late_acks: Vec<Slot>,
 }
 

@@ -188,8 +188,7 @@ impl Replication {
         Some(replicas.partitions.get(slot)?.follower()?.epoch)
     }
 
-    /// Returns the partition of a subscription like [`Self::asked`],
-    /// but only if the partition is followed in leader epoch `epoch`.
+    /// Like [`Self::asked`], but also returns `None` unless this shard follows the partition in leader epoch `epoch`.
     fn subscribed(
         &self,
         replicas: &Replicas,
