@@ -16,7 +16,8 @@ pub const FORMING: std::ops::Range<u16> = 0x0200..0x0300;
 /// The range of message types for proposals and administration calls.
 pub const ADMIN: std::ops::Range<u16> = 0x0300..0x0400;
 
-/// Returns the schema that a body states, for readers that accept several schemas. Only [`open`] checks the body.
+/// Reads the schema version from a body's envelope, for readers that accept several schemas. Unlike [`open`], this
+/// does not validate the body.
 pub fn schema_of(body: &[u8]) -> Option<u16> {
     let (_, rest) = body.split_first_chunk::<4>()?;
     rest.first_chunk().map(|schema| u16::from_le_bytes(*schema))

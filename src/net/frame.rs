@@ -1,6 +1,6 @@
 //! The frames of an authenticated connection. Each carries a chunk of a request or response.
 //!
-//! Pure. A frame's bytes, little endian:
+//! This module does no I/O. A frame has this layout, with numbers in little endian:
 //!
 //! | at | size | what |
 //! |---|---|---|

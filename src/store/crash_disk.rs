@@ -49,7 +49,8 @@ impl Write {
     }
 }
 
-/// Truncates `bytes` or pads it with zeros. `Vec::resize` writes byte by byte in a build without optimisation.
+/// Truncates `bytes` or pads it with zeros. This avoids `Vec::resize`, which writes byte by byte in unoptimised
+/// builds.
 pub(crate) fn resize(bytes: &mut Vec<u8>, len: usize) {
     bytes.truncate(len);
     bytes.extend_from_slice(&vec![0; len - bytes.len()]);

@@ -82,8 +82,8 @@ impl Backend {
         Self { inner: Box::new(inner), file: None }
     }
 
-    /// Allocates the file's blocks up to `len`. Parts of a file that were never written have no blocks,
-    /// so writing them would fail on a full disk. A node has to start even when its disk is full.
+    /// Preallocates the file's blocks up to `len`, so that the node can start even on a full disk. Otherwise the file
+    /// would have holes, and writing into a hole needs free space.
     fn give_place(&self, len: u64) -> io::Result<()> {
         match self
             .file

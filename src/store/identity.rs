@@ -19,12 +19,13 @@ pub struct Identity {
     pub node: NodeId,
     /// The current incarnation. It grows by one at each start, before anything else is done.
     pub incarnation: Incarnation,
-    /// The disk that the Raft log of this data directory was created for.
+    /// The disk id with which this data directory's Raft log was created.
     pub disk: DiskId,
     /// The nodes that formed the cluster, or empty if this node formed it alone.
     pub founders: Founders,
-    /// Registration epoch at the last clean shutdown, which flushed everything (R27). Valid until the node registers
-    /// again. A run that ends before registering changes no records, so it leaves this field unchanged.
+    /// The node's registration epoch at its last clean shutdown, when all data was flushed (rule R27 in
+    /// `shards/README.md`). It stays valid until the node registers again. If the node restarts and stops without
+    /// registering, no records have changed, so the value is kept.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

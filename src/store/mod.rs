@@ -4,9 +4,9 @@
 //! A dedicated thread writes and flushes, so that no flush blocks the control core. One
 //! flush covers all pending writes.
 //!
-//! The table lists the formats in the data directory, except those of the shards' logs
-//! (see [`highwater_shards::log`]). A release can open what any release since the commit
-//! in the last column wrote. A new version needs a new line in this table and a migration.
+//! The table lists the formats in the data directory, except those of the shards' logs (see
+//! [`highwater_shards::log`]). The last column gives the first commit that wrote each format. A release can open
+//! files written by that commit or any later one. A new version needs a new line in this table and a migration.
 //!
 //! | file | version | written from commit |
 //! |---|---|---|
@@ -62,10 +62,11 @@ pub struct StoreConfig {
     pub cluster_id: Option<String>,
     /// Random bytes for the cluster id, if the node forms its cluster alone.
     pub entropy: [u8; 16],
-    /// Whether the node bootstraps or joins a multi-node cluster. Until then it has no cluster id.
+    /// True if the node will bootstrap or join a multi-node cluster. Such a node has no cluster id until it has done
+    /// so.
     pub forms: bool,
-    /// The initial incarnation number for a new store. It must exceed any number used with a lost store, because the
-    /// cluster distinguishes a node's runs by these numbers.
+    /// The initial incarnation number for a new store. If the node lost an earlier store, this must exceed every
+    /// incarnation in that store, because the cluster tells a node's runs apart by incarnation.
     pub first_life: Incarnation,
 }
 
@@ -76,8 +77,8 @@ impl StoreConfig {
     }
 }
 
-/// Begins a transaction whose data is flushed before the transaction takes effect. Without
-/// that, redb would silently roll back a transaction whose data turns out to be damaged.
+/// Begins a write transaction with two-phase commit, which flushes the data before the commit takes effect. Without
+/// two-phase commit, redb would silently roll back a transaction whose data is later found damaged.
 pub(crate) fn begin_write(
     database: &redb::Database,
 ) -> Result<redb::WriteTransaction, redb::TransactionError> {

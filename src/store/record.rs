@@ -1,8 +1,8 @@
-//! The framing of records in the small files in front of databases: the write-ahead file and the Raft journal. Pure.
+//! The record framing shared by a database's write-ahead file and the Raft journal. This module does no I/O.
 //!
-//! A record begins at a block boundary with `[magic u32][crc u32][owner][round u64][number u64][length]`. Its body and
-//! zeros up to the next block follow. Numbers are little endian. The checksum is the CRC-32C from `owner` to the end of
-//! the body. The sizes of `owner` and `length` depend on the file.
+//! A record begins at a block boundary with `[magic u32][crc u32][owner][round u64][number u64][length]`. The body
+//! follows, padded with zeros to the next block boundary. Numbers are little endian. The checksum is the CRC-32C from
+//! `owner` to the end of the body. The sizes of `owner` and `length` depend on the file.
 
 use crc_fast::{CrcAlgorithm, checksum};
 
@@ -34,7 +34,7 @@ impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
         (Self::HEAD + body).next_multiple_of(BLOCK)
     }
 
-    /// Fills in the header of `record`, which ends with the last byte of its body.
+    /// Fills in the header of `record`. The slice must hold exactly the header and the body, without padding.
     pub fn seal(&self, record: &mut [u8], round: u64, number: u64) {
         let length = ((record.len() - Self::HEAD) as u64).to_le_bytes();
         let mut at = 8;

@@ -29,8 +29,8 @@ use crate::ids::ShardId;
 use crate::mail::{ShardMail, ToControl};
 use crate::shard::Machine;
 
-/// The number of attempts to bind a port that is in use. After a process was killed, its ports stay in use for a
-/// while, because the kernel closes its listeners only once the operations in flight on its io_urings have ended.
+/// The number of attempts to bind a port that is in use. A killed process holds its ports for a while: the kernel
+/// closes the listeners only after all pending io_uring operations have ended.
 const PORT_TRIES: u32 = 100;
 const PORT_RETRY: Duration = Duration::from_millis(30);
 
@@ -51,8 +51,8 @@ pub struct ShardSetup<M> {
     pub core: Option<usize>,
     /// The directory of the shard's journal, which no other shard uses. It is created if it is missing.
     pub journal_dir: PathBuf,
-    /// The directory with the folders of all partitions of the node,
-    /// which all shards share. It is created if it is missing.
+    /// The directory that holds one folder per partition. All shards share this directory. It is created if it is
+    /// missing.
     pub partitions_dir: PathBuf,
     /// The largest number of segments and indexes that the shard keeps open, usually
     /// [`OPEN_FILES_MAX`]. It is reduced if the process's limit on open files is too low for it.
@@ -200,8 +200,8 @@ impl<F: Front> Shards<F> {
         self.exits.channel.try_recv().ok()
     }
 
-    /// Cancels running shards when this value is dropped: they end as in a crash and free their ports and files. A
-    /// process that outlives a failed node needs this.
+    /// Makes dropping this value cancel the running shards. They end as in a crash and free their ports and files.
+    /// Use this if the process keeps running after its node has failed.
     #[must_use]
     pub fn cancelled_on_drop(mut self) -> Self {
         self.exits.tied.clone_from(&self.gates);
@@ -420,7 +420,7 @@ fn bind_all<M>(setups: &[ShardSetup<M>], backlog: usize) -> Result<Bound, StartE
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Share {
     Alone,
-    /// The first socket of this process on an address that its other shards will share.
+    /// The first socket that this process binds to a shared address. Other shards bind the same address later.
     First,
     Next,
 }

@@ -25,11 +25,12 @@ pub enum ToDriver<F: Front> {
     Adopt(Adopted),
     /// An authenticated peer connection on which the driver first makes a TLS handshake.
     AdoptTls(Adopted, Tls),
-    /// The authenticated connection of a node that acts as a client, on the listener [`crate::ids::ConnId::NODES`].
+    /// An authenticated connection from another node that acts as a client. Its listener index is
+    /// [`crate::ids::ConnId::NODES`].
     AdoptClient {
-        /// A stream socket whose next bytes belong to the shard.
+        /// The stream socket. All further bytes on it are the shard's traffic.
         socket: OwnedFd,
-        /// The settings of the TLS handshake that comes first, if any.
+        /// If set, the driver first runs a TLS handshake with these settings.
         tls: Option<Tls>,
     },
     /// New TLS settings of a listener, see [`Front::has_tls`].
@@ -64,8 +65,8 @@ impl<F: Front> fmt::Debug for ToDriver<F> {
 /// [`crate::shard::PeerInput::Opened`] for the meaning of the fields.
 #[derive(Debug)]
 pub struct Adopted {
-    /// A stream socket on which the handshake is over: the next bytes in both directions belong to the shards. It may
-    /// be blocking or not; the driver sets the mode that it needs.
+    /// The stream socket, after the handshake. All further bytes in both directions are the shards' traffic. The
+    /// socket may be blocking or non-blocking; the driver sets the mode that it needs.
     pub socket: OwnedFd,
     /// The node at the other end.
     pub node: NodeId,

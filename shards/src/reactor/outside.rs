@@ -104,8 +104,8 @@ impl Gate {
         self.0.doorbell.ring();
     }
 
-    /// Requests a detailed view of the shard, and makes it time a sample of its appends for the next seconds.
-    /// `reply` runs on the shard's thread, so it must not wait. It never runs if the shard has ended.
+    /// Requests a detailed view of the shard's state. The shard also samples append latencies for the next few
+    /// seconds. `reply` runs on the shard's thread, so it must not wait. It never runs if the shard has ended.
     pub fn observe(&self, reply: impl FnOnce(Observation) + Send + 'static) {
         self.0.messages.push(Message::Observe(Box::new(reply)));
         self.0.doorbell.ring();

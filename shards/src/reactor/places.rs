@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-/// Base number of descriptors reserved for uses other than clients and segments. Each shard adds twice [`BACKLOG_MAX`],
-/// and the total is capped at a quarter of the open file limit.
+/// Base number of descriptors reserved for uses other than clients and segments. The reserve grows by twice
+/// [`BACKLOG_MAX`] per shard, and is capped at a quarter of the open file limit.
 const RESERVED_MAX: usize = 4096;
 /// The number of segments and indexes that a shard may always keep open, however low the limit on open files is.
 const FILES_MIN: usize = 16;
@@ -21,9 +21,9 @@ pub(super) struct Shares {
     /// The number of segments and indexes that each shard may keep open.
     pub files_of_shard: usize,
     pub clients: usize,
-    /// The accept backlog of each shard, in connections. The kernel may hand over
-    /// a whole backlog at once, and each connection takes a descriptor until it
-    /// is refused. So all backlogs together get half of the reserved descriptors.
+    /// The accept backlog of each shard, in connections. The kernel may deliver a whole backlog at once, and even a
+    /// refused connection briefly holds a descriptor. To leave room for such a burst, all backlogs together are
+    /// limited to half of the reserved descriptors.
     pub backlog: usize,
 }
 

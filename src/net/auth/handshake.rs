@@ -374,8 +374,8 @@ impl Acceptor {
         &self.mine
     }
 
-    /// Verifies the dialer's proof, and returns the outcome and the verdict message, which must always be sent.
-    /// `obstacle` is a reason for refusal that is independent of the dialer's identity.
+    /// Verifies the dialer's proof. Returns the outcome and the verdict message, which the caller must always send.
+    /// `obstacle` is a reason to refuse any dialer, such as a connection limit.
     pub fn verdict(
         &self,
         secret: &Secret,

@@ -1,6 +1,7 @@
 //! The identity of a node, and the hello message that carries it.
 //!
-//! Pure. A hello's bytes, little endian; its length and the first twelve bytes are the same in all versions:
+//! This module does no I/O. All versions of the hello have the same length and the same layout of the first twelve
+//! bytes. Numbers are little endian:
 //!
 //! | at | size | what |
 //! |---|---|---|
@@ -18,7 +19,7 @@
 //! | 70 | 2 | the UDP port on which the node accepts QUIC, or 0 |
 //! | 72 | 32 | nonce |
 //!
-//! Version 1 ignores the port and the flags from 8 on, and sends zeros there.
+//! Version 1 ignores the port and the flag bits of value 8 and above, and sends them as zeros.
 
 use highwater_gossip::Encryption;
 use highwater_shards::ids::{NodeId, ShardId};

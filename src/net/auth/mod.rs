@@ -1,5 +1,6 @@
-//! The handshake by which two nodes prove to each other that they know the cluster's secret, and the
-//! tags that bind each later frame to this handshake. Pure: no socket, no clock; entropy is an argument.
+//! Mutual authentication between nodes. In a handshake, both nodes prove that they know the cluster's secret.
+//! Authentication tags then bind each later frame to that handshake. This module uses no socket or clock, and takes
+//! entropy as an argument.
 //!
 //! The dialer speaks first. All messages have a fixed size:
 //!

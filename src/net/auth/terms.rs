@@ -24,7 +24,8 @@ pub(crate) struct Terms {
     pub tls: Option<Credential>,
     /// Index of the handshake's secret among this node's secrets.
     pub secret: usize,
-    /// The only ALPN name of the TLS session. It ties the session to this handshake and its identities.
+    /// A MAC over both hellos, used as the TLS session's only ALPN name. It binds the session to this handshake and
+    /// to the identities of both nodes.
     pub binding: [u8; 16],
     /// The acceptor's UDP port for QUIC.
     pub quic_port: Option<u16>,

@@ -23,7 +23,7 @@ const CLUSTER: Option<&str> = Some("MDEyMzQ1Njc4OWFiY2RlZg");
 const OTHER: Option<&str> = Some("AAAAAAAAAAAAAAAAAAAAAA");
 const NOBODY: Knows<'static> = &|_| Known { disk: None, registered: None };
 
-/// A handshake between two nodes, with everything that differs between tests.
+/// The parameters of a test handshake between two nodes.
 struct Play<'a> {
     dialer: PeerIdentity,
     acceptor: PeerIdentity,
@@ -96,7 +96,7 @@ fn welcome(outcome: &Outcome) -> bool {
     outcome.as_ref().is_ok_and(|judged| judged.refusal.is_none())
 }
 
-/// Asserts that both ends refuse for this reason. Returns how each of them explains it.
+/// Asserts that both ends refuse with `refusal`. Returns the dialer's and the acceptor's explanations, in that order.
 fn refused(play: &Play<'_>, refusal: Refusal) -> (String, String) {
     let (dialed, accepted) = play.run();
     let (dialed, accepted) = (dialed.ok().unwrap(), accepted.ok().unwrap());

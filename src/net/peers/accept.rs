@@ -63,7 +63,7 @@ struct Count {
 }
 
 impl Inbound {
-    /// Returns the numbers of authenticated and of unauthenticated connections.
+    /// Returns the connection counts as `(authenticated, unauthenticated)`.
     pub fn counts(&self) -> (u64, u64) {
         (self.proven.len() as u64, self.unproven.len() as u64)
     }
@@ -182,7 +182,7 @@ impl Inner {
         self.note_refusal(Who::Inbound(from), reason, &format!("from {from}: {why}"));
     }
 
-    /// Returns why a new connection for this purpose has to be refused, whoever the peer is.
+    /// Returns a reason to refuse a new connection regardless of the peer's identity, such as a connection limit.
     pub(super) fn obstacle(&self, from: IpAddr, purpose: Purpose) -> Option<Refusal> {
         match purpose {
             Purpose::Stream { to, .. } => return self.stream_obstacle(to),
@@ -243,7 +243,8 @@ impl Inner {
     }
 }
 
-/// Runs the handshake with an unknown peer. The memory for this future is the cost of an unauthenticated connection.
+/// Runs the handshake with an unknown peer. Each unauthenticated connection holds one such future, so the future must
+/// stay small.
 async fn greet(inner: Rc<Inner>, mut stream: TcpStream, from: IpAddr, id: u64) {
     let credentials = inner.credentials();
     let hear = |hello: &_| {

@@ -17,7 +17,7 @@ pub(super) struct Channel {
     pub stream: Box<dyn Duplex>,
     pub keys: Keys,
     pub transport: Transport,
-    /// If the stream began as 0-RTT data, the only kinds of calls that it may carry.
+    /// The call kinds allowed on a stream that began as 0-RTT data. `None` for all other streams.
     pub early_kinds: Option<&'static [u16]>,
 }
 

@@ -59,9 +59,10 @@ pub struct Config {
     pub stream_timeout: Duration,
     /// Time limit for an incoming connection to authenticate itself.
     pub handshake_timeout: Duration,
-    /// Silence after which the node that opened a connection sends a ping.
+    /// The dialing node sends a ping after it has received nothing for this long.
     pub ping_after: Duration,
-    /// Silence after which the node that opened a connection closes it. The other end waits twice as long.
+    /// The dialing node closes the connection after it has received nothing for this long. The accepting node waits
+    /// twice as long.
     pub silence_max: Duration,
     /// Time without calls after which a connection is closed.
     pub idle_max: Duration,

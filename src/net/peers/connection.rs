@@ -48,9 +48,9 @@ pub(super) trait Handler {
 /// Keepalive settings, with which one end detects a dead peer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Liveness {
-    /// Silence after which this end sends a ping; `None` if it relies on the other end's pings.
+    /// This end sends a ping after it has received nothing for this long. `None` if only the other end pings.
     pub ping_after: Option<Duration>,
-    /// Silence after which this end closes the connection.
+    /// This end closes the connection after it has received nothing for this long.
     pub silence_max: Duration,
 }
 
@@ -71,7 +71,7 @@ pub(super) enum Ended {
 }
 
 impl Ended {
-    /// Returns the reason for metrics if the connection ended because of invalid bytes.
+    /// Returns the metrics label for a connection that ended on invalid bytes, or `None` for any other cause.
     pub fn violation(&self) -> Option<&'static str> {
         match self {
             Self::Frame(_) => Some(super::BAD_FRAME),
@@ -101,7 +101,7 @@ pub(super) async fn run(
     ended
 }
 
-/// A type without values, because sending and receiving end only with an error.
+/// The uninhabited `Ok` type of the send and receive loops, which return only on an error.
 enum Never {}
 
 async fn send<S: AsyncWrite>(

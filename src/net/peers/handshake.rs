@@ -53,9 +53,9 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(Box::new(judged))
 }
 
-/// Runs the acceptor's end. [`Judged::refusal`] says whether the connection was accepted. `hear`
-/// handles the dialer's hello, and `judge` its proof. The memory that this function holds while it
-/// waits is the cost of an unauthenticated connection, so every value is dropped right after its use.
+/// Runs the acceptor's end. [`Judged::refusal`] says whether the connection was accepted. `hear` handles the dialer's
+/// hello, and `judge` its proof. Each unauthenticated connection holds one such future. To keep the future small,
+/// every value is dropped right after its use.
 pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     hear: impl FnOnce(&[u8; HELLO_LEN]) -> Result<Acceptor, HandshakeError>,

@@ -1,5 +1,5 @@
-//! Kafka connections between nodes. They use the port and the handshake of all other connections between nodes, so they
-//! need none of the credentials that the listeners for clients ask for.
+//! Kafka connections between nodes. They use the same port and handshake as all other connections between nodes. That
+//! handshake authenticates them, so they need no client credentials.
 //!
 //! Runs on the control core's thread, and keeps no state for a connection after its handshake.
 
@@ -23,7 +23,7 @@ use crate::auth::{Purpose, Refusal, VERSION_KAFKA};
 pub struct KafkaStream {
     /// The connected socket.
     pub socket: OwnedFd,
-    /// The settings of the TLS handshake that comes first, if the nodes agreed on one.
+    /// Set if the nodes agreed on TLS. A TLS handshake with these settings must precede all other traffic.
     pub tls: Option<Tls>,
 }
 
@@ -53,7 +53,8 @@ impl KafkaStream {
 }
 
 impl Peers {
-    /// Begins to accept Kafka connections from the other nodes of this cluster, and returns their receiver.
+    /// Begins to accept Kafka connections from the other nodes of this cluster, and returns the channel that delivers
+    /// them.
     pub fn take_kafka(&self) -> mpsc::Receiver<KafkaStream> {
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
         self.inner.kafka.replace(Some(sender));

@@ -164,8 +164,8 @@ impl Link {
         state.away = Some((Instant::now() + pause, why));
     }
 
-    /// Handles a closed connection. A short-lived connection starts a backoff in which new calls fail. Otherwise a peer
-    /// that accepts and then closes connections would be redialed for every call.
+    /// Handles a closed connection. If it was short-lived, a backoff starts, during which new calls fail. Without the
+    /// backoff, a peer that accepts and then closes connections would be redialed for every call.
     pub fn ended(&self, lasted: Duration, why: &str, backoff: &Backoff, random: &mut Xoshiro256PlusPlus) {
         if lasted >= GOOD {
             self.state.borrow_mut().failures = 0;

@@ -1,11 +1,11 @@
 //! Connections to peers: the peers' addresses, a [`Link`] for each connection
 //! that this node opens to a peer, and the listener for connections from other nodes.
 //!
-//! Runs on the control core's thread, inside a `LocalSet`; nothing in here is `Send`. A connection
-//! either carries calls from the node that opened it, or is a stream between two shards, which get
-//! it after the handshake ([`streams`]). For its calls to a peer, a node opens two connections: one
-//! for urgent and append calls, and one for bulk calls. So a snapshot in flight delays no heartbeat.
-//! [`Options`] can change that number, and with QUIC each class has a stream of one connection.
+//! Runs on the control core's thread, inside a `LocalSet`; nothing in here is `Send`. A connection either carries
+//! calls from the node that opened it, or is a stream between two shards, which get it after the handshake
+//! ([`streams`]). For its calls to a peer, a node opens two connections: one for urgent and append calls, and one for
+//! bulk calls. So a snapshot in flight delays no heartbeat. [`Options`] can change that number, and with QUIC each
+//! class has its own stream on a single connection.
 
 mod accept;
 mod channel;
@@ -58,9 +58,9 @@ pub use streams::{ACCEPTED_MAX, Registration, Stream};
 /// limit, somebody who knows the secret could fill the memory with made-up node ids.
 const COUNTED_MAX: usize = 1024;
 
-/// The reason in metrics for a connection that was closed because of an invalid frame.
+/// The metrics label for a connection that was closed because of an invalid frame.
 const BAD_FRAME: &str = "bad frame";
-/// The reason in metrics for a connection whose TLS handshake or records were invalid.
+/// The metrics label for a connection whose TLS handshake or records were invalid.
 const BAD_TLS: &str = "bad tls";
 
 /// The connections of this node with all of its peers. A clone is another handle to them.

@@ -2,14 +2,14 @@
 //! are then handed to the shards as sockets. The shards make the TLS handshake, because a node may open a
 //! thousand streams at once.
 //!
-//! Runs on the control core's thread. Each end accepts a stream only if the committed metadata has the other node
-//! with its current incarnation. The shard gets the other node's registration epoch, which is also in the metadata.
-//! Once a shard has the stream, the control core keeps no state for it. So if a node registers again, the shard has
-//! to close the stream itself.
+//! Runs on the control core's thread. Each end accepts a stream only if the committed metadata lists the other node's
+//! current incarnation. The shard gets the other node's registration epoch, which is also in the metadata. Once a
+//! shard has the stream, the control core keeps no state for it. So if a node registers again, the shard has to close
+//! the stream itself.
 //!
-//! Nothing that follows the handshake is lost. The handshake's messages have fixed
-//! sizes and are read from the plain socket to their last byte and no further. So
-//! the first bytes of a quick peer stay in the kernel until the shard reads them.
+//! Nothing that follows the handshake is lost. Handshake messages have fixed sizes, and exactly those bytes are read
+//! from the socket, without buffering. Any data that the peer sends right afterwards stays in the kernel until the
+//! shard reads it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -58,7 +58,7 @@ pub struct Stream {
     pub remote_shard: ShardId,
     /// Whether this node opened the stream.
     pub dialed: bool,
-    /// The settings of the TLS handshake that comes first, if the nodes agreed on one.
+    /// Set if the nodes agreed on TLS. A TLS handshake with these settings must precede all other traffic.
     pub tls: Option<Tls>,
 }
 
@@ -151,7 +151,7 @@ impl Inner {
         (registered.incarnation == incarnation).then_some(registered.epoch)
     }
 
-    /// Returns why a stream to this shard has to be refused, whoever opens it.
+    /// Returns a reason to refuse a stream to shard `to`, regardless of the peer's identity.
     pub(super) fn stream_obstacle(&self, to: ShardId) -> Option<Refusal> {
         match &self.streams.borrow().taker {
             Some(taker) if to.0 < taker.shards => {

@@ -49,8 +49,8 @@ impl Inner {
     /// stream, also limits how long its bytes may remain unacknowledged. The leader must not: the kernel would count a
     /// slow follower's zero receive window against that limit.
     ///
-    /// Connections for calls have pings of their own, so the kernel's limits are longer there. Only few unsent bytes may
-    /// wait in the kernel, because urgent calls would queue behind them.
+    /// RPC connections detect a dead host with their own pings, so their TCP timeouts are longer. They also limit the
+    /// unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`), because urgent calls would queue behind those bytes.
     pub(super) fn set_up(&self, stream: &TcpStream, purpose: Purpose, dialed: bool) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let socket = SockRef::from(stream);

@@ -25,7 +25,8 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Creates the certificate, after checking that peers that trust `authorities` would accept `key` from `node`.
+    /// Creates the certificate. First verifies `key` as a peer would: it must name `node` and chain to one of
+    /// `authorities`.
     ///
     /// # Errors
     /// When the certificate does not name the node, is not valid now, or is not signed by one of the authorities.

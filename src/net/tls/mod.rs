@@ -23,7 +23,7 @@ use zeroize::Zeroizing;
 pub use self::certificate::Certificate;
 use crate::auth::{Secret, TLS_KEY};
 
-/// The PKCS #8 encoding of an Ed25519 private key, up to its seed (RFC 8410).
+/// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 private key (RFC 8410).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 /// rustls wants a name for every server. This one is neither sent nor verified.
 pub(crate) const SERVER_NAME: &str = "highwater";

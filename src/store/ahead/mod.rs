@@ -7,12 +7,13 @@
 //! records of the last round to the database's file again, which restores everything that was flushed. As
 //! after any crash, writes that were not flushed may be there or not. The two files belong together.
 //!
-//! After each record is flushed, an empty record is appended without a flush; the next record overwrites it. An
-//! unreadable record that has a successor in the same round was once complete: the file is damaged, and opening it
-//! fails. An unreadable record without one was torn by a power failure.
+//! After each record is flushed, an empty record is appended without a flush; the next record overwrites it. This
+//! lets recovery tell damage from a torn write. If an unreadable record has a successor in the same round, the record
+//! had been flushed, so the file is damaged and opening fails. If it has no successor, a power failure tore it.
 //!
-//! Records use the framing of [`super::record`], and their bodies consist of parts. A part is either
-//! `[offset u64][length u64]` and `length` bytes, or the new length of the file and [`SET_LEN`].
+//! Records use the framing of [`super::record`], and their bodies consist of parts. A part is either a write or a
+//! resize. A write is `[offset u64][length u64]` followed by `length` bytes. A resize is the new file length followed
+//! by [`SET_LEN`].
 
 #![expect(clippy::disallowed_types, reason = "driver: the log thread writes while the control core reads")]
 
@@ -44,9 +45,9 @@ fn unfinished(name: &str) -> String {
 
 /// Opens the database `name` in the folder, or creates it. No other process may have it open.
 ///
-/// A file with this name is always a complete database: a new one is created under another name and renamed when
-/// it is complete, and the remains of an unfinished creation are removed. The names of both files are durable
-/// before the first record is written, because without its records the database's file may hold anything.
+/// A file with this name is always a complete database. A new database is built under a temporary name and then
+/// renamed, and leftovers of an interrupted creation are removed. The folder is synced before the first record is
+/// written, because the database file may be inconsistent if a crash loses the write-ahead file.
 ///
 /// # Errors
 /// When a file cannot be read or written, or the database is damaged.
@@ -179,8 +180,8 @@ impl<B: StorageBackend> Ahead<B> {
 /// Replays the last round (pass through the write-ahead file) into the database file.
 ///
 /// # Errors
-/// When a record is unreadable although it was flushed. An unreadable first record always means damage: that record is
-/// too small to be torn, so a power failure leaves the new or the previous round's version.
+/// When a flushed record is unreadable. An unreadable first record always means damage, because that record is too
+/// small to be torn. After a power failure it is intact, and belongs to either the new round or the previous one.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

@@ -1,4 +1,4 @@
-//! Tests of databases on disks that lose and tear what was not flushed.
+//! Tests of databases on disks that lose or tear unflushed writes.
 
 use std::fs;
 
@@ -11,8 +11,8 @@ use crate::store::crash_disk::CrashDisk;
 use crate::store::folder::Directory;
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("t");
-/// Size of a round in bytes. It is so small that some rounds end after few
-/// commits, and that the first commit of a database does not fit into one.
+/// Size in bytes of a round (one pass through the write-ahead file). It is small on purpose: some rounds end after a
+/// few commits, and a database's first commit exceeds a whole round.
 const SMALL_ROUND: u64 = 256 * 1024;
 
 #[derive(Clone)]

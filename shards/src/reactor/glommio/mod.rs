@@ -14,7 +14,7 @@ mod relay;
 use std::fmt;
 use std::pin::Pin;
 
-/// The version of glommio whose executors can run a shard.
+/// Re-exports glommio. Only executors of this glommio version can run a shard.
 pub use ::glommio as runtime;
 pub use relay::Relay;
 

@@ -1,4 +1,5 @@
-//! TLS sessions on rustls. They use its buffered API, which encrypts scattered parts into shared records.
+//! TLS sessions on rustls. They use the buffered API of rustls, which can pack several plaintext buffers into one TLS
+//! record.
 
 use std::io::{BufRead as _, IoSlice, Write as _};
 use std::net::Ipv4Addr;

@@ -1,7 +1,7 @@
 //! The listening sockets of one shard, which belong to the shard's core.
 //!
-//! If the kernel supports multishot accepts, each listener has one in flight. Otherwise it issues single accepts,
-//! one at a time. If the process runs out of file descriptors, or accepting fails for another lasting reason, the
+//! If the kernel supports multishot accepts, each listener has one in flight. Otherwise it issues single accepts, one
+//! at a time. If the process runs out of file descriptors, or accepting fails with another persistent error, the
 //! listener pauses. The connection stays in the kernel's queue, so without a pause the next attempt would fail too.
 
 #![expect(unsafe_code, reason = "driver: an accepted descriptor comes as a bare number")]

@@ -4,7 +4,7 @@
 //! - Usually it is a multishot operation, which picks buffers from the shard's ring of buffers.
 //! - If much of a large frame is missing, it is a single operation that writes directly into the frame's body.
 //! - If the kernel has no multishot receives, it is a single operation that writes into a plain buffer. This form is
-//!   also used between large frames, so that a stream of them does not have to cancel a multishot receive for each.
+//!   also used between consecutive large frames, to avoid cancelling a multishot receive for every frame.
 //!
 //! With TLS, the handshake uses plain buffers, and no receive writes into a frame's body.
 
@@ -126,7 +126,7 @@ pub(super) struct Conn {
     pub reserved: usize,
     pub send: SendQueue,
     pub tls: Option<Box<Layer>>,
-    /// The `Opened` event, while it waits for the end of the TLS handshake.
+    /// The `Opened` event, held back until the TLS handshake completes.
     pub opening: Option<Box<Event>>,
     pub closing: Option<Closing>,
     /// Whether the connection is queued for `Links::flush`.
@@ -168,7 +168,7 @@ impl Conn {
         address_of(&self.socket)
     }
 
-    /// Whether received bytes wait for a step of the TLS handshake.
+    /// Whether TLS handshake bytes were received but not processed yet.
     pub fn waits_for_handshake(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| !tls.held.is_empty())
     }
@@ -297,9 +297,11 @@ impl Conn {
         }
     }
 
-    /// Sends the queued parts unless a send is in flight. If `may_at_once` is set, a small send is made by a system
-    /// call before this returns. The result is the number of bytes that were sent in this way. With TLS, the result is
-    /// instead the plaintext size of the TLS records fully sent since the last call.
+    /// Sends the queued parts unless a send is in flight. If `may_at_once` is set, a small send uses a direct system
+    /// call instead of io_uring.
+    ///
+    /// Without TLS, returns the number of bytes sent directly. With TLS, returns the plaintext size of the records
+    /// that were fully sent since the last call.
     pub fn start_send(&mut self, ring: &mut Ring, may_at_once: bool) -> usize {
         let tag = self.tag(Kind::Send);
         let socket = self.socket.as_fd();

@@ -38,9 +38,9 @@ use crate::time::Instant;
 /// When a shard ends, it waits at most this long for the operations in flight.
 const TEARDOWN_MAX: Duration = Duration::from_secs(5);
 
-/// How many times one event loop iteration passes new events to the state machine. Most sends complete immediately, so
-/// the second round reports the sends of the first, and the state machine may send more. The number is limited because
-/// a client that reads as fast as the shard sends could otherwise occupy the core for ever.
+/// Rounds per event loop iteration. Each round passes new events to the state machine. Most sends complete
+/// immediately, so a second round can report them and let the state machine send more. Without a limit, a client that
+/// reads as fast as the shard sends could occupy the core forever.
 const ROUNDS: usize = 2;
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -125,8 +125,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Cancels the operations in flight, and passes the exit to `report`. A stop is reported after the
-    /// cancellation, a failure before it.
+    /// Cancels the operations in flight, and passes the exit to `report`. A clean stop is reported after the
+    /// cancellation. A failure is reported before the cancellation.
     ///
     /// Returns whether all operations have ended. If not, the kernel may
     /// still use this driver's memory, so the driver must not be dropped.
@@ -274,8 +274,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Returns how long the core may sleep, possibly after spinning for a while. Unless that is [`Wait::No`], other
-    /// cores signal new messages with a wake-up until [`Self::wake_up`] is called.
+    /// Returns how long the core may sleep. This call may spin for a while first. Any result except [`Wait::No`]
+    /// marks the core as asleep, so senders on other cores wake it. [`Self::wake_up`] clears the mark.
     pub fn wait(&mut self, now: Instant) -> Wait {
         let deadline = [self.machine.poll_timeout(), self.links.next(), self.listeners.next()]
             .into_iter()

@@ -109,7 +109,7 @@ struct Alarms {
 }
 
 impl Alarms {
-    /// Makes sure that the ring has a completion at most `time` after `now`.
+    /// Ensures that an io_uring completion wakes the shard no later than `now + time`.
     fn set(&mut self, ring: &mut Ring, now: Instant, time: Duration) {
         self.due.retain(|at| *at > now);
         if self.due.last().is_some_and(|first| *first <= now + time) {

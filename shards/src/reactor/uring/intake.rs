@@ -14,7 +14,7 @@ pub(super) struct Intake {
     bytes_max: usize,
     /// The number of bytes that are reserved for requests that are still being received.
     reserved: usize,
-    /// Fully received requests that a shard may still reference.
+    /// Fully received requests whose memory a shard may still be using.
     delivered: Vec<Bytes>,
     /// Table indexes of the connections that wait to reserve memory.
     waiting: VecDeque<u32>,

@@ -1,10 +1,10 @@
 //! The io_uring driver of a shard core: one loop over one ring, and no executor.
 //!
 //! `thread` sets a shard up and runs `driver`, the loop. `ring` submits operations to the kernel and reaps their
-//! completions. `accept`, `links`, `conn`, `tls` and `send` are the sockets of clients and of other nodes' shards, and
-//! `intake` bounds the memory of large requests. `files` holds the journal's files and the segments, `post` the
-//! messages between cores. `spin` decides when to spin before sleeping, and `buffers` is memory shared with the kernel.
-//! `guest` runs the same loop on a thread that belongs to an executor.
+//! completions. `accept`, `links`, `conn`, `tls` and `send` handle connections to clients and to shards of other
+//! nodes, and `intake` bounds the memory of large requests. `files` holds the journal's files and the segments,
+//! `post` the messages between cores. `spin` decides when to spin before sleeping, and `buffers` is memory shared
+//! with the kernel. `guest` runs the same loop on a thread that belongs to an executor.
 //!
 //! Sockets and files are not registered with the ring: a multishot operation looks its socket up only once anyway, and
 //! reading a peer's address needs a descriptor.

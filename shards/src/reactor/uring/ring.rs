@@ -19,8 +19,8 @@ use crate::reactor::lifecycle::StartError;
 /// operations wait for the next event loop iteration.
 const SUBMISSIONS: u32 = 1024;
 
-/// The size of the completion queue. The kernel keeps further
-/// completions in its own memory, which costs more and is counted.
+/// The size of the completion queue. On overflow, the kernel buffers completions in its own memory, which is slower.
+/// The `overflows` counter records this.
 const COMPLETIONS: u32 = 8192;
 
 /// The oldest kernel version that has everything this driver needs.
@@ -53,7 +53,7 @@ pub(super) enum Sleep {
 pub(super) struct Kernel {
     /// Whether one accept operation can yield many connections (Linux 5.19).
     pub accept_multi: bool,
-    /// Whether one receive operation can yield many pieces (Linux 6.0), in buffers of a shared ring (Linux 5.19).
+    /// Whether the kernel supports multishot receives (Linux 6.0) with provided buffer rings (Linux 5.19).
     pub recv_multi: bool,
     /// Whether an operation of this ring can wake another ring (Linux 6.1).
     pub msg_ring: bool,
@@ -238,7 +238,8 @@ impl Ring {
         !self.backlog.is_empty() || !self.uring.submission().is_empty()
     }
 
-    /// Whether there are completions in the queue, or [`Self::enter`] would bring some. A spinning core polls this.
+    /// Whether completions are available, either in the queue or after a call to [`Self::enter`]. A spinning core
+    /// polls this.
     pub fn has_completions(&mut self) -> bool {
         !self.uring.completion().is_empty() || self.kernel_has_work()
     }

@@ -1,10 +1,10 @@
-//! The send queue of one connection: parts in order, and at most one
-//! operation in flight, whose memory is kept until it has completed.
+//! The send queue of one connection. It sends buffers (parts) in order, with at most one operation in flight. The
+//! buffers stay alive until their operation has completed.
 //!
 //! If few connections have something to send, small sends are made immediately by a non-blocking system call. So the
-//! receiver wakes before the event loop continues, and this core needs no extra loop iteration for a completion. A
-//! record that two followers acknowledge takes the leader three iterations instead of five, which saves 4 % of its CPU
-//! time and about 3 % of the p50 latency. Three kinds of sends become io_uring operations instead:
+//! receiver wakes before the event loop continues, and this core needs no extra loop iteration for a completion. With
+//! two followers, the leader needs three iterations per record instead of five. This saves 4 % of its CPU time and
+//! about 3 % of the p50 latency. Three kinds of sends become io_uring operations instead:
 //! - large sends
 //! - the sends of an iteration in which many connections have something to send, because one later iteration handles
 //!   all their completions
@@ -35,15 +35,15 @@ const SMALL: usize = 4096;
 /// Maximum size of a coalesced part, in bytes.
 const RUN: usize = 64 * 1024;
 
-/// The largest number of bytes that are sent immediately by a system call. For larger sends, the extra event loop
-/// iteration costs little in comparison with the copy, and the socket is often full.
+/// The largest number of bytes that are sent immediately by a system call. Larger sends go through io_uring: they
+/// often fill the socket, and the extra event loop iteration is cheap compared with copying the data.
 const AT_ONCE_MAX: usize = 16 * 1024;
 
 #[derive(Default)]
 pub(super) struct SendQueue {
     waiting: VecDeque<Bytes>,
-    /// The parts of the operation in flight, or the rest that a short send
-    /// has left over. They do not change while the operation is in flight.
+    /// The parts being sent, or the unsent remainder after a short send. They do not change while the operation is in
+    /// flight.
     flying: VecDeque<Bytes>,
     in_flight: bool,
     /// The `msghdr` and iovecs of the send in flight, allocated on first use.
@@ -101,8 +101,8 @@ impl SendQueue {
         taken
     }
 
-    /// Sends the parts in `flying` by a system call. Returns the number of bytes that the kernel
-    /// accepted: 0 after an error, which the next send through the ring reports.
+    /// Sends the parts in `flying` by a system call. Returns the number of bytes that the kernel accepted. On an
+    /// error it returns 0, and the following io_uring send reports the error.
     fn send_now(&mut self, socket: BorrowedFd<'_>) -> usize {
         let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
         let fd = socket.as_raw_fd();

@@ -1,18 +1,18 @@
 //! Decides when a shard core spins before it parks. Each shard core decides for itself.
 //!
-//! Waking a parked core costs both cores together about as much time as [`BUDGET`]. So a core that
-//! spins for that long and then parks never pays more than twice the cost of the best choice (the
-//! deterministic part of Karlin et al., "Competitive randomized algorithms for nonuniform problems").
+//! Waking a parked core costs the waker and the sleeper a total of about [`BUDGET`]. So spinning for that long before
+//! parking costs at most twice as much as the optimal choice in hindsight (the deterministic strategy in Karlin et
+//! al., "Competitive randomized algorithms for nonuniform problems").
 //!
 //! With [`Spin::Auto`], a core spins only while that pays off:
 //! - It gains a credit for each park that is shorter than the budget, and loses one for each longer park.
-//! - It spins once its credits reach the price of a spin.
+//! - It spins once its credits reach a threshold, the *price*.
 //! - A spin that finds nothing takes all credits and doubles the
 //!   price. A spin that finds work lowers the price by a quarter.
 //!
-//! So an idle shard never spins, and one that was busy stops after its first useless spin. A shard whose clients
-//! run on its own core almost never spins, because spinning would only keep them from answering. If another thread
-//! takes the core during a spin, the host has more threads to run than cores, so spinning pauses for [`PAUSE`].
+//! So an idle shard never spins, and one that was busy stops after its first useless spin. A shard whose clients run
+//! on its own core almost never spins, because spinning would only keep them from answering. If the shard is
+//! preempted during a spin, the host is oversubscribed, so spinning pauses for [`PAUSE`].
 
 use std::time::Duration;
 

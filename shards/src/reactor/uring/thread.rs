@@ -99,7 +99,8 @@ impl<M: Machine> Start<M> {
 }
 
 pub(super) struct Running<M: Machine> {
-    /// The driver is dropped only when no operation is in flight, so never after a panic.
+    /// The driver may be dropped only when no operation is in flight. A panic leaks it, because operations may still
+    /// be in flight then.
     pub driver: ManuallyDrop<Driver<M>>,
     exit: ExitReporter,
 }

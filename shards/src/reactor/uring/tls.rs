@@ -1,7 +1,7 @@
 //! The TLS state of one connection, between its socket and its frames.
 //!
-//! It belongs to one shard core. Plaintext waits here until the socket has taken the previous records, so all responses
-//! of one event loop iteration share records.
+//! The state belongs to one shard core. Plaintext is buffered here until the socket has accepted the previous TLS
+//! records. The responses of one event loop iteration are therefore encrypted together, into shared records.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -26,7 +26,7 @@ pub(super) struct Layer {
     pub held: Vec<u8>,
     /// Whether any bytes were processed.
     pub has_begun: bool,
-    /// The listener's settings against which the client was last verified; `None` on connections between nodes.
+    /// The listener settings used for the client's latest verification; `None` on connections between nodes.
     pub listener: Option<Arc<ListenerTls>>,
     /// The expiry of the client's certificate, in ms since 1970.
     pub expiry_ms: Option<i64>,

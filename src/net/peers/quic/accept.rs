@@ -115,7 +115,8 @@ async fn greet(
     Ok(())
 }
 
-/// Checks that the peer's TLS key matches its hello. The hello arrives only after the TLS handshake.
+/// Checks that the peer's TLS key matches the identity in its hello. The TLS handshake cannot check this, because the
+/// hello arrives later.
 pub(super) fn check_key(
     credentials: &Credentials,
     connection: &Connection,

@@ -195,7 +195,8 @@ impl Inner {
 }
 
 impl Quic {
-    /// Opens a connection. With `is_early` and a session to resume, it returns before the TLS handshake.
+    /// Opens a connection. If `is_early` is set and a session can be resumed, this returns before the TLS handshake
+    /// completes (0-RTT).
     async fn connect(&self, route: &Route, secret: &Secret, is_early: bool) -> io::Result<Connection> {
         let id = token::seal(secret, route.credential, &handshake::nonce()?);
         let mut settings = route.settings.clone();

@@ -104,8 +104,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Closes the QUIC connections to a node's incarnations up to and including `ended`. The kernel resets the TCP
-    /// connections of a process that dies, but its QUIC connections would have to time out.
+    /// Closes the QUIC connections to a node's incarnations up to and including `ended`. When a process dies, the
+    /// kernel resets its TCP connections. Its QUIC connections would stay open until they time out.
     pub fn close_quic(&self, node: NodeId, ended: Incarnation) {
         let Some(quic) = self.inner.quic.get() else { return };
         let has_ended = |peer: &PeerIdentity| peer.node == node && peer.incarnation <= ended;

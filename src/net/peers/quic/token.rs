@@ -1,9 +1,9 @@
-//! The connection id of a dialer's first packet, which proves that the dialer knows the cluster's secret.
+//! The dialer's initial QUIC connection id. The id proves that the dialer knows the cluster's secret.
 //!
-//! Pure. The id is 8 random bytes, followed by 12 bytes of a MAC over them and the number of the
-//! [`Credential`]. An acceptor ignores all other ids, so a dialer without the secret causes no public-key work
-//! and sees no key. The id also selects the key that the acceptor presents. An eavesdropper can copy an id, but
-//! then fails in the TLS handshake.
+//! This module does no I/O. The id is 8 random bytes and a 12-byte MAC. The MAC covers the random bytes and the
+//! [`Credential`] number. An acceptor ignores all other ids, so a dialer without the secret causes no public-key work
+//! and sees no key. The id also selects the key that the acceptor presents. An eavesdropper can copy an id, but then
+//! fails in the TLS handshake.
 
 use hmac::{Hmac, Mac as _};
 use quinn::ConnectionId;

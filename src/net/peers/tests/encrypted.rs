@@ -1,4 +1,4 @@
-//! Tests of TLS behind the handshake: negotiation, rotation and certificates.
+//! Tests of the TLS session that follows the node handshake: negotiation, rotation and certificates.
 
 use std::sync::Arc;
 

@@ -109,8 +109,8 @@ fn who_becomes_part_of_a_cluster_tells_everybody_by_new_connections() {
     });
 }
 
-/// Starts a proxy that forwards connections to `to`, and returns
-/// its address. It changes one bit of what the first dialer sends.
+/// Starts a proxy that forwards connections to `to`, and returns its address. On the first connection, the proxy
+/// flips one bit in byte `flip_at` of the dialer's data.
 pub(super) async fn proxy(to: Endpoint, flip_at: usize) -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();

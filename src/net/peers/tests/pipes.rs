@@ -10,7 +10,8 @@ use crate::frame::{FRAME_MAX, Header, Opened, Type, open, seal};
 
 type Outcome = Result<Box<Judged>, HandshakeError>;
 
-/// Runs a handshake over a pipe that closes each direction after this many bytes.
+/// Runs a handshake over a pipe that is cut after `dialers` bytes from the dialer and after `acceptors` bytes from
+/// the acceptor.
 async fn handshake_cut(dialers: usize, acceptors: usize) -> (Outcome, Outcome) {
     let secret = Secret::new(SECRET).unwrap();
     let own = Own {
@@ -102,7 +103,8 @@ impl Hand {
     }
 }
 
-/// Returns a link that is connected by a pipe, the reason why its connection ends, and the other end of the pipe.
+/// Connects a link to a pipe. Returns the link, a task that yields the connection's close reason, and the other end
+/// of the pipe.
 fn linked(config: &Config) -> (Rc<Link>, tokio::task::JoinHandle<String>, Hand) {
     let link = Rc::new(Link::new(config, Rc::default()));
     let (mine, stream) = duplex(FRAME_MAX);

@@ -21,8 +21,8 @@ fn address(of: &Node) -> SocketAddr {
     SocketAddr::new(ip(1), of.at.port)
 }
 
-/// Returns the maximum number of bytes that were allocated at one time while `count` unknown peers
-/// connected. They connect to a node, or for comparison to a loop that only accepts connections.
+/// Returns the peak heap use in bytes while `count` unauthenticated peers connect. With `is_node` they connect to a
+/// node. Otherwise they connect to a bare accept loop, as a baseline.
 fn held_for_strangers(count: usize, hello: &[u8], is_node: bool) -> u64 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = tokio::task::LocalSet::new();

@@ -44,13 +44,13 @@ pub(super) struct FileJob {
     /// The path that is to be opened or created. The kernel reads it while the operation is in flight.
     path: CString,
     folder_made: bool,
-    /// The open flags. A segment that is a hard-linked journal file is read-only, and its reads bypass the page
-    /// cache as its writes did.
+    /// The open flags. If the segment is a hard link to a journal file, it is opened read-only and with `O_DIRECT`,
+    /// because it was also written with direct I/O.
     access: OFlags,
     /// Whether the path was unlinked before the open completed. If so, the job may get either the
     /// deleted file or a new file at the same path.
     is_name_gone: bool,
-    /// The flush that this job performs, if it is a sync and the file is open.
+    /// The flush to perform. Set only for a sync job, once its file is open.
     flush: Option<Flush>,
 }
 

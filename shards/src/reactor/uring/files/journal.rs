@@ -27,7 +27,7 @@ use super::{FILE_MODE, Fd, TEMPORARY, TRANSFER_MAX, checked};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, OpNo, SECTOR};
 use crate::reactor::lifecycle::StartError;
 
-/// The journal's directory, and the features that its file system was found to support at start.
+/// The journal's directory and the features of its file system, which are probed at startup.
 pub(in crate::reactor::uring) struct Journal {
     pub path: PathBuf,
     pub dir: OwnedFd,
@@ -170,7 +170,8 @@ impl Write {
     }
 }
 
-/// Checks that the parts of a write are as [`crate::log::disk::DiskOp::Write`] requires. Returns their length in bytes.
+/// Asserts that a write's buffers are contiguous and sector-aligned, as [`crate::log::disk::DiskOp::Write`] requires.
+/// Returns their total length in bytes.
 pub(super) fn check_parts(parts: &[Bytes], position: u64) -> usize {
     assert!(
         position.is_multiple_of(SECTOR as u64),

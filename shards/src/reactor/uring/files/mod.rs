@@ -5,9 +5,10 @@
 //! them stays open. An operation owns its memory and its file until it has completed. Short writes and reads continue
 //! where they stopped. Errors are reported once, and a failed operation is not tried again, least of all a flush.
 //!
-//! For each ring, the kernel runs blocking operations on a limited number of threads. Operations for which the journal
-//! or a reader waits are submitted without delay. Background work, such as copying batches into segments, comes in
-//! hundreds of operations. At most [`SLOW_MAX`] of these are submitted at a time, and the others wait in order.
+//! For each ring, the kernel runs blocking operations on a limited number of threads. An operation is submitted
+//! without delay if the journal or a reader waits for it. Background work, such as copying batches into segments,
+//! comes in bursts of hundreds of operations. At most [`SLOW_MAX`] background operations are in flight at a time, and
+//! the rest are queued in order.
 
 #![expect(unsafe_code, reason = "driver: file operations carry raw addresses")]
 
@@ -41,7 +42,7 @@ pub(super) use partitions::Partitions;
 use prepare::{Prepare, Zeros};
 use read::Read;
 
-/// The largest number of bytes of one write or read. A larger one would be a bug of the log.
+/// Maximum size of one write or read, in bytes. A larger request is a bug in the log.
 const TRANSFER_MAX: usize = 1 << 30;
 
 /// The largest number of background operations that are submitted at a time. It is smaller
@@ -612,8 +613,8 @@ impl Op {
     }
 }
 
-/// Returns the size of a file that has exactly one hard link. The file was just used, so this call does
-/// not wait for the disk.
+/// Returns the file's size, or `DiskError::NotReusable` unless the file has exactly one hard link. The synchronous
+/// `stat` needs no disk I/O, because the file was just used and its inode is cached.
 fn size_if_sole(dir: &OwnedFd, file: FileName) -> Result<u64, DiskError> {
     let stat = rustix::fs::statat(dir, file.to_string(), rustix::fs::AtFlags::empty())
         .map_err(|e| disk_error(e.raw_os_error()))?;

@@ -25,9 +25,9 @@ use crate::ids::{Map, PartitionId};
 use crate::log::disk::{DiskError, FileName, FolderName, SegmentName};
 use crate::reactor::lifecycle::StartError;
 
-/// Kernel writeback starts after this many bytes were written to one file. On a shared host with 286 MiB/s of puts, the
-/// slowest journal flushes took 22 and 32 ms with this early writeback, and 218 and 249 ms without; p50 and p99 did not
-/// change. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
+/// Kernel writeback starts after this many bytes were written to one file. This shortens the slowest journal flushes.
+/// On a shared host at 286 MiB/s of writes, they took 22 and 32 ms with early writeback, and 218 and 249 ms without.
+/// The p50 and p99 did not change. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
 const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
 pub(in crate::reactor::uring) struct Partitions {
@@ -191,12 +191,12 @@ impl Partitions {
         Some(Flush { file, fd: Rc::clone(&open.fd), changes: open.changes })
     }
 
-    /// Ends a flush that the log requested. Returns the result for the
-    /// log, which is also an error if an earlier flush of the file failed.
+    /// Completes a flush that the log requested, and returns the result to report. The result is an error if this
+    /// flush failed, or if an earlier eviction flush of the file failed.
     ///
-    /// The result `None` means that the file must be flushed again. This happens
-    /// while a flush of [`Self::next_leaving`] is in progress: the kernel
-    /// reports a failed write only once, and may report it to that flush.
+    /// Returns `None` if the file must be flushed again because an eviction flush ([`Self::next_leaving`]) is still
+    /// in progress. The kernel reports a failed write only once, and the eviction flush may be the one that gets the
+    /// error.
     pub(super) fn flushed(
         &mut self,
         flush: &Flush,
@@ -358,7 +358,7 @@ mod tests {
         FileName::Segment(SegmentName { partition, base: Offset(base), generation: 0 })
     }
 
-    /// Returns a cache with three open files that were written to, of which only two may stay open.
+    /// Returns a cache with three dirty open files and a limit of two.
     fn full() -> Partitions {
         let mut partitions = Partitions::open(&std::env::temp_dir(), 2).unwrap();
         for base in 0..3 {

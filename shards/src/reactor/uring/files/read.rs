@@ -1,7 +1,7 @@
 //! A read of any file: it reads whole sectors into its own buffer, and returns the requested part of them.
 //!
-//! Large reads fetch segment ranges that the log caches for as long as it needs them, so these reads leave nothing in
-//! the page cache. Their buffers are reused, because allocating a fresh page costs more than copying into it.
+//! Large reads leave nothing in the page cache, because the log caches those segment ranges itself. The buffers of
+//! large reads are reused, because allocating a fresh page costs more than copying into it.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;

@@ -26,7 +26,7 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
 const EXPIRY_CHECK: Duration = Duration::from_secs(60);
 /// The first byte of a TLS handshake record.
 const HANDSHAKE_RECORD: u8 = 22;
-/// Maximum number of causes of failure that get a separate log rate limit.
+/// Log messages are rate-limited per failure cause, for at most this many causes.
 const CAUSES_MAX: usize = 32;
 
 #[derive(Default)]
@@ -47,7 +47,8 @@ impl Handshakes {
 }
 
 impl Links {
-    /// Replaces a listener's settings. Its clients are verified again, and closed if they fail.
+    /// Replaces a listener's settings. The certificates of its connected clients are verified again, and connections
+    /// that fail the check are closed.
     pub fn set_tls(&mut self, listener: u8, tls: Arc<ListenerTls>) {
         self.handshakes.listeners.insert(listener, tls);
         let conns = self.slots.iter().filter_map(|slot| slot.conn.as_deref());

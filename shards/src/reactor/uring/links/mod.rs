@@ -49,8 +49,8 @@ pub struct LinkConfig {
     pub connections_max: u32,
     /// The idle timeout of a client connection. Traffic in either direction resets it.
     pub connection_idle: Duration,
-    /// The largest number of connections to shards of other nodes. The shard closes further
-    /// ones as soon as it receives them. A cluster needs two for each remote shard.
+    /// The largest number of connections to shards of other nodes. The shard closes any excess connection at once.
+    /// Allow two connections for each remote shard.
     pub peers_max: u32,
     /// The number of buffers that all receives of the shard share. It must be a power of two, and at most 32768.
     pub recv_buffers: u16,
@@ -489,8 +489,8 @@ impl Links {
         self.begin_close(ring, slot, closing);
     }
 
-    /// Logs why a client's connection is closed, at most once a minute for each protocol that the client
-    /// seems to speak.
+    /// Logs that a client is disconnected for an invalid frame, and guesses which protocol the client speaks. Logs at
+    /// most once a minute per guessed protocol.
     fn on_stranger(&mut self, now: Instant, peer: SocketAddr, error: FrameError) {
         let speaks = match error {
             FrameError::TooLarge { announced, .. } => foreign_protocol(announced),

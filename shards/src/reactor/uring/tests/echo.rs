@@ -1,4 +1,4 @@
-//! A machine that answers each frame with itself, and the helpers with which tests run it.
+//! A state machine that echoes every frame, and test helpers that run it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
@@ -64,13 +64,13 @@ pub(super) struct PeerSeen {
 
 struct Conn {
     is_peer: bool,
-    /// The number of bytes that the driver was given and has not reported as sent.
+    /// Bytes passed to the driver but not yet reported as sent.
     unsent: usize,
     receiving: bool,
 }
 
-/// Answers each frame with itself. Stops receiving while more than `unsent_max` bytes are unsent.
-/// The frame "close" closes the connection after its answer, and "kill" closes it immediately.
+/// Echoes every frame. Stops receiving while more than `unsent_max` bytes are unsent. The frame "close" closes the
+/// connection after its answer, and "kill" closes it immediately.
 pub(super) struct Echo {
     shard: ShardId,
     shards: u16,
@@ -428,7 +428,7 @@ impl Client {
         assert!(self.recv() == frame, "the answer is the frame");
     }
 
-    /// Does the same as [`Self::echo`] with a frame that may be too long to be sent whole before any of it is read.
+    /// Like [`Self::echo`], but sends from a second thread while reading, so the frame may exceed the socket buffers.
     pub fn echo_meanwhile(&mut self, frame: &[u8]) {
         let mut writer = Self(self.0.try_clone().unwrap());
         std::thread::scope(|s| {

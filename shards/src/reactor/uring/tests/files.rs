@@ -28,7 +28,7 @@ pub(super) fn disk(running: &mut Running, ops: Vec<DiskOp>) -> Vec<DiskEvent> {
     std::mem::take(&mut running.seen[0].lock().unwrap().disk)
 }
 
-/// Returns sectors filled with this byte, in parts that lie one after the other in memory.
+/// Returns `n` sectors filled with `byte`, split into buffers that are contiguous in memory.
 pub(super) fn sectors(n: usize, byte: u8) -> Vec<Bytes> {
     let whole = Bytes::from_owner(Filled::new(n * SECTOR, byte));
     let cut = whole.len() / 3;

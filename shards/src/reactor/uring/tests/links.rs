@@ -9,7 +9,7 @@ use crate::front::CloseReason;
 use crate::reactor::boot::ShardExit;
 use crate::reactor::uring::{KernelUse, LinkConfig, Spin};
 
-/// Echoes frames of all shapes, which has to work on every kernel and with every way of waiting.
+/// Checks that frames of all shapes are echoed. This must hold for every kernel feature set and wait mode.
 fn echoes_all_shapes(options: &Options) {
     let mut running = run(options);
     let mut client = running.connect();
