@@ -19,8 +19,8 @@ use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 /// The default range of allowed session timeouts.
 pub const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
-/// Minimum rebalance timeout. It must be nonzero, because the timer restarts repeatedly while a group has only
-/// absent static members.
+/// Minimum rebalance timeout. A group with only absent static members keeps restarting its rebalance timer, so zero
+/// would cause a busy loop.
 const REBALANCE_MIN: Duration = Duration::from_millis(10);
 /// Bytes budgeted per member in the metadata log, excluding its subscription and assignment.
 const MEMBER_BYTES: usize = 400;
@@ -51,8 +51,8 @@ pub struct Group {
 enum Phase {
     #[default]
     Empty,
-    /// Waiting for members to join. In the initial rebalance, `first` is how far the wait may be extended past `until`,
-    /// and `has_newcomer` is whether a new member joined during the current wait.
+    /// Waiting for members to join. `first` is set only in the initial rebalance, and is the maximum extension of the
+    /// deadline `until`. `has_newcomer` is true if a new member joined during the current wait.
     Joining {
         until: Instant,
         first: Option<Duration>,
@@ -98,7 +98,7 @@ impl Member {
         found.map(|(_, subscription)| subscription.clone()).unwrap_or_default()
     }
 
-    /// Whether the member's session stays alive without heartbeats, because its JoinGroup or SyncGroup is pending.
+    /// Whether the member has a pending JoinGroup or SyncGroup request. Its session cannot expire meanwhile.
     fn waits(&self) -> bool {
         !self.is_new && (self.joining.is_some() || self.syncing.is_some())
     }
@@ -218,7 +218,7 @@ impl Group {
         Described { state: self.state(), protocol_type: self.protocol_type.clone(), protocol, members }
     }
 
-    /// Returns the encoded subscriptions of a stable group, which list its topics.
+    /// Returns the encoded topic subscriptions of a stable group's members.
     pub fn subscriptions(&self) -> impl Iterator<Item = Bytes> + '_ {
         self.members.values().map(|member| member.subscription(&self.protocol))
     }
@@ -476,7 +476,7 @@ impl Group {
         self.stores.push_back((stored, Then::Nothing));
     }
 
-    /// Returns the protocol that most members prefer among those that all support.
+    /// Selects the assignment protocol by vote. Each member votes for its first choice that all members support.
     fn select_protocol(&self) -> String {
         let by_all = |name: &String| {
             self.members.values().all(|member| member.protocols.iter().any(|(known, _)| known == name))

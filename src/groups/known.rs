@@ -25,7 +25,7 @@ pub struct Known {
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
     pub is_going: bool,
-    /// Whether the offsets of a group that is being removed are gone.
+    /// Whether the first step of the removal is done: the group's offsets are deleted.
     pub is_emptied: bool,
     /// The pending requests to delete the group, each with the group's index in that request.
     pub removed_by: Vec<(AskId, usize)>,
@@ -55,8 +55,8 @@ impl Known {
         self.was_converted |= self.is_storing;
     }
 
-    /// Completes the in-flight proposal and releases the replies held for it. Returns whether the caller must pass
-    /// `result` on to `group`, which is the case unless the group changed protocol meanwhile.
+    /// Completes the in-flight proposal and releases the replies held for it. Returns `true` if the caller must pass
+    /// `result` on to `group`, and `false` if the group has changed protocol since the proposal.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,

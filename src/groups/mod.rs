@@ -1,9 +1,9 @@
-//! Consumer groups: who coordinates them, their members and their committed offsets.
+//! The group coordinator, which manages the members and committed offsets of consumer groups.
 //!
-//! Pure; runs on the control core. Read [`coordinator`] first: it manages the groups of the slots (partitions of the
-//! offsets topic) that this node leads. `group.rs` is one group, which uses the protocol in `classic.rs` or
-//! `consumer/`; `convert.rs` converts between the two. `slot.rs` reads and appends a slot's offsets, and `offsets.rs`
-//! defines their format. [`highwater_metadata::groups`] defines the group state in the cluster metadata.
+//! Pure; runs on the control core. Read [`coordinator`] first: it manages the groups that map to the slots this node
+//! leads. A slot is a partition of the offsets topic. `group.rs` is one group, which uses the protocol in `classic.rs`
+//! or `consumer/`; `convert.rs` converts between the two. `slot.rs` reads and appends a slot's offsets, and
+//! `offsets.rs` defines their format. [`highwater_metadata::groups`] defines the group state in the cluster metadata.
 //!
 //! [`transactions`] is the transaction coordinator, which keeps its state in slots of another topic.
 
@@ -30,7 +30,7 @@ pub use self::coordinator::{Coordinator, GroupOffset, GroupStats};
 use highwater_metadata::groups::request::GroupReply;
 use highwater_metadata::image::Image;
 
-/// Identifies a request of a client until it is answered; chosen by the caller.
+/// Identifies a pending client request. The caller chooses the value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct AskId(pub u64);
 

@@ -1,7 +1,7 @@
-//! Committed offsets: the table of one group, and the records in which the internal topic holds them.
+//! A group's committed offsets: the in-memory table, and the record format in `__consumer_offsets`.
 //!
 //! Pure. The records have Kafka's format, so that tools can read the topic. A key names the group, the topic and the
-//! partition. The last record of a key counts, and a record without a value removes the offset.
+//! partition. The latest record for a key wins, and a record without a value removes the offset.
 
 use std::collections::BTreeMap;
 
@@ -77,7 +77,7 @@ impl Offsets {
     }
 }
 
-/// One change of a committed offset, as a record of the internal topic holds it.
+/// A change to one committed offset. It is stored as one record in `__consumer_offsets`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
     pub group: String,

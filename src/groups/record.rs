@@ -6,7 +6,7 @@ use highwater_shards::ids::ProducerId;
 use highwater_shards::transaction::marker::TxnMarker;
 use highwater_shards::transaction::{Outcome, Producer};
 
-/// Records are batched into one append up to this size in bytes, half of Kafka's default batch limit.
+/// Size limit in bytes for batching records into one append. It is half of Kafka's default batch limit.
 pub const APPEND_BYTES_MAX: usize = 512 * 1024;
 /// Maximum decompressed size of one batch's records, in bytes. The coordinator never writes a larger
 /// batch, but another tool could.

@@ -1,9 +1,9 @@
 //! A partition of an internal topic (a "slot") that this node leads: loads its records and appends new ones.
 //!
-//! Pure. After an election, the coordinator loads the partition up to the high watermark. The shard reports that
-//! watermark only once it has reached the leader epoch's start offset. From then on the offsets in memory match the
-//! log: after an append with an unknown outcome, the slot catches up from the log. Transactional writes are always read
-//! back, because only the shard knows which transaction markers are duplicates.
+//! Pure. After an election, the coordinator loads the partition up to the high watermark. The shard reports no high
+//! watermark until the watermark reaches the start offset of the new leader epoch. Once loaded, the offsets in memory
+//! match the log. If an append has an unknown outcome, the slot reads the log to catch up. Transactional writes are
+//! always read back from the log, because only the shard knows which transaction markers are duplicates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,8 @@ impl<W> Commit<W> {
 /// The role of a [`Commit`] in a producer's transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Txn {
-    /// The changes belong to the transaction, which was verified with this stamp.
+    /// The changes are part of the producer's transaction. The stamp is the logical time at which the transaction
+    /// coordinator verified that transaction.
     Pending(Producer, Stamp),
     /// The commit has no changes, and appends a marker.
     End(Ending),
@@ -79,7 +80,7 @@ pub struct Slot<W, R = Change> {
     pub ended: u64,
 }
 
-/// The effect of a shard's response on the state that this partition stores.
+/// The outcome of a shard operation, for the coordinator to apply to its in-memory state.
 #[derive(Debug)]
 pub enum Heard<W, R> {
     Nothing,
@@ -91,7 +92,7 @@ pub enum Heard<W, R> {
         read_back: Vec<Commit<W, R>>,
     },
     Appended(Vec<Commit<W, R>>),
-    /// The commits failed. They may still be in the log, which is read again.
+    /// The append failed. If the commits may have reached the log anyway, the slot reads the log to catch up.
     Failed(Vec<Commit<W, R>>),
 }
 
@@ -133,7 +134,7 @@ impl<W, R: Record> Slot<W, R> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
     }
 
-    /// Returns when [`Self::poll_op`] is next due, assuming that no response or commit arrives first.
+    /// Returns the next time to call [`Self::poll_op`], assuming that no response or commit arrives first.
     pub fn due(&self) -> Option<Instant> {
         let has_work = self.phase != Phase::Ready || !self.waiting.is_empty();
         (has_work && self.asked.is_none()).then_some(self.retry_at)

@@ -39,7 +39,7 @@ fn get_partitions(bytes: &mut &[u8]) -> Option<(String, Vec<i32>)> {
     Some((get_text(bytes)?, get_many(bytes, |bytes| bytes.try_get_i32().ok())?))
 }
 
-/// Skips the data of the client's assignor. Returns its length.
+/// Skips the user data of the client-side assignor, and returns the data's length.
 fn skip_user_data(bytes: &mut &[u8]) -> Option<usize> {
     let len = usize::try_from(bytes.try_get_i32().ok()?).unwrap_or(0);
     *bytes = bytes.get(len..)?;

@@ -16,7 +16,7 @@ type OfGroup = BTreeMap<(String, i32), Vec<(ProducerId, Option<Kept>)>>;
 #[derive(Debug, Default)]
 pub struct Uncommitted {
     by_group: BTreeMap<String, OfGroup>,
-    /// The groups that each producer's open transaction has written to, by offsets partition and producer.
+    /// Maps `(offsets partition, producer)` to the groups with offsets in that producer's open transaction.
     groups: BTreeMap<(PartitionIndex, ProducerId), BTreeSet<String>>,
 }
 

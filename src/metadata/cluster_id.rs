@@ -26,7 +26,7 @@ impl ClusterId {
         })
     }
 
-    /// Returns the id's text. Prefer `to_string`: this method keeps the text of each distinct id until the process ends.
+    /// Returns the id's text. Prefer `to_string`: this method interns the text of each distinct id and never frees it.
     pub fn as_str(&self) -> &str {
         struct Interned {
             id: ClusterId,

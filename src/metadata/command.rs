@@ -62,8 +62,8 @@ pub enum Command {
         /// Number of ids: 1 to [`PRODUCER_ID_BLOCK`].
         count: u32,
     },
-    /// Registers a node that has started. The node leaves every ISR and stays fenced until [`Command::UnfenceNode`], so
-    /// that a new incarnation never leads in a leader epoch of an earlier one.
+    /// Registers a node that has started. The node leaves every ISR and stays fenced until [`Command::UnfenceNode`].
+    /// This ensures that two incarnations of a node never lead in the same leader epoch.
     RegisterNode(RegisterNode),
     /// Fences a node that is considered dead or has stopped. The node leaves every ISR and loses its leaderships, and
     /// new leaders are elected. This is one change for any number of partitions (R32).
@@ -80,8 +80,8 @@ pub enum Command {
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Begins the controlled shutdown of a node. For each partition that another in-sync replica can lead, the node
-    /// leaves the ISR and gives up the leadership. Its other partitions stay as they are until it is fenced.
+    /// Begins the controlled shutdown of a node. The node gives up its ISR membership and leadership of a partition if
+    /// another in-sync replica can lead that partition. Other partitions are unchanged until the node is fenced.
     StopNode {
         /// The node that is shutting down.
         node: NodeId,
@@ -113,17 +113,17 @@ pub enum Command {
         /// The changes, at most one per setting.
         changes: Vec<ConfigChange>,
     },
-    /// Changes the ISRs of partitions, as their leader proposes.
+    /// Applies ISR changes proposed by the partitions' leader.
     AlterIsr(AlterIsr),
     /// Runs a preferred or unclean leader election for each listed partition.
     ElectLeaders(ElectLeaders),
     /// Begins, changes or cancels the reassignment of replicas (KIP-455).
     Reassign(Vec<ReassignTopic>),
-    /// Stores replica sets of a topic that is too large for one log entry. They take effect only with a
-    /// [`Command::CreateStaged`] or [`Command::GrowStaged`] of the same node.
+    /// Uploads some replica sets of a topic that is too large for one log entry. The sets take effect only when the
+    /// same node proposes [`Command::CreateStaged`] or [`Command::GrowStaged`].
     Stage(Stage),
-    /// Creates a topic from the replica sets that the node `by` has stored with [`Command::Stage`], followed by those
-    /// in `topic`. `staged` is the expected number of stored sets.
+    /// Creates a topic whose first replica sets were uploaded with [`Command::Stage`]. `topic` holds the remaining
+    /// sets.
     CreateStaged {
         /// The node that staged the replica sets.
         by: NodeId,
@@ -132,8 +132,7 @@ pub enum Command {
         /// The topic to create, with only the replica sets that were not staged.
         topic: CreateTopic,
     },
-    /// Adds partitions to a topic from the replica sets that the node `by` has stored with [`Command::Stage`], followed
-    /// by those in `more`. `staged` is the expected number of stored sets.
+    /// Adds partitions whose first replica sets were uploaded with [`Command::Stage`]. `more` holds the remaining sets.
     GrowStaged {
         /// The node that staged the replica sets.
         by: NodeId,
@@ -153,7 +152,7 @@ pub enum Command {
         /// Whether the node may register again with a new disk.
         returns: bool,
     },
-    /// Changes consumer groups, as the node that coordinates them proposes. This requires [`FeatureLevel::GROUPS`].
+    /// Applies consumer group changes proposed by the groups' coordinator. This requires [`FeatureLevel::GROUPS`].
     ChangeGroups {
         /// The proposing node, which must be the coordinator of each changed group.
         node: NodeId,
@@ -208,8 +207,8 @@ pub struct RegisterNode {
     pub shard_peers: Vec<u16>,
     /// The highest feature level that the node supports. It must be at least the cluster's level.
     pub feature_level: FeatureLevel,
-    /// Registration epoch of the node's last clean stop, which flushes everything; `None` if there was none. Unless
-    /// this is the node's latest epoch, unflushed records may have been lost (R27).
+    /// The node's registration epoch at its last clean stop; `None` if it never stopped cleanly. A clean stop flushes
+    /// everything. If the node has registered since that stop, it may have lost unflushed records (R27).
     pub clean_stop: Option<RegistrationEpoch>,
 }
 
@@ -247,7 +246,7 @@ pub struct NewIsr {
     pub isr: Vec<(NodeId, RegistrationEpoch)>,
 }
 
-/// The partitions that elect a leader, and the kind of the election.
+/// A request to run one kind of leader election for a list of partitions.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ElectLeaders {
     /// The kind of election to run for every listed partition.
@@ -302,7 +301,7 @@ pub struct Stage {
 pub struct CreateTopic {
     /// Random id, drawn by the node that proposes the topic.
     pub id: TopicId,
-    /// The topic's name, which must differ from every existing name in more than '.' versus '_'.
+    /// The topic's name. It must be unique even if '.' and '_' are treated as the same character.
     pub name: String,
     /// The replicas of each partition; the first of each is the preferred leader.
     pub replicas: Vec<Vec<NodeId>>,
@@ -348,7 +347,7 @@ pub enum ConfigOp {
     Set(String),
     /// Removes the value, so that the default applies again.
     Delete,
-    /// Adds comma-separated items to a list, except those that it has already.
+    /// Adds comma-separated items to a list, skipping items that are already present.
     Append(String),
     /// Removes comma-separated items from a list.
     Subtract(String),

@@ -20,13 +20,13 @@ pub struct Delta {
     pub changed: BTreeSet<PartitionId>,
     /// Partitions that were deleted with their topics.
     pub removed: BTreeSet<PartitionId>,
-    /// Whether the controller or the feature level changed, or a command on quotas, users, ACLs or the key-value space
-    /// was applied, even without effect.
+    /// Whether the controller or the feature level changed. Also set by any applied command on quotas, users, ACLs or
+    /// the key-value space, even if the command changed nothing.
     pub cluster: bool,
     /// Whether the replica sets staged for a large topic changed. Clients see them only once they are part of the
     /// topic.
     pub staged: bool,
-    /// Whether consumer groups changed. Only their coordinators need them.
+    /// Whether consumer groups changed. Such changes matter only to group coordinators.
     pub groups: bool,
     /// Whether cluster-wide defaults changed, which may change the settings of any partition.
     pub cluster_config: bool,

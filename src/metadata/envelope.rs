@@ -1,4 +1,4 @@
-//! The envelope around stored data. Its header reveals damage, and data of another kind or version.
+//! The envelope around stored data. Its header lets a reader detect corruption, and data of the wrong kind or version.
 //!
 //! Pure. Bytes, little endian:
 //!

@@ -101,7 +101,7 @@ impl Default for Capabilities {
     }
 }
 
-/// All metadata that is committed up to `revision`, and the shards that own this node's replicas.
+/// The committed cluster metadata as of `revision`, plus this node's partition-to-shard mapping.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Image {
     /// Revision of the last applied metadata entry. Each entry raises it by one.
@@ -128,21 +128,21 @@ pub struct Image {
     pub quotas: OrdMap<Entity, Rates>,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
-    /// Topics whose names contain '.' or '_', indexed by the name with '_' in place of each '.'. Two names that differ
-    /// only in these characters are not allowed, because metric names cannot tell them apart.
+    /// Index for detecting name collisions: metric names cannot tell '.' from '_', so topic names must not differ only
+    /// in these characters. Holds each topic whose name contains either. The key is the name with '.' replaced by '_'.
     blurred: OrdMap<Arc<str>, TopicId>,
     partitions: usize,
     replicas: usize,
     leaderless: usize,
     /// Number of replicas and of preferred leaderships of each node. Nodes without replicas are left out.
     loads: OrdMap<NodeId, NodeLoad>,
-    /// Replica sets that nodes have staged for topics which are too large for
-    /// one log entry; at most one topic per node.
+    /// Replica sets uploaded in advance for topics too large for one log entry, by proposing node. Each node can stage
+    /// one topic at a time.
     staged: OrdMap<NodeId, Arc<Staged>>,
     /// The members and assignments of consumer groups, by group name.
     groups: OrdMap<Arc<str>, Arc<StoredGroup>>,
-    /// The shard that owns this node's replica of each partition. Every
-    /// node decides this for itself and keeps it in its local store.
+    /// The shard that owns this node's replica of each partition. This mapping is not replicated: each node chooses its
+    /// own and stores it locally.
     local_shards: OrdMap<PartitionId, ShardId>,
 }
 
@@ -175,12 +175,13 @@ pub struct NodeInfo {
     /// The highest feature level that the node supports.
     pub feature_level: FeatureLevel,
     /// Whether the node is fenced. A fenced node leads no partitions and gets no new ones, and clients are not sent to
-    /// it. A node is fenced from its start until it has applied its own registration, and when it is considered dead.
+    /// it. A node starts out fenced until it has applied its own registration. It is fenced again when it is considered
+    /// dead.
     pub fenced: bool,
     /// Whether the node is shutting down: it hands over its leaderships, leaves the ISRs and gets no new replicas.
     pub stopping: bool,
-    /// Whether an operator has drained the node: it gets no new replicas, and leads only partitions that no other replica
-    /// can lead. Its replicas stay in sync. The mark outlasts restarts.
+    /// Whether an operator has drained the node: it gets no new replicas, and leads only partitions that no other
+    /// replica can lead. Its replicas stay in sync. The flag survives restarts.
     pub drained: bool,
     /// Settings of this node that were set at run time.
     pub config: Arc<BTreeMap<String, String>>,
@@ -252,7 +253,7 @@ pub struct PartitionState {
     pub elr: Vec<NodeId>,
     /// The leader at the time when the ISR became empty; `None` while there is a leader.
     pub last_leader: Option<NodeId>,
-    /// Whether the leader may lack acknowledged records. It is cleared when the leader first proposes an ISR.
+    /// Whether the leader may lack acknowledged records. The flag is cleared when the leader first proposes an ISR.
     pub recovering: bool,
     /// Replicas that a reassignment adds, and that have to catch up: a subset of `replicas`.
     pub adding: Vec<NodeId>,
@@ -332,7 +333,8 @@ impl Image {
         self.names.values().filter_map(|id| self.topics.get(id))
     }
 
-    /// Returns the topics created or changed since `old`. Structurally shared parts are skipped.
+    /// Returns the topics created or changed since `old`. The comparison skips subtrees that both images share in
+    /// memory.
     pub fn topics_changed_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = &'a Arc<Topic>> {
         old.topics.diff(&self.topics).filter_map(|item| match item {
             DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } => Some(topic),
@@ -340,8 +342,8 @@ impl Image {
         })
     }
 
-    /// Whether `self` and `other` hold equal replicated metadata. `before` must hold an earlier version of each, known
-    /// to be equal. Only topics changed since those versions are compared.
+    /// Whether `self` and `other` hold equal replicated metadata. `before` must hold earlier versions of `self` and
+    /// `other` that are known to agree. Topics unchanged since then are not compared.
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),
@@ -426,7 +428,7 @@ impl Image {
         self.topics.get(&id.topic)?.partition(id.index)
     }
 
-    /// Returns the topic that has this name, or a name that differs from it in '.' and '_' only.
+    /// Looks up a topic by name, treating '.' and '_' as the same character.
     pub fn topic_like(&self, name: &str) -> Option<&Arc<Topic>> {
         match blur(name) {
             Some(blurred) => self.topics.get(self.blurred.get(blurred.as_str())?),

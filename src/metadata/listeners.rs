@@ -10,7 +10,7 @@ pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
 /// The addresses at which clients reach one listener of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Advertised {
-    /// The listener's name. A client is directed only to listeners with the same name as the one it connected to.
+    /// The listener's name. A client that connects to this listener is directed only to listeners of the same name.
     pub name: String,
     /// A host name or an IP address.
     pub host: String,

@@ -1,4 +1,4 @@
-//! Settings of a node that can be changed while it runs, and the values that they allow.
+//! Defines and validates the node settings that can be changed at run time.
 //!
 //! Control core, pure. Client sessions use it too, to describe the settings.
 
@@ -14,7 +14,7 @@ struct Setting {
 
 /// The setting that limits how fast a node's throttled replicas catch up.
 pub const FOLLOWER_RATE: &str = "follower.replication.throttled.rate";
-/// The setting that limits how fast a node sends the records of its throttled replicas to followers that catch up.
+/// The setting that limits how fast a leader sends records of throttled replicas to lagging followers.
 pub const LEADER_RATE: &str = "leader.replication.throttled.rate";
 
 /// The replication throttles that Kafka's tools set on every broker before a reassignment.

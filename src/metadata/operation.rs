@@ -1,5 +1,5 @@
-//! Requests that need more than the metadata: the node's disk, its shards or its Raft group. The driver of the control
-//! core answers them.
+//! Operator requests that need access to the node's disk, shards or Raft group. The pure control core has only the
+//! metadata, so its I/O driver answers them.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ pub struct Quorum {
     pub leader: Option<NodeId>,
     /// The current term.
     pub term: u64,
-    /// The end of the committed entries.
+    /// The number of committed entries (commit index + 1).
     pub committed: u64,
     /// The voters and learners.
     pub members: Vec<QuorumMember>,

@@ -41,7 +41,7 @@ pub enum Quota {
     Connections,
 }
 
-/// The value of a quota. It holds the bits of a floating-point number, so that commands can be compared.
+/// The value of a quota. It is stored as the bits of an `f64`, so that commands can implement `Eq`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Rate(u64);
 

@@ -105,7 +105,7 @@ pub enum Request {
     Store(StoreOp),
     /// Changes users or ACLs. Each change succeeds or fails independently.
     Security(Vec<SecurityChange>),
-    /// An authentication check for a login. The driver of the control core answers it.
+    /// An authentication check for a login. The control core's I/O driver answers it.
     Login(LoginCheck),
     /// An operator's request about the node's disk or its Raft group.
     Operation(NodeOperation),
@@ -204,11 +204,11 @@ pub struct NewTopic {
     pub assignment: Vec<(PartitionIndex, Vec<NodeId>)>,
     /// The topic's own settings as (name, value) pairs. A `None` value (null on the wire) is refused.
     pub config: Vec<(String, Option<String>)>,
-    /// Whether a client's metadata request creates the topic automatically; an existing topic then counts as success.
+    /// Whether this is an auto-creation triggered by a Metadata request. If so, an existing topic counts as success.
     pub automatic: bool,
 }
 
-/// A topic that was created, or that an automatic creation found to exist already.
+/// A newly created topic or, for an auto-creation, the topic that already existed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CreatedTopic {
     /// The topic's randomly drawn id.
@@ -312,7 +312,7 @@ pub enum Why {
     NoController,
     /// The request was based on outdated metadata: read it again, then retry.
     Conflict,
-    /// A replica cannot join the ISR: its node is fenced, stopping, gone or registered anew.
+    /// A replica cannot join the ISR: its node is fenced, stopping or removed, or has registered again.
     IneligibleNode,
     /// The node is not registered in the cluster.
     UnknownNode,

@@ -1,6 +1,6 @@
 //! Requests to the transaction coordinator, and its replies.
 //!
-//! Plain types. Nodes send them to each other, so their enums grow only at the end.
+//! Plain types. Nodes exchange them over the network, so new enum variants must be added at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub enum TxnStep {
     Verify(Producer, Vec<PartitionId>),
     /// EndTxn. Answered by [`TxnReply::Producer`] once the outcome is stored; the markers follow.
     End {
-        /// The producer in the epoch of the transaction.
+        /// The producer id and epoch that the transaction used.
         producer: Producer,
         /// Whether to commit or to abort.
         outcome: Outcome,
@@ -56,7 +56,7 @@ pub struct TxnOffsets {
     pub claim: Claim,
     /// The transaction's producer.
     pub producer: Producer,
-    /// The group, the member if the producer names one, and the offsets.
+    /// The offsets to commit, with their group and an optional group member.
     pub commit: CommitOffsets,
 }
 
@@ -81,7 +81,7 @@ pub type TxnResult = Result<TxnReply, TxnError>;
 pub enum TxnReply {
     /// The identity under which the producer continues.
     Producer(Producer),
-    /// The partitions were part of the ongoing transaction at this logical time.
+    /// The requested partitions belong to the ongoing transaction. The stamp is the logical time of that check.
     Verified(Stamp),
     /// For each partition, whether its marker is replicated.
     Marked(Vec<Result<(), TxnError>>),
@@ -96,9 +96,11 @@ pub enum TxnReply {
 pub struct Transaction {
     /// The current producer id and epoch. While a transaction is ending, the markers carry them.
     pub producer: Producer,
-    /// The producer id and epoch before the last epoch bump, kept while that producer may retry to get the new ones.
+    /// The producer id and epoch before the last epoch bump. Set while that producer is allowed to retry and obtain the
+    /// current id and epoch.
     pub previous: Option<Producer>,
-    /// The producer id that takes over once the markers are written, because the epochs are used up.
+    /// The replacement producer id if the current id has run out of epochs. It takes effect once the markers are
+    /// written.
     pub next_id: Option<ProducerId>,
     /// How long a transaction may stay open.
     pub timeout_ms: u32,

@@ -75,7 +75,8 @@ fn uniform(members: Vec<Candidate<'_>>, topics: &BTreeMap<TopicId, u32>) -> Vec<
     shares
 }
 
-/// Returns the members `(from, to)` for moving one partition of `topic`, or `None` if its subscribers are balanced.
+/// Picks two subscribers `(from, to)` such that moving a partition of `topic` between them improves the balance.
+/// Returns `None` if there is no such pair.
 fn widest_gap(
     shares: &[Partitions],
     sizes: &[usize],

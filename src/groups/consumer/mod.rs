@@ -1,11 +1,11 @@
 //! One group of the consumer protocol (KIP-848): the coordinator assigns partitions, and members
 //! reconcile independently.
 //!
-//! Pure. Members only send heartbeats. A change of the members, their subscriptions or the topics' partitions bumps the
-//! group epoch, and the next heartbeat from any member computes the new target assignment. Each member reconciles
-//! through its heartbeats: it revokes the partitions outside its target, then receives new partitions once they are
-//! free. So a partition never has two owners, and members with unchanged assignments keep consuming. State is stored in
-//! the metadata log before it is sent to a member.
+//! Pure. Members only send heartbeats. The group epoch is bumped when members, subscriptions or topic partitions
+//! change. The next heartbeat from any member then triggers the computation of a new target assignment. Each member
+//! reconciles through its heartbeats: it revokes the partitions outside its target, then receives new partitions once
+//! they are free. So a partition never has two owners, and members with unchanged assignments keep consuming. State is
+//! stored in the metadata log before it is sent to a member.
 //!
 //! `assign.rs` computes targets, `topics.rs` looks up subscriptions, and `classic.rs` lets members with the classic
 //! protocol take part.
@@ -65,8 +65,8 @@ struct Member {
     rights: Rights,
 }
 
-/// Counts the members that own or are revoking each partition. Only a converted classic group can have
-/// two holders of one partition.
+/// For each partition, the number of members that own it or are revoking it. The number can exceed 1 only in a group
+/// converted from the classic protocol.
 #[derive(Debug, Default)]
 struct Holders(BTreeMap<(TopicId, u32), u32>);
 
@@ -170,7 +170,8 @@ impl Group {
         group
     }
 
-    /// Returns an empty group, which overwrites any state stored under the same group id in the metadata log.
+    /// Creates an empty group. Its first update to the metadata log overwrites any state stored under the same group
+    /// id.
     pub fn new() -> Self {
         let mut group = Self::default();
         group.unsaved.is_whole = true;
@@ -364,7 +365,7 @@ impl Group {
     }
 
     /// Updates a member, bumps the group epoch if subscriptions or topics changed, and reconciles the member towards
-    /// its target. `owned` is the member's owned partitions, if it reported them.
+    /// its target. `owned` lists the partitions that the member reported owning, if it sent a list.
     fn update(&mut self, cx: &Cx<'_>, id: &str, new: ConsumerMember, owned: Option<&Partitions>) {
         let member = self.members.get_mut(id).expect("the caller found or added it");
         let is_new_subscription = (&new.topics, &new.pattern) != (&member.kept.topics, &member.kept.pattern);
@@ -556,7 +557,7 @@ impl Group {
         self.members.values().map(of).min()
     }
 
-    /// Removes and returns the members whose session expired or that missed their `act_until` deadline.
+    /// Removes and returns the members that missed their session deadline or their `act_until` deadline.
     pub fn on_timeout(&mut self, cx: &Cx<'_>) -> Vec<String> {
         let is_late = |member: &Member| {
             member.expires <= cx.now || member.act_until.is_some_and(|until| until <= cx.now)

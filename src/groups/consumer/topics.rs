@@ -36,7 +36,7 @@ pub fn compile(pattern: &str) -> Option<Regex> {
     build(&format!(r"\A(?:{pattern})\z"))
 }
 
-/// Which topics a member may be assigned, among those that match its regex subscription.
+/// A member's topic permissions. They limit which matches of its regex subscription can be assigned to it.
 #[derive(Debug, Default, PartialEq)]
 pub enum Rights {
     /// Unknown until this coordinator receives the member's first heartbeat. If ACLs exist, the member is assigned
@@ -57,7 +57,8 @@ pub struct Topics {
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
     /// The earliest time at which regex subscriptions are matched against new topics again.
     patterns_due: Instant,
-    /// The permitted topics of each member whose regex also matches forbidden topics, by member id.
+    /// Maps a member id to the regex matches that the ACLs permit for that member. A member has an entry only if some
+    /// of its matches are forbidden.
     restricted: BTreeMap<String, BTreeSet<TopicId>>,
 }
 
@@ -106,7 +107,7 @@ impl Topics {
         has_changed
     }
 
-    /// Returns the permitted topics among those that match the member's regex, or `None` if none is forbidden.
+    /// Filters the member's regex matches by `rights`. Returns `None` if all matches are permitted.
     fn restrict(&self, image: &Image, member: &ConsumerMember, rights: &Rights) -> Option<BTreeSet<TopicId>> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
         let may_get = |id: &TopicId| match rights {

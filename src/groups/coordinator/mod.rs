@@ -102,8 +102,7 @@ enum Waiter {
 struct Fetch {
     ask: AskId,
     index: PartitionIndex,
-    /// The response is sent once the offsets partition's count of completed commits
-    /// ([`Slot::ended`]) reaches this value.
+    /// The response is sent once [`Slot::ended`], the partition's count of completed commits, reaches this value.
     after: u64,
     fetch: FetchOffsets,
     requires_stable: bool,
@@ -136,9 +135,9 @@ pub struct Coordinator {
     timers: TimerTable<Timer>,
     /// Groups whose state is to be stored in the metadata log.
     to_store: BTreeSet<String>,
-    /// `(group id, is removal)` for each change in the last proposal, in order.
+    /// The changes in the last proposal, in order. Each is a group id, with `true` if the change removes the group.
     storing: Vec<(String, bool)>,
-    /// Requests to delete offsets or several groups, with the results so far.
+    /// The per-item results so far of each pending OffsetDelete or DeleteGroups request.
     partial: BTreeMap<AskId, Vec<Option<Result<(), GroupError>>>>,
     fetches: Vec<Fetch>,
     replies: Vec<(AskId, GroupReply)>,
@@ -513,8 +512,8 @@ impl Coordinator {
         self.commit(&group, changes, Waiter::Commit(ask, self.now), txn);
     }
 
-    /// Answers the OffsetFetch requests whose preceding commits have completed. If this node no longer leads partition
-    /// `index` of the offsets topic, answers all OffsetFetch requests pending on that partition.
+    /// Answers the OffsetFetch requests whose preceding commits have completed. `index` is a partition of the offsets
+    /// topic. If this node no longer leads it, all its pending OffsetFetch requests fail.
     fn answer_fetches(&mut self, index: PartitionIndex) {
         let state = self.slots.get(&index).map(|slot| (slot.ended, slot.is_ready()));
         let is_due = |f: &Fetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
@@ -747,7 +746,7 @@ impl Coordinator {
         }
     }
 
-    /// Returns when [`Self::on_timeout`] and [`Self::poll_op`] are next due; `None` if nothing is scheduled.
+    /// Returns the next time to call [`Self::on_timeout`] and [`Self::poll_op`]; `None` if nothing is scheduled.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let slots = self.active.iter().filter_map(|index| self.slots[index].due());
         let replies = (!self.replies.is_empty()).then_some(self.now);

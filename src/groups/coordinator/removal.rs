@@ -1,4 +1,4 @@
-//! Removes offsets and groups: on request, with their topic, or when they have expired. Pure.
+//! Removes offsets and groups on request or on expiry, and removes the offsets of deleted topics. Pure.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ impl Coordinator {
         self.remove_offsets(group, gone, Waiter::Nobody);
     }
 
-    /// Returns the partitions for which a group has a committed or pending offset, in topics that pass `is_wanted`.
+    /// Returns the partitions in which a group has a committed or pending offset. `is_wanted` filters them by topic.
     fn partitions_of(&self, group: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, i32)> {
         let topics = self.groups[group].offsets.topics().filter(|(topic, _)| is_wanted(topic));
         let stored = topics.flat_map(|(topic, all)| all.keys().map(|&p| (topic.clone(), p)));

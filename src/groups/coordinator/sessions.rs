@@ -1,4 +1,4 @@
-//! Keeps members in their groups while the coordinator, not the member, is unavailable. Pure.
+//! Prevents member sessions from expiring while the coordinator itself is unavailable. Pure.
 
 use highwater_metadata::groups::request::{Caller, GroupError};
 use highwater_metadata::groups::slots::slot_of;
@@ -9,8 +9,8 @@ use super::Coordinator;
 impl Coordinator {
     /// Sets the expiry of this node's leadership lease; `None` means no limit. Call it after [`Self::set_time`].
     ///
-    /// A node without a lease refuses heartbeats and may be deposed, so its timers do not fire. When it gets a lease
-    /// again, the deadlines of all members restart, as after a coordinator failover.
+    /// Without a lease, the node refuses heartbeats and may already be deposed, so it suspends its timers and expires
+    /// no members. When the node regains a lease, all member deadlines restart, as after a coordinator failover.
     pub fn set_lease(&mut self, until: Option<Instant>) {
         let had_lease = self.has_lease();
         self.lease_until = until;

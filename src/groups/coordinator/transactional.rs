@@ -14,9 +14,11 @@ use crate::record::Logged;
 use crate::slot::{Commit, Txn};
 
 impl Coordinator {
-    /// Appends offsets to the transaction of `producer`. The reply is [`GroupReply::CommitOffsets`]. `stamp` comes from
-    /// the transaction coordinator's verification, and `epoch` is the leader epoch of the group's offsets partition
-    /// when that verification was requested.
+    /// Appends offsets to the transaction of `producer`. The reply is [`GroupReply::CommitOffsets`].
+    ///
+    /// The caller must first have the transaction coordinator verify the transaction. `stamp` is the logical time that
+    /// the verification returned. `epoch` is the leader epoch of the group's offsets partition at the start of the
+    /// verification.
     pub fn commit_in_transaction(
         &mut self,
         ask: AskId,

@@ -1,5 +1,5 @@
-//! Tests of the coordinator against a simulated metadata image and partition log. A name prefix such as `g27` is the
-//! number of the rule of Kafka's group protocol that the test checks.
+//! Tests of the coordinator against a simulated metadata image and partition log. Each test with a name prefix such as
+//! `g27` checks one numbered rule of Kafka's group protocol.
 
 mod classic;
 mod consumer;
@@ -49,7 +49,7 @@ impl Draw for Count {
     }
 }
 
-/// A coordinator of one slot, with the metadata and the log that it uses.
+/// A coordinator for one offsets partition, with simulated metadata and a simulated partition log.
 struct World {
     groups: Coordinator,
     image: Image,

@@ -1,8 +1,9 @@
-//! The transaction coordinator: a two-phase commit over `__transaction_state`, for the partitions of that topic
-//! ("slots") that this node leads.
+//! The transaction coordinator. It runs two-phase commits and logs their state in `__transaction_state`. Each node
+//! serves the partitions ("slots") that it leads in that topic.
 //!
-//! Pure; runs on the control core. `rules.rs` has the transitions of one transactional id, `stored.rs` its record,
-//! `progress.rs` orders steps, writes and markers, and this file loads the slots and connects them with the shards.
+//! Pure; runs on the control core. `rules.rs` has the state transitions of one transactional id, and `stored.rs` has
+//! the record format. `progress.rs` sequences requests, log writes and markers. This file loads the slots and exchanges
+//! operations with the shards.
 //!
 //! Once a slot is loaded, the state in memory runs ahead of the log: a failed write is retried with the newest state. A
 //! reply or marker is sent only after the state that it depends on is replicated.
@@ -48,14 +49,15 @@ struct Entry {
     id: Arc<str>,
     slot: PartitionIndex,
     txn: Option<Transaction>,
-    /// The number of changes to `txn`. The log contains the changes up to `stored`. `stored <= version`.
+    /// The version of `txn`, incremented on each change. `stored` is the latest version in the log, so
+    /// `stored <= version`.
     version: u64,
     stored: u64,
     /// The version in which `txn` entered its current state.
     entered: u64,
-    /// Replies that wait until their version is stored.
+    /// Held replies, each with the version of `txn` that must be stored before the reply is sent.
     held: VecDeque<(u64, AskId, TxnResult)>,
-    /// Requests held until the markers are written. If they were refused, clients would retry only after a backoff.
+    /// Requests held until the markers are written. Refusing them instead would cost the client a retry backoff.
     blocked: Vec<(AskId, TxnStep)>,
     marking: Option<Marking>,
 }
@@ -64,7 +66,7 @@ struct Entry {
 #[derive(Debug)]
 struct Marking {
     ending: Ending,
-    /// The partitions that lack the marker, each with the leader epoch of the request in flight.
+    /// The partitions that still need the marker. The value is the leader epoch of the in-flight request, if any.
     left: BTreeMap<PartitionId, Option<LeaderEpoch>>,
 }
 
@@ -93,13 +95,14 @@ pub struct TxnStats {
     pub timed_out: u64,
 }
 
-/// The coordinator of the transactional ids whose partitions of `__transaction_state` this node leads.
+/// The transaction coordinator. It serves a transactional id if this node leads the id's partition of
+/// `__transaction_state`.
 #[derive(Debug, Default)]
 pub struct TxnCoordinator {
     now: Instant,
     wall_ms: i64,
     image: Image,
-    /// Each commit names its entry and the version that it stores.
+    /// The slots that this node leads. Each write is tagged with `(entry number, version being stored)`.
     slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
     /// The slots that may have an operation to submit, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
@@ -107,7 +110,7 @@ pub struct TxnCoordinator {
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The last value issued as an entry number or as the serial of a verification stamp.
+    /// The last value of the counter that numbers both entries and verification stamps.
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,
@@ -123,14 +126,14 @@ impl TxnCoordinator {
         (self.now, self.wall_ms) = (now, wall_ms);
     }
 
-    /// Takes the producer ids that the coordinator needs from `unused`. Call this after every input.
+    /// Refills the coordinator's reserve of producer ids from `unused`. Call this after every input.
     pub fn refill_ids(&mut self, unused: impl Iterator<Item = ProducerId>) {
         if !self.slots.is_empty() {
             self.ids.extend(unused.take(SPARE_IDS - self.ids.len()));
         }
     }
 
-    /// Applies new metadata: loads the slots that `node`, which is this node, now leads, and unloads the others.
+    /// Applies new metadata: loads the slots that this node (`node`) now leads, and unloads the others.
     pub fn on_image(&mut self, node: NodeId, image: &Image) {
         let (led, before) = (led_by(node, image.transactions_topic()), self.slots.len());
         self.slots.retain(|index, slot| led.get(index) == Some(&(slot.partition, slot.epoch)));
@@ -217,7 +220,7 @@ impl TxnCoordinator {
     /// Lists the transactional ids of this node that match `filter`.
     ///
     /// # Errors
-    /// While a slot is being loaded, and for an invalid pattern.
+    /// If a slot is still loading, or if the filter's pattern is invalid.
     pub fn list(&self, filter: &TxnFilter) -> TxnResult {
         if !self.slots.values().all(Slot::was_read) {
             return Err(TxnError::Loading);
@@ -300,7 +303,7 @@ impl TxnCoordinator {
         self.markers.pop_front()
     }
 
-    /// Returns when [`Self::on_timeout`] and [`Self::poll_op`] are next due; `None` if nothing is scheduled.
+    /// Returns the next time to call [`Self::on_timeout`] and [`Self::poll_op`]; `None` if nothing is scheduled.
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.active.iter().filter_map(|index| self.slots[index].due()).chain(self.timers.next()).min()
     }

@@ -12,7 +12,7 @@ use crate::AskId;
 
 /// How long requests wait without progress before they are refused with a retriable error.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// Interval at which markers that failed, or whose partition has a new leader, are sent again.
+/// Retry interval for markers. A marker is resent if its write failed or its partition has a new leader.
 const RETRY: Duration = Duration::from_millis(50);
 /// How long a transactional id without transactions is kept (Kafka's `transactional.id.expiration.ms`).
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -86,7 +86,7 @@ impl TxnCoordinator {
         self.advance(no);
     }
 
-    /// Releases the replies and markers that were waiting for the now stored state.
+    /// Releases held replies and markers once the state that they depend on is stored.
     pub(super) fn advance(&mut self, no: No) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let ready = entry.held.partition_point(|(version, ..)| *version <= entry.stored);
@@ -175,8 +175,8 @@ impl TxnCoordinator {
         }
     }
 
-    /// Fails all waiting requests. The error is `unstored` if a request waits for a log write, and
-    /// `blocked` if it waits for markers.
+    /// Fails all waiting requests. Requests waiting for a log write get the error `unstored`. Requests waiting for
+    /// markers get the error `blocked`.
     pub(super) fn refuse_waiting(&mut self, no: No, unstored: TxnError, blocked: TxnError) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         self.replies.extend(entry.held.drain(..).map(|(_, ask, _)| (ask, Err(unstored))));

@@ -1,6 +1,6 @@
 //! The state transitions of one transactional id (KIP-98, KIP-360, KIP-588, KIP-890). Pure.
 //!
-//! [`TxnError::Concurrent`] means that the step must be repeated once the markers are written.
+//! [`TxnError::Concurrent`] means that the request must be retried once the markers are written.
 
 use std::collections::BTreeMap;
 
@@ -182,7 +182,8 @@ impl Rules<'_> {
         (txn.state, txn.updated_ms) = (state, self.wall_ms);
     }
 
-    /// Bumps the producer epoch, which fences the current one. Only the producer `previous` may recover the new epoch.
+    /// Bumps the producer epoch to fence the current producer. Only a producer that presents the id and epoch in
+    /// `previous` may later ask for the new epoch.
     fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);
         if epoch == EPOCH_MAX {

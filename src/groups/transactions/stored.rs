@@ -1,8 +1,8 @@
 //! The records of `__transaction_state`. Pure.
 //!
 //! Key and value are version 0 of Kafka's `TransactionLogKey` and `TransactionLogValue`, so that tools can read the
-//! topic. Three fields follow the value, which those tools ignore: the previous producer id and epoch, and the next
-//! producer id, each -1 if absent.
+//! topic. The value has three extra trailing fields: the previous producer id, the previous epoch and the next producer
+//! id. Each is -1 if absent. Kafka's tools ignore them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

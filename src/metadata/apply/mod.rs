@@ -1,7 +1,7 @@
 //! Applies one entry of the metadata log to the in-memory metadata (the image).
 //!
-//! Control core, pure and deterministic: the same entries give the same image on every node and at every replay, so
-//! this module uses neither the time, nor this node's config file, nor the placement of partitions on its shards.
+//! Control core, pure and deterministic: the same entries must give the same image on every node and at every replay.
+//! This module therefore never reads the clock, this node's config file or its partition-to-shard mapping.
 
 mod isr;
 mod nodes;
@@ -100,7 +100,8 @@ impl Image {
         (delta, outcomes)
     }
 
-    /// Applies `command` to a scratch copy of the metadata, as if it began the next entry. The revision is unchanged.
+    /// Dry-runs `command` as the first command of the next entry, without advancing the revision. This modifies `self`,
+    /// so call it on a scratch copy of the image.
     pub fn try_out(&mut self, command: &Command) -> (Delta, Outcome) {
         let mut delta = Delta { from: self.revision, to: self.revision, ..Delta::default() };
         let outcome = self.apply_command(command, &mut delta);
@@ -195,8 +196,8 @@ impl Image {
     /// returns an existing topic instead of refusing it.
     ///
     /// # Errors
-    /// When the name is invalid, when it differs from an existing one in '.' and '_'
-    /// only, or, without `automatic`, when the topic exists ([`Why::TopicExists`]).
+    /// When the name is invalid, or collides with an existing name if '.' and '_' are treated as equal. Without
+    /// `automatic`, also when the topic exists ([`Why::TopicExists`]).
     pub fn check_new_name(&self, name: &str, automatic: bool) -> Result<Option<CreatedTopic>, Refusal> {
         topic_name::check(name)?;
         let Some(known) = self.topic_like(name) else { return Ok(None) };
@@ -286,8 +287,8 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the topic's replica sets that node `by` staged in earlier commands, followed by `rest`. The staged sets
-    /// are consumed even on error.
+    /// Takes the replica sets that node `by` has staged for the topic, and returns them with `rest` appended. The
+    /// staged sets are consumed even on error.
     fn take_staged_sets(
         &mut self,
         by: NodeId,
@@ -334,7 +335,8 @@ impl Image {
         Ok(())
     }
 
-    /// Checks whether a topic with `had` partitions can get more. `new` has the replicas of each additional partition.
+    /// Checks whether partitions can be added to a topic. `had` is the current partition count. `new` has the replicas
+    /// of each additional partition.
     fn check_growth(&self, had: usize, new: &[Vec<NodeId>]) -> Result<(), Refusal> {
         if had + new.len() > PARTITIONS_PER_TOPIC_MAX {
             let words = format!("a topic has at most {PARTITIONS_PER_TOPIC_MAX} partitions");

@@ -72,9 +72,9 @@ impl Image {
         Ok(())
     }
 
-    /// Removes a node that has restarted from every ISR and leadership. After an unclean stop, the node also leaves the
-    /// ELR of topics that acknowledge records before they are flushed (`highwater.durability=replicated`, R27). In
-    /// topics that flush first, it has lost no acknowledged record.
+    /// Removes a restarted node from every ISR and revokes its leaderships. After an unclean stop, the node also leaves
+    /// the ELR of topics that acknowledge records before they are flushed (`highwater.durability=replicated`, R27). It
+    /// stays in the ELR of topics that flush first, because it cannot have lost their acknowledged records.
     fn drop_life(&mut self, node: NodeId, is_clean: bool, delta: &mut Delta) {
         self.change_partitions(delta, |state, settings| {
             let lost = !is_clean && settings.durability == Durability::Replicated;
@@ -351,7 +351,7 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the node if `epoch` is its latest registration.
+    /// Returns the node if `epoch` is its current registration epoch.
     fn known_life(&self, node: NodeId, epoch: RegistrationEpoch) -> Result<&Arc<NodeInfo>, Refusal> {
         let known = self.known_node(node)?;
         if known.epoch != epoch {

@@ -1,7 +1,8 @@
-//! Applies changes of nodes, settings and leaders to partitions. [`settle`] computes the new states.
+//! Updates partition states after node changes, setting changes and election requests. [`settle`] computes the new
+//! states.
 //!
-//! One command can change every partition of the cluster. Looking at all of them takes a few ms in the largest cluster,
-//! and the log grows only by the bytes of the command.
+//! One command can change every partition of the cluster. This is cheap: a scan of all partitions takes a few ms in the
+//! largest cluster, and the log stores only the command, not the resulting states.
 
 use std::sync::Arc;
 

@@ -80,7 +80,8 @@ impl Image {
     }
 }
 
-/// Returns the replicas known to have every acknowledged record: the ISR, else the ELR, else the last leader (R25).
+/// Returns the most complete replicas: the ISR, or the ELR if the ISR is empty, or the last leader if both are empty
+/// (R25). Members of the ISR and the ELR have every acknowledged record.
 fn who_is_complete(state: &PartitionState) -> &[NodeId] {
     match (&state.isr[..], &state.elr[..]) {
         ([], []) => state.last_leader.as_slice(),

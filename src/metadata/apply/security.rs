@@ -20,7 +20,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 const USER_BYTES_MAX: usize = 255;
 
 impl SecurityChange {
-    /// Makes the checks that do not depend on the cluster's state. They run before the change is proposed.
+    /// Validates the change without looking at the cluster's state. This runs before the change is proposed.
     ///
     /// # Errors
     /// When a name, an ACL or a credential is not valid.

@@ -1,8 +1,8 @@
-//! Computes the state of a partition after a change of its replicas or their nodes: the ISR, the replicas outside of it
-//! that are eligible to lead (ELR, KIP-966), the leader, and the epochs (kafka.md R1, R25 to R28; KIP-455).
+//! Computes a partition's ISR, eligible leader replicas (ELR, KIP-966), leader and epochs after its replicas or their
+//! nodes change (kafka.md R1, R25 to R28; KIP-455). ELR members are outside the ISR but may still be elected.
 //!
 //! Control core, pure: a function of the old state, the target and the committed image. Every change of leader, ISR or
-//! replicas goes through [`settle`], so these hold for every partition:
+//! replicas goes through [`settle`], so these invariants hold for every partition:
 //!
 //! - `isr` and `elr` are disjoint subsets of the replicas, without duplicates, and the leader is in `isr`
 //! - while fewer than `isr_min` replicas are in sync, nothing is acknowledged,
@@ -65,8 +65,8 @@ pub enum Elect {
     IfNeeded,
     /// Replaces the leader by the first replica, if that is in sync and can lead.
     Preferred,
-    /// Replaces the leader if it can no longer lead. As a last resort, any replica that can lead is elected. An
-    /// operator requested the election, so it overrides the topic's settings.
+    /// Replaces the leader if it can no longer lead, and falls back to any replica that can lead. Only an operator
+    /// requests this, so it applies even if the topic forbids unclean elections.
     Unclean,
 }
 
@@ -84,7 +84,7 @@ pub struct Rules<'a> {
 /// Whether a node can lead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fitness {
-    /// The node is gone, fenced, or not meant to lead.
+    /// The node is removed or fenced, or lacks the leader capability.
     Unfit,
     /// The node is stopping: it keeps leading partitions that no other node can lead, but gets no new leaderships.
     Leaving,

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// Partitions by topic.
 pub type Partitions = BTreeMap<TopicId, BTreeSet<u32>>;
-/// The partitions of a member by topic, each with the epoch in which the member got it.
+/// A member's partitions, by topic. Each partition index maps to the epoch in which the partition was assigned.
 pub type Assigned = BTreeMap<TopicId, BTreeMap<u32, i32>>;
 
 /// The epoch of a static member that has left and may rejoin within its session timeout.

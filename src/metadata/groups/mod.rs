@@ -28,7 +28,7 @@ pub enum StoredGroup {
     Consumer(ConsumerGroup),
 }
 
-/// The members of a group with the classic protocol and their assignments, as of its last complete rebalance.
+/// A classic-protocol group's members and assignments, as of its last complete rebalance.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClassicGroup {
     /// The generation id, which grows with each rebalance.

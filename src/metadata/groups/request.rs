@@ -60,7 +60,7 @@ pub enum GroupRequest {
 }
 
 impl GroupRequest {
-    /// Returns the reply that refuses the request, with all of its items.
+    /// Returns a reply that fails the request and each of its items with `error`.
     pub fn refused(&self, error: GroupError) -> GroupReply {
         match self {
             Self::Join(join) => GroupReply::Join(Err(JoinRefused { error, member: join.member.clone() })),
@@ -161,7 +161,8 @@ pub struct ConsumerHeartbeat {
     pub assignor: Option<Assignor>,
     /// The partitions that the member currently owns; `None` if unchanged.
     pub owned: Option<Partitions>,
-    /// The sender, if ACLs apply to it. `pattern` then matches only topics that the sender may describe.
+    /// The sender's identity for ACL checks; `None` if ACLs do not apply to the sender. If set, `pattern` matches only
+    /// topics that the sender may describe.
     pub subject: Option<Arc<Subject>>,
 }
 
@@ -254,7 +255,8 @@ pub enum GroupReply {
 }
 
 impl GroupReply {
-    /// Replaces a reply to a member with `error`. Used when the group change behind the reply could not be stored.
+    /// Turns the reply into a failure with `error`. Used when the reply depends on a group change that could not be
+    /// stored.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),
@@ -436,7 +438,7 @@ pub enum GroupError {
     /// The offsets cannot be deleted while a member is subscribed to their topic.
     #[error("a member of the group is subscribed to the topic")]
     Subscribed,
-    /// The heartbeat has a wrong member epoch; the member must give up all partitions and rejoin.
+    /// The heartbeat has the wrong member epoch; the member must give up all partitions and rejoin.
     #[error("the member is not in this epoch: it must give up all partitions and join again")]
     FencedEpoch,
     /// Another member still holds the `group.instance.id` that the sender tries to join with.

@@ -1,4 +1,4 @@
-//! Maps each consumer group to its slot, a partition of `__consumer_offsets`, and so to its coordinator.
+//! Maps each consumer group to a partition of `__consumer_offsets` (its "slot"), whose leader coordinates the group.
 //! Transactional ids map to partitions of `__transaction_state` in the same way.
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub fn new_offsets_topic(image: &Image) -> NewTopic {
     new_internal_topic(OFFSETS_TOPIC, image)
 }
 
-/// Whether only coordinators write to the topic with this name.
+/// Whether `topic` is an internal topic, which only coordinators may write to.
 pub fn is_internal(topic: &str) -> bool {
     topic == OFFSETS_TOPIC || topic == TRANSACTIONS_TOPIC
 }

@@ -1,4 +1,4 @@
-//! Tracks the nodes while replicas are placed on them: the load, the remaining room and the rack of each.
+//! Tracks each node's load, remaining capacity and rack during replica placement.
 //!
 //! Control core, pure. A node is represented by a small index, in the order of node ids.
 
@@ -119,8 +119,8 @@ impl Board {
         set.iter().filter(|other| self.racks.get(**other) == Some(&rack)).count()
     }
 
-    /// Chooses the node for the next replica of `set`: the lowest `rank` within the racks that `set` uses least. Skips
-    /// nodes for which `only` is false.
+    /// Chooses a node to add to the replica set `set`. Prefers the racks with the fewest replicas of `set`, then the
+    /// lowest `rank`. Skips nodes for which `only` is false.
     pub(super) fn pick<R: Ord>(
         &self,
         set: &[usize],
@@ -135,8 +135,9 @@ impl Board {
     /// Compares the node's load with a band around the mean. Returns
     /// 0 below the band, 1 within it, and 2 or more above it.
     ///
-    /// The upper bound is 10 % above the mean load once all `total` replicas are placed. The lower bound is 10 % plus
-    /// one replica below the current mean load, because all nodes start empty.
+    /// The upper bound is 110 % of the final mean load, when all `total` replicas are placed. The lower bound is 90 %
+    /// of the current mean load, minus one replica. It uses the current mean because all nodes start far below the
+    /// final one.
     pub(super) fn band(&self, node: usize, total: u64) -> u32 {
         let (load, nodes) = (u64::from(self.load[node]), self.len() as u64);
         if (load + 1) * 10 * nodes < 9 * self.total {
@@ -171,11 +172,11 @@ impl Board {
         if room < wanted { Err(PlacementError::NoRoom { wanted, room }) } else { Ok(()) }
     }
 
-    /// Returns which nodes or racks the next partition must use, so that all of the `left` partitions fit.
+    /// Returns the nodes or racks that the next partition must use so that all `left` remaining partitions still fit.
     ///
     /// A node or rack takes one replica per partition, so its usable capacity is at most `left`. The partitions fit
-    /// while the total usable capacity is at least `left * factor`; any excess is slack. Skipping a node or rack with
-    /// capacity for all partitions costs one unit of slack.
+    /// while the total usable capacity is at least `left * factor`; any excess is slack. If a node or rack has room for
+    /// all `left` partitions, skipping it wastes one unit of its usable capacity, and so one unit of slack.
     pub(super) fn must_take(&self, left: usize, factor: usize) -> MustTake {
         if !self.bounded {
             return MustTake { of: Of::None, count: 0 };
@@ -198,8 +199,9 @@ impl Board {
     }
 }
 
-/// Returns which nodes or racks have room for a replica of every partition, and how
-/// many of them the next partition must use. Returns `None` if not all partitions fit.
+/// Returns `(is_large, count)`, or `None` if the `left` remaining partitions do not fit. `is_large[i]` is true if node
+/// or rack `i` has room for a replica of every remaining partition. The next partition must use at least `count` of
+/// these large nodes or racks.
 fn large(room: &[u64], left: u64, factor: u64) -> Option<(Vec<bool>, usize)> {
     let usable: u64 = room.iter().map(|room| (*room).min(left)).sum();
     let slack = usable.checked_sub(left * factor)?;
@@ -220,8 +222,8 @@ enum Of {
 }
 
 impl MustTake {
-    /// Returns a filter for the nodes that may take a partition's next replica. `set` are the nodes chosen so far, and
-    /// `left` is the number of replicas that still need a node.
+    /// Returns a filter for the nodes that may take a partition's next replica. `set` holds the nodes chosen so far,
+    /// and `left` is the number of replicas that still need a node.
     pub(super) fn narrows<'a>(
         &'a self,
         board: &'a Board,

@@ -1,8 +1,8 @@
-//! Places the replicas of partitions on the nodes of the cluster: a strategy for new partitions, and plans with the
-//! fewest moves for nodes that join, leave or die.
+//! Assigns partition replicas to nodes. Places new partitions by a configurable strategy, and plans the fewest replica
+//! moves when nodes join, leave or die.
 //!
-//! Control core, pure and deterministic: the same nodes, load and request give the same answer. It knows nothing of
-//! the image, so it can be used on its own:
+//! Control core, pure and deterministic: the same nodes, load and request give the same answer. The module does not
+//! depend on the metadata image, so it can be used on its own:
 //!
 //! ```
 //! use highwater_metadata::placement::{Change, Load, NewPartitions, NodeView, Placement, Strategy};
@@ -35,8 +35,12 @@
 //! # Ok::<(), highwater_metadata::placement::PlacementError>(())
 //! ```
 //!
-//! The constraints, the strongest first: no node holds two replicas of a partition; no node exceeds its capacity; with
-//! `rack_aware`, the replicas of a partition are spread over as many racks as possible; the preference of the strategy.
+//! The constraints, in order of priority:
+//!
+//! 1. No node holds two replicas of a partition.
+//! 2. No node exceeds its capacity.
+//! 3. With `rack_aware`, the replicas of a partition are spread over as many racks as possible.
+//! 4. The strategy chooses among the remaining nodes.
 
 mod board;
 mod leaders;
@@ -57,13 +61,14 @@ use self::ring::{Ring, mix};
 
 /// Default number of points that each node has on the hash ring.
 pub const VIRTUAL_NODES: u32 = 150;
-/// Maximum number of points that each node has on the hash ring.
-/// More points would take time and not make the load more even.
+/// Maximum number of points that each node has on the hash ring. More points would cost time without improving the
+/// balance.
 pub const VIRTUAL_NODES_MAX: u32 = 4096;
 /// Maximum number of nodes that placement accepts as input.
 pub const NODES_MAX: usize = 4096;
 /// With at least this many replicas per node, [`Strategy::ConsistentHash`] keeps every node within 15 % of the mean,
-/// where capacities and racks allow it. With fewer, a single replica is too large a part of the mean.
+/// where capacities and racks allow it. With fewer replicas, a difference of just one replica is too large a fraction
+/// of the mean.
 pub const EVEN_FROM_REPLICAS_PER_NODE: usize = 40;
 
 /// How the nodes of new replicas are chosen.
@@ -76,7 +81,7 @@ pub enum Strategy {
     /// Uses a hash ring with bounded load (Karger et al. 1997; Mirrokni, Thorup, Zadimoghaddam 2018): a partition stays
     /// near its point on the ring while nodes come and go, and loads stay within a band around the mean.
     ConsistentHash,
-    /// Chooses the nodes with the fewest replicas of all topics, which evens out the cluster as topics are created.
+    /// Chooses the nodes with the fewest replicas, counted across all topics. New topics thus even out the cluster.
     LeastLoaded,
 }
 
@@ -313,7 +318,8 @@ impl Placement {
         Ok(sets.iter().map(|set| board.ids(set)).collect())
     }
 
-    /// Plans the fewest moves for a change of the nodes. `nodes` are those that take replicas after the change.
+    /// Plans the fewest replica moves for a membership change. `nodes` lists the nodes that can take replicas
+    /// afterwards.
     ///
     /// - `Join`: the new nodes get their share of the replicas from the fullest nodes; nothing else moves. No
     ///   partition's spread over racks gets worse, and the ones with a bad spread move first.
@@ -331,14 +337,14 @@ impl Placement {
         planner::plan(self, nodes, partitions, change)
     }
 
-    /// Plans moves from the fullest nodes to the others until their replica counts differ by at most one, as far as racks
-    /// allow. Then evens out the preferred leaders. The plan's `change` names the nodes that gain replicas as joining.
+    /// Plans moves from the fullest nodes to the others until their replica counts differ by at most one, as far as
+    /// racks allow. Then evens out the preferred leaders. The plan's `change` is a `Join` of the nodes that gain
+    /// replicas.
     pub fn rebalance(&self, nodes: &[NodeView], partitions: &[Placed]) -> Result<MovePlan, PlacementError> {
         planner::rebalance(self, nodes, partitions)
     }
 
-    /// Replaces the nodes in `gone`, which do not come back, by other
-    /// nodes. Returns the new replicas of each of `partitions`.
+    /// Moves replicas off the permanently lost nodes in `gone`. Returns the new replica list for each of `partitions`.
     ///
     /// A new replica comes last in the leader preference order. A replica that no other node can take stays in place.
     /// `load` counts all replicas that the nodes hold, not only those of `partitions`.
@@ -359,8 +365,8 @@ impl Placement {
         Board::new(nodes, load, self.rack_aware)
     }
 
-    /// Returns the order in which partitions prefer nodes. `turn` is the number of partitions placed before:
-    /// round-robin orders continue from that position.
+    /// Returns the order in which partitions prefer nodes. `turn` is the number of partitions placed earlier, so that
+    /// round-robin continues where it left off.
     fn order(&self, board: &Board, turn: u64) -> Order {
         match self.strategy {
             Strategy::ConsistentHash => Order::Ring(Ring::new(board.all_ids(), self.virtual_nodes)),

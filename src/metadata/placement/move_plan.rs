@@ -1,7 +1,7 @@
-//! A plan that moves replicas between nodes. It can be shown before it is carried out, and carried out in steps.
+//! A plan that moves replicas between nodes. It can be previewed, and then executed in steps.
 //!
-//! Control core, pure data. Within one plan, a node only gains or only loses replicas. So if the final state is within
-//! every node's capacity, so is every step.
+//! Control core, pure data. Within one plan, no node both gains and loses replicas. So if the final state respects
+//! every node's capacity, each intermediate step does too.
 
 use std::fmt;
 
@@ -20,10 +20,10 @@ pub struct MovePlan {
     pub change: Change,
     /// Total number of replicas of all partitions before the change.
     pub replicas: u64,
-    /// Number of replicas on leaving nodes for which no other node
-    /// has room. Their partitions have fewer replicas afterwards.
+    /// Number of replicas that are dropped because their node leaves and no other node has room. Their partitions have
+    /// fewer replicas afterwards.
     pub shortfall: u64,
-    /// Every node that can take replicas or had some before the change, sorted by id.
+    /// Every node that can take replicas or held replicas before the change, sorted by id.
     pub nodes: Vec<NodeChange>,
     /// Partitions that change: those that move replicas first, then those that only change their leader.
     pub partitions: Vec<PartitionChange>,

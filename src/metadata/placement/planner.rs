@@ -1,7 +1,7 @@
 //! Plans the fewest replica reassignments when nodes join, leave or are replaced.
 //!
-//! Control core, pure. A plan starts from where the replicas are, not
-//! from where a fresh placement would put them. This keeps it small.
+//! Control core, pure. A plan starts from where the replicas are, not from where a fresh placement would put them. This
+//! keeps the number of moves low.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -374,8 +374,9 @@ impl<'a> Work<'a> {
 /// The replicas that one node can give to a newcomer.
 #[derive(Default)]
 struct Offers {
-    /// Candidate replicas as `(effect on rack diversity, strategy rank, partition)`. Lower is better; the best is last.
+    /// Candidate replicas as `(change in same-rack replicas if moved, strategy rank, partition)`. Lower is better. The
+    /// list is sorted in descending order, so the best candidate is last.
     first: Vec<(i64, i64, usize)>,
-    /// Fallback candidates for when `first` is empty: partitions of topics that the new node already has its share of.
+    /// Fallback partitions, used once `first` is empty. The new node already has its fair share of their topics.
     later: Vec<usize>,
 }

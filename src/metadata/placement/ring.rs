@@ -28,7 +28,8 @@ impl Ring {
         Self { points, nodes: ids.len() }
     }
 
-    /// Sets `positions` to each node's rank by first appearance on the ring, starting from `point`.
+    /// Walks the ring from `point` and ranks the nodes in the order in which they first appear. Writes each node's rank
+    /// to `positions`.
     pub(super) fn positions(&self, point: u64, positions: &mut [u32]) {
         positions.fill(u32::MAX);
         let start = self.points.partition_point(|(at, _)| *at < point);

@@ -1,4 +1,4 @@
-//! Checks properties of placements in random clusters. Each failure names its case, which is the seed of the cluster.
+//! Checks properties of placements in random clusters. A failure prints its case number, which is the random seed.
 
 use std::collections::BTreeSet;
 
@@ -57,7 +57,7 @@ fn placed(topic: u128, sets: Vec<Vec<NodeId>>) -> Vec<Placed> {
     (0..).map(id).zip(sets).map(Placed::from).collect()
 }
 
-/// Places topics one after another, each on nodes that hold the topics before it.
+/// Places topics one after another. Each placement accounts for the load of the earlier topics.
 fn topics(placement: &Placement, nodes: &[NodeView], sizes: &[usize], factor: usize) -> Vec<Placed> {
     let mut load = Load::default();
     let mut all = Vec::new();
@@ -83,7 +83,7 @@ fn carried_out(partitions: &[Placed], plan: &MovePlan) -> Vec<Placed> {
     after.into_iter().map(Placed::from).collect()
 }
 
-/// Returns the number of replicas in each rack that has any, the highest first.
+/// Returns the replica count of each non-empty rack, in descending order.
 fn spread(nodes: &[NodeView], set: &[NodeId]) -> Vec<usize> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for id in set {
@@ -96,7 +96,7 @@ fn spread(nodes: &[NodeView], set: &[NodeId]) -> Vec<usize> {
     counts
 }
 
-/// Returns the best possible [`spread`]: each replica goes to the emptiest rack that has another node.
+/// Returns the best possible [`spread`]: each replica goes to the emptiest rack that still has an unused node.
 fn best_spread(nodes: &[NodeView], factor: usize) -> Vec<usize> {
     let all: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
     let sizes = spread(nodes, &all);

@@ -134,7 +134,7 @@ impl fmt::Display for Resource<'_> {
     }
 }
 
-/// Allows or denies one operation on some resources to one principal. ACLs sort by their principals first.
+/// A rule that allows or denies a principal one operation on the matching resources. ACLs sort by principal first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Acl {
     /// `User:NAME`, or `User:*` for every client.
@@ -195,7 +195,7 @@ pub enum PatternFilter {
     Any,
     /// Selects all ACLs that apply to a resource with the filter's name.
     Match,
-    /// Selects the ACLs of this pattern with exactly the filter's name.
+    /// Selects the ACLs that have this pattern type and exactly the filter's name.
     Only(Pattern),
 }
 

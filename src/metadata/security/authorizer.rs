@@ -138,12 +138,12 @@ impl Acls {
         self.all.is_empty()
     }
 
-    /// Whether `subject` may do `operation` with `resource`.
+    /// Whether `subject` may perform `operation` on `resource`.
     pub fn allows(&self, subject: &Subject, operation: Operation, resource: Resource<'_>) -> bool {
         self.allowed(subject, operation.bit(), resource) != 0
     }
 
-    /// Returns those operations of the set `wanted` that `subject` may do with `resource`.
+    /// Returns the subset of the operations in `wanted` that `subject` may perform on `resource`. Both are bit sets.
     pub fn allowed(&self, subject: &Subject, wanted: u16, resource: Resource<'_>) -> u16 {
         let (resource_type, name) = resource.parts();
         let mut decision = Decision { subject, wanted, allowed: 0, denied: 0, is_covered: false };

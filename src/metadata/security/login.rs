@@ -28,7 +28,7 @@ impl fmt::Debug for LoginCheck {
 /// The result of a [`LoginCheck`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The shard's image has all users that the cluster had acknowledged at the time of the request.
+    /// The shard's metadata now includes every user change that was acknowledged before the request.
     CaughtUp,
     /// The password or token is valid.
     Accepted {

@@ -35,7 +35,8 @@ pub struct Security {
 }
 
 impl Security {
-    /// Whether no user in `superusers` has a password. If `superusers` is empty, whether no user at all has one.
+    /// Returns `true` if none of `superusers` has a password. If `superusers` is empty, returns `true` if there are no
+    /// users at all.
     pub fn lacks_first_user(&self, superusers: &BTreeSet<String>) -> bool {
         if superusers.is_empty() {
             self.users.is_empty()
@@ -86,13 +87,14 @@ pub enum SecurityChange {
         /// The new credential for each mechanism that changes; `None` deletes it.
         credentials: Vec<(Scram, Option<Credential>)>,
     },
-    /// Creates a user if [`Security::lacks_first_user`].
+    /// Creates the initial user. Does nothing unless [`Security::lacks_first_user`] is true.
     FirstUser {
         /// The user's name.
         name: String,
         /// The user's credentials.
         user: User,
-        /// All superusers if the user is one of them; otherwise empty.
+        /// The argument for `lacks_first_user`: the configured superusers if the new user is one of them, otherwise
+        /// empty.
         superusers: BTreeSet<String>,
     },
 }

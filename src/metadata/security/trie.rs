@@ -7,7 +7,8 @@ use std::sync::Arc;
 /// A node of the trie. Keys without a value have `V::default()`.
 #[derive(Clone, Default)]
 pub(super) struct Trie<V> {
-    /// The compressed path to this node: the key bytes after the byte that selects it in its parent's `children`.
+    /// The key bytes on the edge from the parent to this node, except the first. The first byte is stored in the
+    /// parent's `children`.
     label: Vec<u8>,
     value: V,
     /// The child nodes, each with the next key byte, sorted by that byte.
@@ -15,7 +16,7 @@ pub(super) struct Trie<V> {
 }
 
 impl<V: Clone + Default + PartialEq> Trie<V> {
-    /// Calls `visit` with the values of the prefixes of `key`, and with whether the prefix is the whole key.
+    /// Calls `visit(value, is_whole_key)` for each prefix of `key` that has a node, shortest prefix first.
     #[inline]
     pub fn walk(&self, mut key: &[u8], mut visit: impl FnMut(&V, bool)) {
         let mut node = self;

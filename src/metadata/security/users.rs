@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-/// The numbers of PBKDF2 iterations that a credential may have, as in Kafka.
+/// The allowed range of a credential's PBKDF2 iteration count, as in Kafka.
 pub const ITERATIONS: RangeInclusive<u32> = 4096..=16_384;
 
 /// The credentials of one user.
@@ -39,7 +39,7 @@ impl Scram {
     }
 }
 
-/// The data with which a node verifies a password. It is not enough to log in.
+/// The stored data for verifying a password. An attacker cannot log in with this data alone.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
     /// The salt of PBKDF2.

@@ -1,7 +1,7 @@
-//! The settings of topics, the values that they allow, and the partition config that follows from them.
+//! Defines and validates topic settings, and derives each partition's config from them.
 //!
-//! Control core, pure. Client sessions use it too, to describe the settings. A value is accepted only if this node
-//! honors it, if it matches the node's fixed behavior, or if the setting's `doc` says that it has no effect.
+//! Control core, pure. Client sessions use it too, to describe the settings. A value is accepted in only three cases:
+//! the node implements it, it matches the node's fixed behavior, or the setting's `doc` says that it has no effect.
 
 mod table;
 
@@ -16,20 +16,20 @@ use super::command::{ConfigChange, ConfigOp};
 use super::groups::slots::is_internal;
 use super::image::{FeatureLevel, Image, Topic};
 
-/// The largest record batch that any topic can be set to accept, in bytes.
+/// Upper limit for any topic's `max.message.bytes`.
 pub const BATCH_BYTES_LIMIT: u32 = 512 * 1024 * 1024;
 
 /// Maximum length of a value, in bytes. Older versions of the protocol cannot carry longer strings.
 const VALUE_BYTES_MAX: usize = i16::MAX as usize;
 const BATCH_BYTES_DEFAULT: u32 = 1024 * 1024 + 12;
 
-/// Settings that decide when records are acknowledged and which replicas can lead. Every node must use the same values,
-/// so a node ignores those in its own config file. Where the cluster has no value yet, the controller proposes the
-/// value from its config file as the cluster-wide default.
+/// Settings that decide when records are acknowledged and which replicas can lead. All nodes must agree on them, so
+/// they are read from the metadata and not from each node's config file. If the metadata has no value yet, the
+/// controller proposes the value in its own config file as the cluster-wide default.
 pub const CLUSTER_WIDE: [&str; 3] = [DURABILITY, ISR_MIN, UNCLEAN];
 
-/// The smallest segment that a topic can be set to have, in bytes. Kafka's tools and tests set small segments to see
-/// old records deleted. A batch that is larger gets a segment of its own.
+/// Minimum segment size of a topic, in bytes. It is low because Kafka's tools and tests use tiny segments to trigger
+/// retention. A batch larger than the segment size gets a segment of its own.
 pub const SEGMENT_BYTES_MIN: u32 = 1024;
 
 /// Defaults for topics, from the node's config file.
@@ -213,9 +213,8 @@ pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
     setting(name)?.check(value)
 }
 
-/// Returns the feature level that the cluster needs before the setting may be
-/// changed. An older release does not know the setting: it would refuse the change
-/// in the metadata log, and its metadata would diverge from that of the other nodes.
+/// Returns the feature level that the cluster needs before the setting may be changed. A node on an older release would
+/// reject an unknown setting while applying the metadata log, and its metadata would diverge.
 pub fn feature_level(name: &str) -> FeatureLevel {
     match name {
         TIMESTAMP_AHEAD_MS | TIMESTAMP_BEHIND_MS => FeatureLevel::TIMESTAMP_BOUNDS,
@@ -250,7 +249,8 @@ pub fn normalize(value: &str) -> String {
     ["true", "false"].into_iter().find(|word| word.eq_ignore_ascii_case(value)).unwrap_or(value).to_owned()
 }
 
-/// Returns every value that a setting has for `topic`, or for the cluster. The first overrides the others.
+/// Returns a setting's value from each config source, highest precedence first. If `topic` is `None`, returns the
+/// cluster's values.
 pub fn synonyms<'a>(
     name: &str,
     topic: Option<&'a Topic>,
@@ -345,7 +345,7 @@ pub fn settings(config: &BTreeMap<String, String>, image: &Image) -> Settings {
     }
 }
 
-/// Returns the durability that the settings of one topic, or those of the cluster, select.
+/// Returns the durability set in `config`, which holds the settings of a topic or of the cluster.
 fn durability(config: &BTreeMap<String, String>) -> Option<Durability> {
     let number = |name| config.get(name).and_then(|value| value.parse::<i64>().ok());
     let (word, messages) = (config.get(DURABILITY), number(FLUSH_MESSAGES));
@@ -424,7 +424,7 @@ pub fn timestamp_ahead_ms_max(topic: &Topic, image: &Image, defaults: &TopicDefa
     value(setting, Some(topic), image, defaults).0.parse().unwrap_or(i64::MAX)
 }
 
-/// Returns the log's part of the partition config. `value` returns the text of a setting.
+/// Builds the log settings of a partition config. `value` looks up a setting by name.
 fn log_config<'a>(value: impl Fn(&'static str) -> &'a str) -> LogConfig {
     let default = LogConfig::default();
     let millis = |name, unset: i64| value(name).parse().unwrap_or(unset);
@@ -511,7 +511,8 @@ fn entry(
     ConfigEntry { name: setting.name, value: value.to_owned(), source, kind: setting.kind, doc: setting.doc }
 }
 
-/// Parses a list of throttled replicas into `(partition, broker id)` pairs. Returns `None` for `*` and other text.
+/// Parses a list of throttled replicas into `(partition, broker id)` pairs. Returns `None` for `*` and for malformed
+/// text.
 pub fn replica_list(list: &str) -> Option<BTreeSet<(u32, u32)>> {
     let pair = |(partition, broker): (&str, &str)| partition.parse().ok().zip(broker.parse().ok());
     items_of(list).map(|item| item.split_once(':').and_then(pair)).collect()

@@ -1,4 +1,4 @@
-//! Checks the bytes of entries, because those in data directories have to stay readable.
+//! Golden-byte tests of the entry encoding. Entries in existing data directories must stay readable.
 
 use super::*;
 

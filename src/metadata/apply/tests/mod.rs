@@ -153,7 +153,7 @@ impl World {
         self.done(Command::StopNode { node: NodeId(node), epoch });
     }
 
-    /// Registers the next incarnation of the node, which is fenced.
+    /// Registers the node's next incarnation, and leaves the node fenced.
     fn restart(&mut self, node: u32, is_clean: bool) {
         let known = self.0.nodes[&NodeId(node)].clone();
         let Command::RegisterNode(new) = register(known.id, known.incarnation.0 + 1) else { unreachable!() };
