@@ -3,10 +3,10 @@
 //! Pure. Operations of one shard may complete in any order. Where order matters, the log waits for the event of one
 //! operation before it issues the next.
 //!
-//! A shard uses two folders. Its own folder holds the checkpoint and the journal files, which are preallocated
-//! and written in whole sectors with direct I/O. All shards of the node share the `partitions` folder, which
-//! has one folder for each partition. It holds the partition's segments and their indexes, which grow by
-//! buffered writes of any length:
+//! A shard uses two folders. Its own folder holds the checkpoint and the journal files. Journal files are preallocated,
+//! and written in whole sectors with direct I/O. All shards of the node share the `partitions` folder, which has one
+//! folder for each partition. A partition's folder holds its segments and their indexes, which grow by buffered writes
+//! of any length:
 //!
 //! ```text
 //! journal-<shard>/0000000000000001.journal
@@ -156,8 +156,8 @@ pub struct OpNo(pub u64);
 /// A disk operation that the log requests. It completes with exactly one [`DiskEvent`] that carries its number.
 #[derive(Clone, Debug)]
 pub enum DiskOp {
-    /// Lists the numbers and sizes of the journal files. Deletes files whose creation was interrupted;
-    /// they have another suffix.
+    /// Lists the numbers and sizes of the journal files. Also deletes half-created files, which are recognized by their
+    /// suffix.
     List {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -173,8 +173,8 @@ pub enum DiskOp {
         /// Size of the new file, in bytes.
         size: u64,
     },
-    /// Like [`DiskOp::Prepare`], but allocates the blocks without writing them. The file is ready much sooner, and its
-    /// first small writes take longer.
+    /// Like [`DiskOp::Prepare`], but allocates the blocks without writing them. The file is ready much sooner, but the
+    /// first small writes to it take longer.
     Allocate {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -199,7 +199,7 @@ pub enum DiskOp {
     Return {
         /// Identifies the operation in its completion event.
         op: OpNo,
-        /// The segment that its log no longer needs.
+        /// The deleted segment whose file is reused.
         segment: SegmentName,
         /// The number that the file had in the journal. No file of this number may exist.
         to: FileNo,
@@ -249,15 +249,15 @@ pub enum DiskOp {
         /// The buffers to write, in order.
         parts: Vec<Bytes>,
     },
-    /// Makes durable all writes to `file` that had completed when this operation
-    /// was issued. The file's length becomes durable too, but not its name.
+    /// Syncs `file`. This covers the writes that completed before this operation was issued, and the file's length, but
+    /// not its directory entry.
     Sync {
         /// Identifies the operation in its completion event.
         op: OpNo,
         /// The file to make durable.
         file: FileName,
     },
-    /// Makes the partition's folder durable, with the names of the files in it.
+    /// Syncs the partition's folder, which makes the folder and its directory entries durable.
     SyncFolder {
         /// Identifies the operation in its completion event.
         op: OpNo,

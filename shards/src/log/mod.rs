@@ -5,8 +5,9 @@
 //! with [`compaction`]. High-volume partitions skip the copy: full journal files are hard-linked as their
 //! segments ([`adopted`]).
 //!
-//! The table lists the versions of the on-disk formats. A release can read the files of every earlier release that
-//! contains the commit in the last column. A new format version needs a new line in this table and a migration.
+//! The table lists the versions of the on-disk formats. The last column names the commit that introduced each version.
+//! Files written by that commit or a later one stay readable in all later releases. A new format version needs a new
+//! line in this table and a migration.
 //!
 //! | file | version | written from commit |
 //! |---|---|---|

@@ -83,7 +83,7 @@ impl Layout {
         }
     }
 
-    /// Returns the segment's metadata as of the time when its journal file became a segment.
+    /// Returns the metadata that the segment had when its journal file was hard-linked.
     pub fn segment(&self) -> SegmentMeta {
         let SegmentHeader { name, begun_ms } = self.header;
         let (end, bytes) = self.end();

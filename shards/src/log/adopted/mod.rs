@@ -18,8 +18,9 @@ pub(super) use views::{Progress, Views};
 
 use super::disk::{ADOPTED, FileNo};
 
-/// Returns the generation number for segments hard-linked to this journal file, derived from a CRC of the arguments.
-/// Every chunk header stores these three values, so a read detects content from any other file.
+/// Derives the generation of the segments that are hard links to this journal file, as a CRC of the three arguments.
+/// Every chunk header stores the same three values. A read can therefore recompute the generation and reject chunks of
+/// any other file.
 pub(super) fn generation(journal: u64, incarnation: u64, file: FileNo) -> u32 {
     let origin = [journal, incarnation, file.0].map(u64::to_be_bytes);
     ADOPTED | crc_fast::crc32_iscsi(origin.as_flattened())

@@ -2,8 +2,8 @@
 //! ordinary format. Pure.
 //!
 //! One read request may need several disk reads, which run sequentially and reuse the request's operation number.
-//! Adopted segments are immutable, so cached data never becomes stale. A damaged chunk reads as zeros up to the end of
-//! its extent, which every reader of segments reports as damage.
+//! Adopted segments are immutable, so cached data never becomes stale. If a chunk is damaged, the rest of its extent
+//! reads as zeros. Every segment reader reports such zeros as damage.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::log::segment::scan::FIRST_FRAME;
 
 /// Number of layouts that stay in memory. The layout of a 64 MiB file takes about 4 KiB.
 const LAYOUTS_MAX: usize = 256;
-/// Size of the first read of a layout's file, in bytes. A longer file is read again with four times the size.
+/// Size of the first read of a layout's file, in bytes. If the file is longer, the read is repeated with four times the
+/// size.
 const LAYOUT_READ_BYTES: u32 = 16 * 1024;
 /// Maximum size of a valid layout file, in bytes.
 const LAYOUT_BYTES_MAX: u32 = 16 * 1024 * 1024;
@@ -72,7 +73,7 @@ pub(in crate::log) enum Progress {
 }
 
 impl ViewRead {
-    /// Appends the requested part of `bytes` to the result. `start` is their position in the virtual segment file.
+    /// Appends the requested part of `bytes` to the result. `bytes` begins at `start` in the virtual segment file.
     fn take(&mut self, start: u64, bytes: &Bytes) {
         let end = self.end.min(start + bytes.len() as u64);
         if self.position < end {

@@ -68,20 +68,20 @@ use crate::log::segment::SegmentMeta;
 /// The first bytes of a checkpoint file.
 pub const CHECKPOINT_MAGIC: [u8; 4] = *b"HWCP";
 const VERSION: u32 = 2;
-/// The format version of a checkpoint that references an adopted segment (a hard-linked journal file). No field
-/// changes: the version only stops older releases, which would delete such a segment as an unknown file.
+/// Format version of a checkpoint that references an adopted segment (a hard-linked journal file). It adds no field. It
+/// only keeps older releases from starting, because they would delete such a segment as an unknown file.
 const VERSION_ADOPTED: u32 = 3;
 /// The format version of a checkpoint in which a log has transactions.
 const VERSION_TRANSACTIONS: u32 = 4;
 const HEADER_BYTES: usize = 32;
 /// Length of the part of a record before its varints, in bytes.
 const RECORD_HEADER_BYTES: usize = 24;
-/// Size of a record's CRC and length fields, which the stored length excludes.
+/// Size of the CRC and length fields that begin a record. The length field does not count these bytes.
 const RECORD_PREFIX_BYTES: usize = 8;
 const TRAILER_BYTES: usize = 36;
 const FROM: u32 = 1;
 const CLEAN: u32 = 2;
-/// Approximate size of the parts in which the encoded file is returned, in bytes. A full part is never copied again.
+/// The encoder returns the file in buffers of about this many bytes, so that no single buffer has to keep growing.
 const PART_BYTES: usize = 256 * 1024;
 
 /// Encodes a checkpoint log by log, so that the shard can do other work in between.
@@ -379,7 +379,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_be_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// Parses a record whose CRC was right. The values are validated nevertheless.
+/// Parses one log's record and validates its values. The caller has already verified the CRC.
 fn parse_log(record: &[u8], version: u32) -> Result<LogState, &'static str> {
     let Some(topic) = record[RECORD_PREFIX_BYTES..].first_chunk() else {
         return Err("the record is shorter than a topic id");

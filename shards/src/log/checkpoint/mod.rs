@@ -60,7 +60,7 @@ pub struct LogState {
     pub ledger: Option<Box<Ledger>>,
 }
 
-/// The state that a partition keeps of one idempotent producer, to detect duplicate and out-of-order batches.
+/// A partition's state for one idempotent producer, used to detect duplicate and out-of-order batches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProducerState {
     /// The id that the producer sets in its batches.

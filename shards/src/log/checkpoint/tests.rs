@@ -1,4 +1,4 @@
-//! Tests of checkpoints: their bytes, every way to damage them, and random ones.
+//! Tests of the checkpoint format: the exact encoding, every kind of corruption, and random checkpoints.
 
 use super::*;
 use crate::ids::{PartitionIndex, TopicId};

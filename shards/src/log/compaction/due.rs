@@ -16,7 +16,7 @@ pub struct Sealed<'a> {
 }
 
 impl Sealed<'_> {
-    /// Returns when the oldest dirty segment exceeds the maximum compaction lag, in ms since the epoch.
+    /// Returns the time at which the oldest dirty segment reaches the maximum compaction lag, in ms since the epoch.
     pub fn overdue_ms(&self, config: &LogConfig) -> Option<i64> {
         let lag_ms = config.compaction_lag_ms_max?;
         Some(self.segments.iter().find(|s| s.end > self.cleaned)?.begun_ms.saturating_add(lag_ms))
@@ -37,9 +37,9 @@ pub struct Due {
     pub dirty_permille: u32,
 }
 
-/// Returns the part of a log that is due for compaction, or `None`. A log is due if its topic
-/// is compacted, and if enough of its compactable bytes are dirty, which means that no
-/// compaction has processed them yet. A segment counts as dirty even if only a part of it is.
+/// Returns the part of a log that is due for compaction, or `None`. Only logs of compacted topics are due. Bytes are
+/// *dirty* until a compaction has processed them, and a partly dirty segment counts in full. A log is due once its
+/// compactable part reaches the configured dirty ratio, or once the maximum compaction lag has passed.
 ///
 /// The compactable part ends before the first segment that extends past `stable` or has a record younger than the
 /// compaction lag. As in Kafka, a record with a future timestamp counts as young and blocks compaction of all later

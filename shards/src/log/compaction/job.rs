@@ -34,8 +34,8 @@ pub struct Cleaning {
     segments: Vec<SegmentMeta>,
     segment_bytes: u64,
     window_bytes: usize,
-    /// Base offset of the newest batch of each idempotent producer that the partition tracks. At least the header of
-    /// this batch is kept.
+    /// Maps each tracked idempotent producer to the base offset of its newest batch. Compaction keeps at least the
+    /// header of that batch.
     producers: Map<ProducerId, Offset>,
     rule: Rule,
     phase: Phase,
@@ -83,7 +83,7 @@ struct Source {
     window: Bytes,
     /// Position in the file at which `window` begins.
     window_at: u64,
-    /// Size in bytes of the largest frame so far that exceeded the read size. Later reads are at least this large.
+    /// Minimum size of later reads, in bytes. It grows whenever a frame does not fit into one read.
     need: usize,
     /// End offset of the last batch that was read.
     end: Offset,
@@ -243,8 +243,8 @@ impl Cleaning {
         true
     }
 
-    /// Grants the job credit to read, write and decompress `bytes` more bytes, and lets it continue. If a window costs
-    /// more than the remaining credit, the deficit is deducted from the next grant.
+    /// Grants the job credit to read, write and decompress `bytes` more bytes, and lets it continue. If one step uses
+    /// more than the remaining credit, the excess is deducted from the next grant.
     pub fn credit(&mut self, bytes: u64) {
         self.credit = self.credit.saturating_add_unsigned(bytes);
         self.turn = self.window_bytes;
@@ -255,8 +255,8 @@ impl Cleaning {
         self.credit <= 0
     }
 
-    /// Whether the job is blocked only on a call to [`Self::credit`]. Unless [`Self::owes`] is true, granting 0 bytes
-    /// is enough to resume it.
+    /// Whether the job is paused until the next call to [`Self::credit`]. If [`Self::owes`] is false, the job has only
+    /// yielded, and a grant of 0 bytes resumes it.
     pub fn wants_credit(&self) -> bool {
         self.outcome.is_none()
             && self.under_way.is_none()

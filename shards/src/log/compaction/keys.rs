@@ -4,8 +4,8 @@ use siphasher::sip128::{Hash128, SipHasher13};
 
 use crate::ids::Offset;
 
-/// A slot of the map: the two halves of a key's hash, and the offset of
-/// its newest record plus one. The slot is free if the last number is 0.
+/// A slot of the map: `[hash half, hash half, offset + 1]` for the key's newest record. A last element of 0 marks a
+/// free slot.
 type Slot = [u64; 3];
 
 /// A map from each key to the offset of its newest record. Keys are identified by
@@ -33,7 +33,7 @@ impl KeyMap {
         }
     }
 
-    /// Returns the slot of the key, or the free slot for it if the map does not have it. Also returns the key's hash.
+    /// Returns `(slot index, hash)` for `key`. If the key is absent, the slot is the free one where it would go.
     fn find(&self, key: &[u8]) -> (usize, Hash128) {
         let hash = self.hasher.hash(key);
         let slots = self.slots.len();

@@ -18,17 +18,16 @@
 //! - Records without a key, records that are the newest of their key,
 //!   records after the dirty part, and records whose key is not in the map.
 //! - Tombstones, until their *delete horizon* has passed. A tombstone is a record without a value, which deletes its
-//!   key. The first job that keeps a tombstone and removes all older values of its key sets the horizon of its batch
-//!   to now + `tombstone_ms`. This happens only once for each batch. Attribute bit 6 marks a batch with a horizon.
-//!   Its base timestamp is the horizon, and the timestamp deltas of its records are relative to it (KIP-534).
+//!   key. When a job keeps a tombstone and removes all older values of the key, it sets the batch's horizon to now +
+//!   `tombstone_ms`. A batch's horizon is set only once. Attribute bit 6 marks such a batch. Its base timestamp field
+//!   then holds the horizon, and its timestamp deltas are relative to the horizon (KIP-534).
 //! - Transaction markers, while records of their transaction are left or a replica is out of sync. After that, a marker
 //!   gets a delete horizon like a tombstone.
 //! - Intact batches whose records cannot be read (see [`Done::kept_whole`]). Since an unreadable
 //!   batch may hold values of any key, no horizon is set for later tombstones.
-//! - The header of a batch whose records are all removed, if it is the newest batch of a producer that the partition
-//!   tracks, or the last batch of a new segment. So a log that is read from its start still shows the state of its
-//!   producers and its end. The timestamps of such a header are -1, so that no search for a timestamp finds it. (Kafka
-//!   keeps the largest timestamp.)
+//! - The header of an emptied batch, in two cases: the batch is a tracked producer's newest, or it is the last in a new
+//!   segment. A scan of the log can thus still recover the producer state and the end offset. The timestamps of such a
+//!   header are -1, so that no search for a timestamp finds it. (Kafka keeps the largest timestamp.)
 //!
 //! A batch keeps its base offset, last offset delta, leader epoch, producer and
 //! sequence. A batch in which nothing changes is copied as it is. So the offsets
@@ -75,11 +74,10 @@ pub struct CleanerLimits {
     pub map_bytes_max: usize,
     /// Number of bytes that are read and processed in one step. If a single batch is larger, it is read as a whole.
     pub window_bytes: usize,
-    /// Largest size of a batch's records when decompressed, in bytes.
-    /// Batches with more are kept whole, without being examined.
+    /// Maximum decompressed size of a batch's records, in bytes. Larger batches are copied unchanged and unexamined.
     pub decompressed_bytes_max: usize,
-    /// Maximum size of a rewritten batch, in bytes. A batch that would exceed it because its records recompress less
-    /// well is kept whole. The limit must be at least the journal's maximum batch size.
+    /// Maximum size of a rewritten batch, in bytes. Recompression can make a batch grow; if it would exceed this limit,
+    /// the original batch is copied unchanged. The limit must be at least the journal's maximum batch size.
     pub batch_bytes_max: usize,
 }
 
@@ -100,7 +98,7 @@ impl Default for CleanerLimits {
 pub struct Job {
     /// The partition whose log is compacted.
     pub partition: PartitionId,
-    /// The closed segments of the log, oldest first. None may be missing between them.
+    /// The log's closed segments, oldest first. They must be consecutive.
     pub segments: Vec<SegmentMeta>,
     /// Offset at which the dirty part begins. Earlier jobs have processed everything before it.
     pub dirty_from: Offset,
@@ -113,7 +111,7 @@ pub struct Job {
     pub tombstone_ms: i64,
     /// The current time on the wall clock, in ms since the epoch.
     pub now_ms: i64,
-    /// Largest size of a segment that is merged from small ones, in bytes.
+    /// Small segments are merged up to this size, in bytes.
     pub segment_bytes: u64,
     /// Seed of the key hash. It is secret so that clients cannot craft colliding keys.
     pub seed: u64,

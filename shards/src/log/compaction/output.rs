@@ -11,7 +11,7 @@ use super::super::segment::index::{IndexBuilder, IndexSeed, index_header};
 use super::super::segment::scan::FIRST_FRAME;
 use crate::ids::{Offset, PartitionId};
 
-/// A disk operation that is still to be issued and has no number yet.
+/// A queued disk operation. It gets its operation number when it is issued.
 #[derive(Clone, Debug)]
 pub(super) enum Todo {
     Read { file: FileName, position: u64, len: u32 },

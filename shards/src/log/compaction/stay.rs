@@ -24,7 +24,7 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
-    /// Producers with transactional records that the second pass has kept since the producer's last transaction marker.
+    /// Producers whose next transaction marker must be kept, because the second pass kept records of that transaction.
     pub unmarked: BTreeSet<ProducerId>,
 }
 
@@ -102,7 +102,8 @@ pub(super) fn records<'a>(
     Ok(Records::new(header, plain_records(header, batch, bytes_max, unpacked)?))
 }
 
-/// Returns the fate of a batch that keeps no record. If `header_stays`, the header is written to `out`.
+/// Handles a batch that loses all its records. If `header_stays`, writes an empty batch with its header to `out`;
+/// otherwise the batch is removed.
 fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec<u8>) -> Fate {
     if !header_stays {
         return Fate::Gone;

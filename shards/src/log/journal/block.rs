@@ -14,13 +14,13 @@ use crate::log::disk::SECTOR;
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
 /// Minimum free space in a block for a new chunk to start there, in bytes. It avoids undersized chunks.
 const BLOCK_REST_MIN: usize = 64 * 1024;
-/// Maximum number of used-up blocks kept for reuse. Reuse saves mapping a new block's pages, which costs more than
-/// copying the batches into it.
+/// Maximum number of used-up blocks kept for reuse. Mapping the pages of a new block costs more than filling it with
+/// batches, and reuse avoids that cost.
 const USED_MAX: usize = 1024;
-/// Number of pooled blocks above which the pool shrinks: each switch to a new block then frees one unreferenced block.
+/// While the pool holds more blocks than this, each switch to a new block frees one unreferenced block.
 const FREE_MAX: usize = 32;
-/// Maximum number of used-up blocks to check for reuse, oldest first. Checking several keeps one long-lived reader from
-/// preventing all reuse.
+/// Maximum number of used-up blocks to check for reuse, oldest first. If only the oldest were checked, one slow reader
+/// that holds it would prevent all reuse.
 const ASKED_MAX: usize = 4;
 
 /// The block that is being filled, and the used-up blocks that are kept for reuse.

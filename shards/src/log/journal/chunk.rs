@@ -231,8 +231,8 @@ impl ChunkHeader {
         sectors(CHUNK_HEADER_BYTES + self.payload_len as usize)
     }
 
-    /// Returns the initial CRC value for a chunk's first entry. It differs from
-    /// chunk to chunk, so that the entries of one chunk are not accepted in another.
+    /// Returns the initial CRC value for a chunk's first entry. The value differs for each chunk, so an entry from
+    /// another chunk fails its CRC check.
     pub fn seed(incarnation: u64, sequence: u64) -> u32 {
         let mut name = [0; 16];
         name[..8].copy_from_slice(&incarnation.to_be_bytes());
@@ -299,8 +299,8 @@ pub(in crate::log) enum Body {
     Note(Note),
 }
 
-/// Reads all entries of `chunk`, which is a whole chunk including its `header`,
-/// into `entries`. Returns `true` if no entry is missing, incomplete or damaged.
+/// Parses the entries of `chunk` into `entries`. `chunk` must hold the whole chunk, including `header`. Returns `true`
+/// if no entry is missing, incomplete or damaged.
 pub(in crate::log) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
     entries.clear();
     let payload_len = header.payload_len as usize;

@@ -22,8 +22,8 @@ pub enum OnDamage {
 pub struct JournalConfig {
     /// The shard that owns the journal.
     pub shard: ShardId,
-    /// The id for a newly created journal. The driver draws a number that clients cannot guess. The id lets recovery
-    /// reject files of another journal and record bytes that imitate a chunk.
+    /// The id for a newly created journal. The driver draws a number that clients cannot guess. Recovery uses the id to
+    /// reject another journal's files, and client data that imitates a chunk.
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,
@@ -31,8 +31,7 @@ pub struct JournalConfig {
     pub batch_bytes_max: usize,
     /// Maximum size of a chunk in bytes, a multiple of [`SECTOR`]. Only a batch that is larger gets a larger chunk.
     pub chunk_bytes_max: usize,
-    /// An entry that was appended with [`Urgency::Lazy`](super::Urgency::Lazy) waits at most this
-    /// long until its flush begins.
+    /// Maximum delay between an append with [`Urgency::Lazy`](super::Urgency::Lazy) and the start of its flush.
     pub flush_interval: Duration,
     /// Maximum number of concurrent journal writes; at least 1.
     pub writes_in_flight_max: usize,
@@ -46,8 +45,7 @@ pub struct JournalConfig {
     pub on_damage: OnDamage,
 }
 
-/// Appends are refused when the bytes that are not durable exceed
-/// [`JournalConfig::backlog_bytes_max`] times this factor.
+/// Appends are refused once the unflushed bytes exceed this multiple of [`JournalConfig::backlog_bytes_max`].
 pub const OVERLOAD_FACTOR: usize = 2;
 
 impl JournalConfig {

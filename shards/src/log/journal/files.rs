@@ -7,8 +7,8 @@
 //! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.
 //!
 //! A file that is hard-linked as a segment (*adopted*) is unlinked instead of recycled, so the segment keeps its data.
-//! Retention may return it later, as a spare under its old number. Links made before a restart are not known here, so
-//! the driver also refuses to recycle a file with another hard link.
+//! When retention deletes the segment, the file may come back as a spare under its old number. Links made before a
+//! restart are not known here, so the driver also refuses to recycle a file with another hard link.
 //!
 //! Each file header records the oldest file that was needed when the header was written. Recovery without a checkpoint
 //! starts at that oldest file. So a spare is recycled or removed only once a durable header points past it. Otherwise
@@ -57,7 +57,8 @@ pub(super) struct Files {
     spares_max: usize,
     /// Whether full journal files are currently being hard-linked as segments instead of recycled.
     pub is_adopting: bool,
-    /// Whether writes had to wait for the last file creation. If so, the next file is not zero-filled.
+    /// Whether writes had to wait for the last file creation. If so, the next file skips zero-filling to be ready
+    /// sooner.
     pub was_late: bool,
     /// The fully allocated files that are in use or ready for use, with their sizes in bytes. They include
     /// the files in `begun`.
@@ -75,8 +76,8 @@ pub(super) struct Files {
     /// Released files below this number may be reused or removed, because even recovery without a checkpoint starts at
     /// this file or a later one.
     free_below: FileNo,
-    /// Numbers of files that may exist but are unusable. Only [`DiskOp::Prepare`] can replace such a file, since a
-    /// recycled file cannot be renamed to a number that is taken.
+    /// File numbers that an unusable file may occupy. Only [`DiskOp::Prepare`] can replace such a file, because
+    /// recycling is a rename that must not overwrite an existing file.
     misfits: BTreeSet<FileNo>,
     making: Option<Making>,
     removing: Option<(OpNo, FileNo)>,
@@ -205,9 +206,9 @@ impl Files {
         }
     }
 
-    /// Returns the file at which recovery must start to replay chunk `sequence`: the last file whose first chunk is at
-    /// or before `sequence`, or else the oldest file. Only files whose first chunk is durable qualify; returns `None`
-    /// if there are none.
+    /// Returns the file where recovery must start in order to replay chunk `sequence`. Only files whose first chunk is
+    /// durable qualify. Picks the last one that begins at or before `sequence`, or else the oldest one. Returns `None`
+    /// if no file qualifies.
     pub fn resume_from(&self, sequence: u64, flushed: u64) -> Option<Resume> {
         let begins = |max: u64| self.begun.iter().rev().find(|(b, _)| b.sequence <= max);
         let oldest = || self.begun.front().filter(|(b, _)| b.sequence <= flushed);
@@ -229,8 +230,8 @@ impl Files {
         self.oldest = self.oldest.max(file);
     }
 
-    /// Returns the number of bytes between the start of the oldest file
-    /// that holds a chunk and `end`, the position of the next entry.
+    /// Returns the journal's length in bytes, from the start of its oldest file in use up to `end`. `end` is the
+    /// position of the next entry.
     pub fn live_bytes(&self, end: LogPosition) -> u64 {
         match self.begun.back() {
             Some((last, bytes)) if last.file < end.file => self.full_bytes + bytes + end.position,
@@ -296,8 +297,8 @@ impl Files {
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 
-    /// Whether a released file becomes recyclable as soon as a pending file header is durable. The headers of `wanted`
-    /// and of later files do not count, since they are not written before `wanted` exists.
+    /// Whether a spare is only waiting for a pending file header to become durable before it can be recycled. Only
+    /// headers of files before `wanted` count, since later headers cannot be written until `wanted` exists.
     fn frees_soon(&self, wanted: FileNo) -> bool {
         let on_its_way = self.announced.iter().rev().find(|begun| begun.file < wanted);
         on_its_way

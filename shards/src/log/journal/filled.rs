@@ -6,7 +6,7 @@ use std::ops::{Range, RangeInclusive};
 use super::LogPosition;
 use crate::log::disk::{FileNo, SECTOR};
 
-/// The chunk positions of a journal file that was written entirely since the last restart.
+/// The chunk positions in one journal file. Only files begun since the last restart are tracked.
 #[derive(Debug)]
 pub(in crate::log) struct FilledFile {
     pub file: FileNo,

@@ -128,9 +128,9 @@ pub struct RecoveryReport {
     pub cut: Option<Cut>,
 }
 
-/// The position where recovery truncated the journal because the next chunk was not found. After a crash, the bytes
-/// there are usually a torn write that was never reported flushed, or stale content of a recycled file. Damage to the
-/// last chunk cannot be distinguished from these cases.
+/// The position where recovery found no valid next chunk and truncated the journal. After a crash, the bytes there are
+/// usually a torn, unacknowledged write, or stale content of a recycled file. A corrupt last chunk looks the same to
+/// recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cut {
     /// The file in which the valid part of the journal ends.
@@ -139,8 +139,8 @@ pub struct Cut {
     pub position: u64,
     /// Why the bytes at `position` were rejected.
     pub reason: CutReason,
-    /// Total size of the chunks after the truncation point that have readable headers, in bytes. Old content of
-    /// recycled files does not count.
+    /// Total size in bytes of the chunks found after the truncation point. A chunk counts if its header is readable.
+    /// Old content of recycled files does not count.
     pub bytes_after: u64,
     /// Whether acknowledged batches were lost. This is possible only with
     /// [`OnDamage::Truncate`](super::OnDamage::Truncate).
@@ -166,7 +166,7 @@ pub enum CutReason {
     Entry,
 }
 
-/// Splits the disk operation numbers: the journal uses higher numbers, and the rest of the shard's log uses lower ones.
+/// The journal's disk operations are numbered from this value up. The rest of the shard's log uses lower numbers.
 pub const OPS_FROM: OpNo = OpNo(1 << 63);
 
 /// Assigns numbers to the disk operations of one journal.

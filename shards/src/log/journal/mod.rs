@@ -49,8 +49,8 @@ use crate::time::Instant;
 pub struct Journal {
     config: JournalConfig,
     phase: Phase,
-    /// The writer, which exists once recovery has ended. It is kept after the journal has stopped or failed, because
-    /// disk operations may still be in progress and its state is still read.
+    /// The writer; `None` until recovery has ended. It outlives a stop or a failure, because its disk operations may
+    /// still be in flight and callers still query its state.
     writer: Option<Box<Writer>>,
     is_replay_paused: bool,
     events: VecDeque<JournalEvent>,
@@ -69,7 +69,8 @@ impl Journal {
     /// Creates a journal that begins with its recovery. The first disk operation lists the journal files.
     ///
     /// # Panics
-    /// If the sizes in `config` contradict each other. The sizes that a user can configure are validated earlier.
+    /// If the sizes in `config` contradict each other. User settings are validated earlier, so they cannot cause this
+    /// panic.
     pub fn new(config: JournalConfig, start: JournalStart) -> Self {
         config.check();
         Self {
@@ -158,9 +159,9 @@ impl Journal {
         self.is_replay_paused = pause;
     }
 
-    /// Returns the next disk operation. This is the group commit point: after every batch of inputs, drain the
-    /// events, then the operations. During recovery, no operation is issued while events are pending, which bounds
-    /// the number of pending events.
+    /// Returns the next disk operation. This is the group commit point: after every batch of inputs, drain the events,
+    /// then the operations. Recovery issues no operation until the pending events are drained, so the event queue stays
+    /// bounded.
     pub fn poll_op(&mut self, now: Instant) -> Option<DiskOp> {
         match &mut self.phase {
             Phase::Recovering(recovery) if self.events.is_empty() && !self.is_replay_paused => {
@@ -221,8 +222,8 @@ impl Journal {
     }
 
     /// Returns where recovery must start in order to replay `lsn` and everything after it. This is the start of the
-    /// file that holds `lsn` or, while that file's first chunk is not durable, of an earlier file. Returns `None` until
-    /// the journal is recovered.
+    /// file that holds `lsn`. If that file's first chunk is not durable yet, an earlier file is used. Returns `None`
+    /// until the journal is recovered.
     pub fn resume_from(&self, lsn: Lsn) -> Option<Resume> {
         Some(self.writer.as_ref()?.resume_from(lsn))
     }
@@ -241,8 +242,8 @@ impl Journal {
         }
     }
 
-    /// Returns the length in bytes of the part of the journal that was not released: from the start of its oldest file
-    /// to the position of the next entry.
+    /// Returns the size of the unreleased journal in bytes, from the start of its oldest file to the position of the
+    /// next entry.
     pub fn live_bytes(&self) -> u64 {
         self.writer.as_ref().map_or(0, |writer| writer.live_bytes())
     }
@@ -274,8 +275,8 @@ impl Journal {
     }
 
     /// Whether responses to appends with [`Urgency::Lazy`] should wait for [`JournalEvent::BacklogCleared`]. This is
-    /// `true` while too many bytes are not durable yet, while the disk has no space, and while bytes wait for a file
-    /// that is not ready.
+    /// `true` if too many bytes are unflushed, if the disk is full, or if a write is waiting for its journal file to be
+    /// created.
     pub fn over_backlog(&self) -> bool {
         match (&self.phase, &self.writer) {
             (Phase::Running, Some(writer)) => writer.over_backlog(),
@@ -283,7 +284,7 @@ impl Journal {
         }
     }
 
-    /// Whether a batch of `len` bytes would be refused because too many bytes are not durable.
+    /// Whether a batch of `len` bytes would be refused because the unflushed backlog is too large.
     pub(super) fn is_overloaded(&self, len: usize) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.is_overloaded(chunk::ENTRY_HEADER_BYTES + len))
     }
@@ -312,8 +313,8 @@ impl Journal {
         self.writer.as_mut().expect("a full file has a writer").files.mark_adopted(file);
     }
 
-    /// Checks whether the journal can recycle the file of a deleted segment, given the file's first `sector`. If so,
-    /// returns its original journal file number.
+    /// Checks whether the journal can recycle a deleted segment's file. `sector` is the file's first sector. Returns
+    /// the number that the file had in the journal, or `None` if the journal cannot use the file.
     pub(super) fn wants_back(&mut self, sector: &[u8]) -> Option<FileNo> {
         let (header, writer) = (chunk::FileHeader::parse(sector).ok()?, self.running()?);
         (header.journal == writer.journal_id() && writer.files.wants_back(header.file)).then_some(header.file)

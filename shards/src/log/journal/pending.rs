@@ -17,8 +17,8 @@ pub(super) struct Open {
     /// Length that the chunk may reach, with its header, in bytes.
     pub len_max: usize,
     pub header: BytesMut,
-    /// The bytes to write: the file's header if this is the file's first chunk, room for the chunk's
-    /// header, which is filled in when the chunk is sealed, then the entries.
+    /// The buffers to write, in order: the file header (only in a file's first chunk), the chunk header, and the
+    /// entries. The chunk header is a placeholder until the chunk is sealed.
     pub parts: Vec<Bytes>,
     pub entries: u32,
     pub last_crc: u32,

@@ -25,7 +25,7 @@ pub enum Resume {
         /// Sequence number of the file's first chunk.
         sequence: u64,
     },
-    /// Recovery starts at `end`, since the segments hold everything before it, as after a clean stop.
+    /// Recovery starts at `end`, because all earlier entries are already in segments. A clean stop leaves this state.
     Clean {
         /// The position at which the next chunk is written.
         end: LogPosition,

@@ -2,9 +2,9 @@
 //!
 //! Pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
 //!
-//! The log extends from its beginning as long as the chunks are whole, their sequences are consecutive and their
-//! incarnations never decrease. It continues in the next file if that file begins with the expected chunk. It ends at
-//! the first chunk that fails these checks. This chunk is dropped as a whole, since it had not been reported flushed.
+//! Recovery accepts chunks as long as they are complete, their sequences are consecutive and their incarnations never
+//! decrease. It continues in the next file if that file begins with the expected chunk. The log ends at the first chunk
+//! that fails these checks. This chunk is dropped as a whole, since it had not been reported flushed.
 //!
 //! Where the log begins depends on the checkpoint:
 //! - Without a checkpoint: each file header records `oldest`, the oldest file that was needed when it was written. The
@@ -27,9 +27,10 @@
 //! - Recovery searches everything after the end for the headers of such chunks. The new incarnation is higher than all
 //!   incarnations in these headers, in the file headers and in the checkpoint.
 //! - The new incarnation first writes an empty chunk at the end, the *barrier*, and writes nothing else until the
-//!   barrier is durable. So an older chunk that follows the new ones has a lower incarnation, which ends the log. This
-//!   holds even if later writes happen to complete a torn old chunk with equal bytes. The barrier is always written,
-//!   since bytes that are neither zeros nor a chunk may be anything. Only a journal without any file needs no barrier.
+//!   barrier is durable. Any old chunk after the new ones therefore has a lower incarnation, and replay stops there.
+//!   This holds even if later writes happen to supply the missing bytes of a torn old chunk. The barrier is always
+//!   written, since recovery cannot tell what unrecognized bytes once were. Only a journal without any file needs no
+//!   barrier.
 //! - A chunk after a gap does not have the expected sequence.
 //!
 //! A torn write cannot turn a leftover into a chunk of this file either. The CRC of a chunk's header covers the file
@@ -46,8 +47,8 @@
 //!
 //! Damage: a chunk after the end of the log proves that flushed bytes were lost if all of this is true:
 //! - It carries its file's current number.
-//! - It has the incarnation of the last good chunk or a later one. A chunk of an earlier incarnation proves nothing:
-//!   the chunks that it records as durable were truncated by a recovery, before the last good chunk was written.
+//! - It has the incarnation of the last good chunk or a later one. A chunk of an earlier incarnation proves nothing. It
+//!   refers to chunks that a previous recovery truncated before the last good chunk was written.
 //! - It records that the missing chunk was durable.
 //!
 //! Flushed bytes were also lost if the starting file or chunk that the checkpoint references is missing.
@@ -56,7 +57,7 @@
 //! a position that no longer exists. `storage` has to replace the checkpoint before anything new is acknowledged.
 //!
 //! If the process ended but the machine kept running, the last chunks may be readable although they were never synced.
-//! They are replayed, so their files are synced before the journal counts as recovered.
+//! Recovery replays them too, so it must sync their files before it reports completion.
 
 use std::collections::VecDeque;
 
@@ -88,7 +89,7 @@ pub(super) struct Recovered {
     pub files: FoundFiles,
     /// Position at which the next chunk is written.
     pub end: LogPosition,
-    /// Whether the last non-empty chunk still lacks a later chunk that records it as durable.
+    /// Whether the last non-empty chunk is unconfirmed: no later chunk header says that it is durable.
     pub unconfirmed: bool,
     /// Whether an empty chunk must be durable before anything else is written.
     pub needs_barrier: bool,
@@ -116,7 +117,7 @@ pub(super) struct Recovery {
     first: FileNo,
     /// Files that hold a chunk of the log.
     begun: Vec<Begun>,
-    /// Header of the last file whose chunks recovery began to read.
+    /// Header of the file that recovery entered most recently.
     entered: Option<FileHeader>,
     state: State,
     /// The next disk operation to issue. `state` waits for its result.
@@ -132,7 +133,7 @@ pub(super) struct Recovery {
     tail: Option<End>,
     /// Highest incarnation seen, in the log or after its end.
     incarnation_seen: u64,
-    /// Highest sequence that a chunk of the log records as durable.
+    /// Highest durable sequence stated in any chunk header of the log.
     confirmed: u64,
     /// Sequence of the last chunk with entries.
     filled: u64,
@@ -141,7 +142,7 @@ pub(super) struct Recovery {
     report: RecoveryReport,
     /// Total size in bytes of the chunks after the log's end, excluding stale content of recycled files.
     bytes_after: u64,
-    /// End of the last chunk that counts in `bytes_after`.
+    /// End position of the last chunk that was added to `bytes_after`.
     after: Place,
     /// Minimum length of a disk read, in bytes.
     read_bytes: u64,
@@ -209,7 +210,7 @@ impl Recovery {
         Lsn { chunk: self.last.sequence, entry: u32::MAX }
     }
 
-    /// Returns the highest sequence that a later chunk records as durable. All earlier chunks are durable too.
+    /// Returns the highest durable sequence stated in any chunk header so far. All chunks up to it are durable.
     pub fn confirmed(&self) -> u64 {
         self.confirmed
     }
@@ -328,8 +329,8 @@ impl Recovery {
         self.files.get(index).map_or(0, |&(_, size)| size / SECTOR as u64 * SECTOR as u64)
     }
 
-    /// Returns the `len` bytes at the place `at`, all of which lie within the file. If they are not in memory, requests
-    /// a disk read and returns `None`.
+    /// Returns `len` bytes starting at `at`. The range must lie within the file. If the bytes are not in memory,
+    /// requests a disk read and returns `None`.
     fn bytes(&mut self, at: Place, len: usize) -> Option<Bytes> {
         let Window { at: from, bytes, .. } = &self.window;
         if from.index == at.index && at.position >= from.position {
@@ -453,8 +454,8 @@ impl Recovery {
         Ok(())
     }
 
-    /// After a clean stop, reads the start of the file that holds `end` to get the sequence of that file's first chunk.
-    /// Recovery then skips to `end`.
+    /// After a clean stop, reads the start of `end.file` to learn the sequence of its first chunk. Recovery then skips
+    /// to `end`.
     fn read_front(&mut self, end: LogPosition) -> Result<(), FatalReason> {
         let start = Place { index: 0, position: 0 };
         if self.size(0) < PEEK_BYTES {
@@ -566,8 +567,8 @@ impl Recovery {
         self.entries = entries;
     }
 
-    /// Whether a file's first chunk was written together with the file's header. If that write was torn, one of the two
-    /// may be of an earlier incarnation.
+    /// Whether a file's first chunk was written together with the file's header. After a torn write, either the chunk
+    /// or the header may be left over from an earlier incarnation.
     fn begins_file(&self, header: &ChunkHeader) -> bool {
         let file = self.entered.expect("a file is entered by its header");
         (file.first, file.incarnation) == (header.sequence, header.incarnation)
@@ -628,8 +629,8 @@ impl Recovery {
         self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
     }
 
-    /// Handles the end of the valid chunks at `place` by checking whether the log continues in the next file. If
-    /// `place` is already in that next file, the log ends in the previous file.
+    /// Called when `place` holds no valid chunk. Recovery then checks whether the log continues in the next file. If
+    /// that check is what failed, the log ends in the previous file.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0

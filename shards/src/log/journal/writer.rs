@@ -4,11 +4,11 @@
 //! A chunk goes open -> sealed -> writing -> written -> syncing -> durable; a write with sync goes from writing
 //! straight to durable. Chunks become durable in any order, but are reported in the order of their sequence.
 //!
-//! Group commit: the chunks up to the sequence `wanted` must become durable. When no group commit is in progress, they
-//! form the next group (`group`), and the open chunk is sealed if it is one of them. Later entries wait for the next
-//! group, so groups grow with the load and no entry waits forever. If only one chunk of the group is unwritten, it is
-//! written with sync. Several unwritten chunks are written without sync and then synced together. Chunks that were
-//! written before the group was formed are synced in the same way.
+//! Group commit: the chunks up to the sequence `wanted` must become durable. When no group commit is in progress, these
+//! chunks form the next group (`group`). The open chunk is sealed if it belongs to that group. Later entries wait for
+//! the next group, so groups grow with the load and no entry waits forever. If only one chunk of the group is
+//! unwritten, it is written with sync. Several unwritten chunks are written without sync and then synced together.
+//! Chunks that were written before the group was formed are synced in the same way.
 //!
 //! The first chunk of an incarnation, the *barrier*, is empty, and no other chunk is written until it is durable;
 //! `recovery.rs` explains why. The barrier is written only once an entry is appended, so an incarnation that
@@ -50,8 +50,8 @@ use crate::time::Instant;
 
 /// Once the entries with [`Urgency::Lazy`] add up to this many bytes, they are written without waiting for their flush.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
-/// Approximate maximum number of full chunks per group commit; the next group is written concurrently. Flush time grows
-/// with size, so larger groups gain nothing and stall producers in long bursts.
+/// Approximate maximum number of full chunks per group commit. The next group is written while this one is flushed. A
+/// flush takes longer the more it covers, so larger groups would add no throughput, only longer stalls for producers.
 const GROUP_CHUNKS: usize = 8;
 /// Bytes reserved at the end of the last journal file while no new file can be created. Topic deletion and retention
 /// use the reserve, because they must write a journal entry before they can free disk space.
@@ -66,7 +66,7 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// Position and sequence of the chunk at which recovery must start, as long as no unreleased file has a durable
+    /// Fallback start for recovery, as `(position, chunk sequence)`. It applies until an unreleased file has a durable
     /// chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
@@ -95,9 +95,9 @@ pub(super) struct Writer {
     over_backlog: bool,
     refused_as_full: bool,
     stop: Stop,
-    /// Whether the last non-empty chunk still lacks a later chunk that records it as durable.
+    /// Whether the last non-empty chunk is unconfirmed: no later chunk header says that it is durable.
     unconfirmed: bool,
-    /// Whether the barrier, the empty chunk that is written first after recovery, has yet to be opened.
+    /// Whether the barrier still has to be opened. The barrier is the empty chunk that is written first after recovery.
     barrier_due: bool,
     /// Sequence of the empty chunk that is written first after recovery. Later chunks are not written
     /// until it is durable.
@@ -363,7 +363,8 @@ impl Writer {
         GROUP_CHUNKS * self.config.chunk_bytes_max
     }
 
-    /// Returns the sequence of the last chunk that begins within `bytes` of the durable end of the journal.
+    /// Returns the sequence of the sealed chunk at which the unflushed bytes add up to `bytes`, or `u64::MAX` if they
+    /// never do.
     fn last_within(&self, bytes: usize) -> u64 {
         let mut sum = 0;
         let last = self.chunks.iter().find(|chunk| {
@@ -437,8 +438,8 @@ impl Writer {
         Some(DiskOp::Write { op, file: chunk.file, position: chunk.position, parts, sync })
     }
 
-    /// Returns a sync of the oldest file that holds written but unsynced chunks of the current group commit. Returns
-    /// `None` while the group still has pending writes to that file.
+    /// Returns the next sync for the current group commit. It targets the oldest file with unsynced chunks of the
+    /// group. Returns `None` while the group still has pending writes to that file.
     fn next_sync(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
         let group = self.group?;
         if self.syncing.is_some() {
@@ -615,8 +616,8 @@ impl Writer {
         }
     }
 
-    /// Returns the time at which the flush of the oldest unflushed entries must begin.
-    /// Returns `None` if there are no such entries or if their flush was requested already.
+    /// Returns the deadline for starting to flush the oldest unflushed entries. Returns `None` if there are none, or if
+    /// their flush was already requested.
     fn flush_at(&self) -> Option<Instant> {
         let (sequence, since) = match (self.chunks.front(), &self.open) {
             (Some(chunk), _) => (chunk.sequence, chunk.since),
@@ -749,7 +750,7 @@ impl Writer {
         self.files.cannot_be_made()
     }
 
-    /// Whether any chunk whose write has not been issued is waiting for its journal file to become ready.
+    /// Whether an unwritten chunk is waiting for its journal file to be created.
     fn waits_for_file(&self) -> bool {
         let unwritten = self.chunks.get(self.issued).map(|chunk| chunk.file);
         let first = unwritten.or_else(|| self.open.as_ref().map(|open| open.at.file));

@@ -47,8 +47,8 @@ impl Cursors {
         self.by_use.insert(self.uses, key);
     }
 
-    /// Returns the position in the segment `name` of the batch at the offset `next`, if an earlier
-    /// read ended at this offset.
+    /// If an earlier read of the segment `name` ended at the offset `next`, returns the file position of the next
+    /// batch.
     pub fn find(&mut self, next: Offset, name: SegmentName) -> Option<u64> {
         let cursor = self.all.get_mut(&(name.partition, next))?;
         if cursor.name != name {

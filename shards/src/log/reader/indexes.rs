@@ -79,7 +79,7 @@ impl Indexes {
         }
     }
 
-    /// Whether the index is still being loaded by the disk read whose serial number is `wanted`.
+    /// Whether the index is still loading, and `wanted` is the serial number of its disk read.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }
@@ -98,7 +98,8 @@ impl Indexes {
         waiters
     }
 
-    /// Adds the index entries of the frames that were written to the range `part` of the file.
+    /// Extends a cached index after a segment write. `part` is the written byte range, and `entries` are its index
+    /// entries.
     pub fn note_moved(
         &mut self,
         name: SegmentName,

@@ -72,7 +72,7 @@ pub(super) struct Job {
     position: Option<u64>,
     /// Number of bytes that the job needs next, starting at `position`.
     need: usize,
-    /// The index entry that led to `position`, until its frame is checked.
+    /// The index entry that `position` came from. It is cleared once the frame at that position has been checked.
     hint: Option<IndexEntry>,
     /// A suspect index entry that did not point to a frame with the expected offset. Either the entry is wrong or the
     /// frame is damaged.
@@ -332,9 +332,8 @@ impl Job {
         Some(self.hint.map_or(FIRST_FRAME, |entry| entry.position))
     }
 
-    /// Whether the job has reached the offset `below`. The job neither expects nor checks anything after this
-    /// offset: the file may have been truncated there before a restart, and the journal entry of that truncation may
-    /// not be replayed yet.
+    /// Whether the job has reached the offset `below`. Nothing after this offset is checked, because it may be missing:
+    /// the file may have been truncated before a restart, and recovery may not have replayed that truncation yet.
     fn is_through(&mut self) -> bool {
         let is_through = self.end_before.is_some_and(|end| end >= self.below);
         if is_through && self.batches.is_empty() {
@@ -559,8 +558,8 @@ impl Job {
     }
 }
 
-/// Returns the position of the first frame that is damaged or that `window` does not hold as a whole. `window` begins
-/// at `position`, and the segment ends at `end`.
+/// Returns the position of the first frame that is damaged or extends past `window`. `window` begins at `position`, and
+/// the segment ends at `end`.
 fn last_boundary(seed: Seed, window: &[u8], position: u64, end: u64) -> u64 {
     let mut scanner = Scanner::new(seed, Check::Headers, window, position, end);
     loop {

@@ -8,8 +8,8 @@
 //! (`pace.rs`) unless they are urgent. Small reads do not wait for windows, and windows are read in the order in which
 //! they were requested.
 //!
-//! The reader never writes. It returns no batch that fails its checksum, and none from a removed file or from the
-//! truncated part of a file. Windows and indexes never exceed their memory budgets.
+//! The reader never writes. It never returns a batch with a bad checksum, from a removed file, or from the truncated
+//! part of a file. Windows and indexes never exceed their memory budgets.
 
 mod cursors;
 mod indexes;
@@ -51,8 +51,8 @@ pub struct ReaderConfig {
     /// Size in bytes of a *window*, the part of a file that a sequential
     /// reader fetches with one disk read. A larger batch is read as a whole.
     pub read_bytes: u32,
-    /// Disk read size that replaces `read_bytes` while the shard writes, in bytes. It should be smaller, since a write
-    /// may queue behind one such read. Urgent reads still use `read_bytes`.
+    /// Disk read size in bytes while the shard is writing. It should be below `read_bytes`, since a write may queue
+    /// behind one such read. Urgent reads still use `read_bytes`.
     pub read_bytes_beside_writes: u32,
     /// Reads of at least this many bytes yield to writes.
     pub bulk_bytes_min: u32,
@@ -260,7 +260,7 @@ enum What {
     Index(SegmentName, u64),
 }
 
-/// Returns the range of all segment names that a partition can have.
+/// Returns a key range that covers all segment names of the partition.
 fn names_of(partition: PartitionId) -> Range<SegmentName> {
     let name = |base, generation| SegmentName { partition, base, generation };
     name(Offset(0), 0)..name(Offset(u64::MAX), u32::MAX)
@@ -319,8 +319,8 @@ impl Reader {
         self.begin(Job::new(who, goal, read.from, read.below, read.segments));
     }
 
-    /// Extends the segment's index if it is in memory. `entries` are the index entries of the frames that were written
-    /// to the range `part` of the file, and `max_timestamp_ms` is the largest timestamp of the segment.
+    /// Extends the segment's cached index, if any, after a write. `part` is the written byte range, and `entries` are
+    /// its index entries. `max_timestamp_ms` is the segment's largest timestamp.
     pub fn note_moved(
         &mut self,
         name: SegmentName,

@@ -4,7 +4,7 @@
 //! A single large read hardly slows the journal's writes. Several at a time fill the queue of the disk, and every write
 //! waits behind all of them. So while the shard writes, one bulk read is in flight at a time, followed by a pause. The
 //! pause is a multiple of the time that the read took, and is even longer if the read was slower than the fastest
-//! recent one. So there are few bulk reads while the disk is busy with writes.
+//! recent one. A disk that is busy with writes makes reads slow, so bulk reads then become rare.
 //!
 //! While the shard is behind in copying batches from the journal to the segments, each pause has the maximum length, so
 //! reads slow down but never stop. While there are no writes, only the reader's limits apply.
@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use crate::time::Instant;
 
-/// Time after a write during which the shard still counts as writing. It is about the gap between the requests of a
-/// producer that waits for each response.
+/// The shard still counts as writing for this long after a write. This is roughly the gap between two requests of a
+/// synchronous producer.
 const WRITES_GO_ON: Duration = Duration::from_millis(5);
 /// Ratio of the pause after a bulk read to the read's duration. A read slower than the fastest recent read gets a
 /// longer pause.
 const PAUSE_FACTOR: u32 = 2;
-/// Decay of the recorded fastest read time: it grows by the fraction 1 / `FASTEST_FADES` with each bulk read, so it
-/// reflects the last few hundred reads.
+/// Each bulk read raises the recorded fastest read time by up to 1 / `FASTEST_FADES` of its value. An old minimum thus
+/// ages out after a few hundred reads.
 const FASTEST_FADES: u32 = 64;
 
 #[derive(Debug)]

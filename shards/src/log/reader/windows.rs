@@ -3,8 +3,9 @@
 //! A *window* is the part of a segment file that one disk read returns. It begins at a frame. When memory is needed,
 //! windows that their readers have finished are dropped first, then the least recently used ones.
 //!
-//! A prefetched window is protected from eviction for a while. So if the budget holds fewer windows than there are
-//! sequential readers, some readers get no prefetch. Otherwise every reader's window would be evicted before use.
+//! A prefetched window is protected from eviction for a while. If there are more sequential readers than the budget has
+//! windows, some readers therefore get no prefetch. Without the protection, the readers would evict each other's
+//! windows before using them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -66,8 +67,8 @@ type Age = (bool, u64);
 pub(super) enum Found {
     /// A window in memory holds the requested bytes. The fields are the position at which it begins, and its bytes.
     Here(u64, Bytes),
-    /// The window at this place is being read. It will hold the requested bytes, or at least begins
-    /// at the requested position.
+    /// A disk read is pending for the window at this place. The window either covers the requested bytes or begins at
+    /// the requested position.
     Coming(Place),
     Nothing,
 }
@@ -127,8 +128,8 @@ impl Windows {
         }
     }
 
-    /// Whether a window starts at or spans `position`. `through` is the window that the reader has just finished; it
-    /// counts only if it starts at `position`.
+    /// Whether a window contains `position`. The window `through`, which the reader has just finished, is ignored
+    /// unless it starts exactly at `position`.
     pub fn has(&self, (name, position): Place, through: Option<Place>) -> bool {
         let before = self.all.range((name, 0)..=(name, position)).next_back();
         before.is_some_and(|(place, window)| {
@@ -277,7 +278,8 @@ impl Windows {
         true
     }
 
-    /// Evicts `window`. Returns `false` if it is `None`, or an unread prefetch that is still protected.
+    /// Tries to evict `window`. Returns `false` if there is none, or if it is an unread prefetch that is still
+    /// protected.
     fn give_up(&mut self, window: Option<(Age, Place)>) -> bool {
         let Some((age, place)) = window else { return false };
         let Some(Window::Here(here)) = self.all.get(&place) else {

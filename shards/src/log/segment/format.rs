@@ -3,8 +3,8 @@
 //! Pure functions over bytes. All numbers are big-endian. A segment file is a header, then frames one after the other
 //! without padding; `scan.rs` reads them.
 //!
-//! An index file (`index.rs`) begins with the same header as a segment, but with its own magic and zero as the time of
-//! the first batch. Header:
+//! An index file (`index.rs`) begins with the same header as a segment, except that the magic differs and the append
+//! time is zero. Header:
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|

@@ -3,8 +3,8 @@
 //! Pure. The index is a hint. If it is incomplete or missing, readers only begin at an earlier position. Readers check
 //! the frame at an indexed position like any other, and rebuild an index that does not lead to a frame.
 //!
-//! An index file begins with the header of its segment (`format.rs`), but with the magic `HWIX` and zero as the time of
-//! the first batch. Entries of this form follow, strictly ascending:
+//! An index file begins with its segment's header (`format.rs`), except that the magic is `HWIX` and the append time is
+//! zero. Entries of this form follow, strictly ascending:
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|
@@ -119,9 +119,9 @@ impl IndexBuilder {
         Self { indexed_at: FIRST_FRAME, max_timestamp_ms: NO_TIMESTAMP }
     }
 
-    /// Creates a builder that continues after the entries of `index`. `max_timestamp_ms` is the largest timestamp
-    /// in the segment so far. A value that is too large, as after a truncation, only makes searches by timestamp
-    /// begin at an earlier position.
+    /// Creates a builder that continues after the entries of `index`. `max_timestamp_ms` is the largest timestamp in
+    /// the segment so far. It may be too large, for example after a truncation. That is harmless: timestamp searches
+    /// merely begin earlier.
     pub fn resume(index: &Index, max_timestamp_ms: i64) -> Self {
         let last = index.entries.last();
         let before = last.map_or(NO_TIMESTAMP, |e| e.timestamp_before_ms);
@@ -249,13 +249,12 @@ impl Index {
         &self.entries
     }
 
-    /// Returns the position in the segment at which to begin reading in order to find the batch that holds `offset`.
+    /// Returns the file position from which to scan for the batch that holds `offset`.
     pub fn position_for(&self, offset: Offset) -> u64 {
         self.before(|e| e.offset <= offset)
     }
 
-    /// Returns the position in the segment at which to begin reading in order to find the first batch with a timestamp
-    /// of at least `timestamp_ms`.
+    /// Returns the file position from which to scan for the first batch with a timestamp of at least `timestamp_ms`.
     pub fn position_for_timestamp(&self, timestamp_ms: i64) -> u64 {
         self.before(|e| e.timestamp_before_ms < timestamp_ms)
     }

@@ -216,8 +216,8 @@ fn read_prefix(
     Ok((base, epoch, header))
 }
 
-/// Checks that the frames of a segment, read from its beginning, follow each other correctly. Offsets begin at the
-/// segment's base and have no gaps unless the segment was compacted; leader epochs never decrease.
+/// Checks the order of frames while a segment is read from its beginning. Offsets must begin at the segment's base and
+/// have no gaps, unless the segment was compacted. Leader epochs must never decrease.
 #[derive(Clone, Copy, Debug)]
 pub struct Order {
     gaps: bool,

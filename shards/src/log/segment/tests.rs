@@ -1,4 +1,5 @@
-//! Tests of segments and indexes: their bytes, every way to damage them, and random ones against a model.
+//! Tests of segments and indexes: the exact encoding, every kind of corruption, and random files checked against a
+//! model.
 
 use bytes::BytesMut;
 
@@ -71,8 +72,8 @@ impl File {
     }
 }
 
-/// Reads a whole segment file and checks every frame. Returns the valid frames, with the ranges of their batches in the
-/// file, and what ended the scan.
+/// Reads a whole segment file and checks every frame. Returns the valid frames and the reason why the scan ended. The
+/// frames' batch ranges are file positions.
 fn read_all(name: &SegmentName, bytes: &[u8], end: u64) -> (Vec<Frame>, Result<Scanned, BadHeader>) {
     let mut frames = Vec::new();
     if let Err(bad) = SegmentHeader::parse_of(name, bytes) {

@@ -1,10 +1,10 @@
 //! Decides which logs *adopt* a full journal file: they hard-link it as a segment, so their batches
 //! are written only once.
 //!
-//! A full file is *offered* to the logs that hold a large share of it, if together they hold most of it and have the
-//! same retention settings. These logs are then *hot*: they are expected to fill the next file too, so their batches
-//! wait in memory until it is full. Batches of other logs are copied to segments as usual. The wait ends early on
-//! shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
+//! A full file is *offered* to the logs that each own a large share of its bytes. Together they must own most of the
+//! file, and they must have the same retention settings. These logs are then *hot*: they are expected to fill the next
+//! file too, so their batches wait in memory until it is full. Batches of other logs are copied to segments as usual.
+//! The wait ends early on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
 //!
 //! ```text
 //! file full, batches below the high watermark -> marked in the journal -> linked -> folder synced
@@ -29,21 +29,22 @@ use crate::time::Instant;
 /// Maximum number of logs that share one journal file as a segment. Each must own at least 1 / `SHARES_MAX` of the
 /// file, because an uncached read also reads the other logs' batches.
 const SHARES_MAX: u64 = 16;
-/// Maximum time that logs wait to link the next journal file as a segment, counted from when the previous file filled.
-/// Slower traffic is cheap to copy.
+/// Maximum time that logs wait for the next journal file to fill, counted from when the previous file filled. If it
+/// takes longer, traffic is low enough that copying the batches to segments is cheap.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Adoptions {
     /// Full journal files that may still hold batches not yet in a segment, oldest first.
     offers: VecDeque<Offer>,
-    /// The logs that qualified to link the last full journal file as a segment.
+    /// The logs that were allowed to hard-link the last full journal file. They wait for the next file to fill.
     hot: Vec<Slot>,
     /// When the logs in `hot` stop waiting for the next journal file.
     hot_until: Instant,
     /// Sequence of the last chunk of the last full file.
     full: u64,
-    /// `(chunk, log, bytes)` for each run of appends after the chunk `full`.
+    /// `(chunk sequence, log, bytes appended)` for the chunks after `full`. Consecutive appends to one log in one chunk
+    /// share an entry.
     appended: VecDeque<(u64, Slot, u64)>,
     /// Logs whose segment writes are suspended until they can link a journal file as a segment.
     waiting: Vec<Slot>,
@@ -77,8 +78,8 @@ impl Adoptions {
         }
     }
 
-    /// Returns the last chunk of the last full journal file if later batches are being held in memory until their file
-    /// is full, and `None` otherwise.
+    /// If logs are waiting for the current journal file to fill, returns the sequence of the last chunk in the previous
+    /// file. Otherwise returns `None`.
     pub fn waits_after(&self) -> Option<u64> {
         (!self.hot.is_empty()).then_some(self.full)
     }

@@ -28,19 +28,19 @@ pub struct StorageConfig {
     /// Limit on the size of the batches that are not yet written to a segment, in bytes. At
     /// this limit, appends are refused, and recovery pauses until enough batches are written.
     pub unmoved_bytes_max: u64,
-    /// Size that the journal must have before a checkpoint is made, in bytes. Another checkpoint is due
-    /// each time the journal has grown by a quarter of this size. `checkpoints.rs` has the other triggers.
+    /// Journal size that triggers a checkpoint, in bytes. Another checkpoint is due each time the journal has grown by
+    /// a quarter of this size. `checkpoints.rs` has the other triggers.
     pub checkpoint_bytes: u64,
     /// Limit on the journal bytes that no checkpoint has released yet. Above half
     /// of this limit, producers are throttled. At the limit, appends are refused.
     pub journal_bytes_max: u64,
     /// A log's flushed batches are written to a segment once they total this many bytes or can fill a segment.
     pub move_bytes: u64,
-    /// Limit on the number of logs whose files are written at the same time. It applies during
-    /// recovery and while segments are far behind the journal. Otherwise a lower limit applies.
+    /// Maximum number of logs whose files are written concurrently. This limit applies during recovery and while
+    /// segment writes lag far behind the journal. Otherwise a lower limit applies.
     pub moves_in_flight_max: usize,
-    /// Maximum number of concurrent syncs for a checkpoint; at least 1. A lower limit
-    /// may apply unless the journal is filling up or the shard is stopping.
+    /// Maximum number of concurrent syncs for a checkpoint; at least 1. The full limit applies only while the journal
+    /// is filling up or the shard is stopping. At other times a lower limit may apply.
     pub syncs_in_flight_max: usize,
     /// Wall-clock time at [`crate::time::Instant::ZERO`], in ms since the epoch.
     /// [`super::Storage::set_wall_clock`] corrects it later.
@@ -177,11 +177,12 @@ pub enum StorageEvent {
         /// Whether the restored leader epochs, producers and high watermark already include the batch.
         is_noted: bool,
     },
-    /// The preceding [`Self::ReplayedBatch`] is transactional, and the restored ledger does not include it.
+    /// The preceding [`Self::ReplayedBatch`] is transactional, and the log's restored transaction state (its ledger)
+    /// does not include that batch yet.
     ReplayedTransactional {
         /// The log that the batch was added to.
         slot: Slot,
-        /// The batch's effect on the ledger.
+        /// The batch's effect on the log's transaction state.
         entry: Entry,
     },
     /// Recovery has truncated a log, advanced its start or dropped it.

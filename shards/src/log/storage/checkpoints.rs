@@ -3,8 +3,8 @@
 //! 1. *Moving*: all entries up to the target are applied to the segments. The target is the last entry that was
 //!    flushed when the checkpoint began. While journal files are being hard-linked as segments, the target is the end
 //!    of the last full file.
-//! 2. *Syncing*: for each log, the changed segments and the folder are synced. Then the state that the
-//!    log had before these syncs is encoded. Batches continue to be written to segments meanwhile.
+//! 2. *Syncing*: for each log, the changed segments and the folder are synced. Then the checkpoint encodes a snapshot
+//!    of the log that was taken before these syncs. Batches continue to be written to segments meanwhile.
 //! 3. *Flushing*: the journal is flushed up to the latest entry that an encoded log includes.
 //! 4. *Replacing*: the new checkpoint file replaces the previous one. Only then does the journal release files.
 //!
@@ -25,18 +25,20 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// Encoding this many segments counts as one more log against `LOGS_PER_TURN`.
+/// A log with many segments costs more to encode. Each group of this many counts as one more log in `LOGS_PER_TURN`.
 const SEGMENTS_AS_LOG: usize = 16;
-/// Up to this many segments, checkpoints are made twice as often while journal files are being hard-linked as segments.
+/// While journal files are being hard-linked as segments, checkpoints are cheap and run twice as often. This applies
+/// only if the shard has at most this many segments.
 const FEW_SEGMENTS: u64 = 10_000;
-/// Limit on concurrent syncs while the journal has enough room, so that journal writes do not queue behind them at the
-/// disk. With 10,000 files, a journal flush took 5 times as long with 32 concurrent syncs as with none, but only 1.5
-/// times as long with 2.
+/// Limit on concurrent syncs while the journal has enough room. It is low so that journal writes do not queue behind
+/// the syncs. With 10,000 files, a journal flush took 5 times as long with 32 concurrent syncs as with none, but only
+/// 1.5 times as long with 2.
 const SYNCS_AT_EASE: usize = 2;
 /// Interval between checkpoints while the journal stays above `checkpoint_bytes` but hardly grows. Each checkpoint
 /// releases the entries appended during the previous checkpoint.
 const REST_MAX: Duration = Duration::from_secs(5);
-/// Maximum time that files replaced by compaction are kept before a checkpoint is forced to remove them.
+/// Files that compaction has replaced can be removed only after a checkpoint. Once they have waited this long, a
+/// checkpoint is forced.
 const DOOMED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -47,7 +49,7 @@ pub(super) struct Checkpoints {
     number: u64,
     /// Size of the journal after the last checkpoint, in bytes.
     live_then: u64,
-    /// The last durable journal chunk at the time when the last checkpoint began.
+    /// Sequence of the last durable journal chunk when the latest checkpoint began.
     flushed_then: u64,
     /// When the last checkpoint was completed.
     ended: Instant,
@@ -59,8 +61,8 @@ pub(super) struct Checkpoints {
     is_needed: bool,
     /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
-    /// Partitions whose log was dropped after the checkpoint in progress had encoded it. A new log of such a partition
-    /// is not encoded in this checkpoint.
+    /// Partitions that the running checkpoint has already encoded and that were dropped since. If such a partition is
+    /// recreated, this checkpoint skips the new log.
     replaced: BTreeSet<PartitionId>,
     /// Segments that compaction has replaced, but that the last checkpoint still references.
     doomed: Vec<Doomed>,
@@ -133,8 +135,8 @@ impl Checkpoints {
         }
     }
 
-    /// Whether a checkpoint is syncing segments. In this phase, it may hold a snapshot of a log's segments whose
-    /// replication state it has yet to encode.
+    /// Whether a checkpoint is syncing segments. In this phase, the checkpoint may have taken a snapshot of a log's
+    /// segments but not yet read the log's replication state.
     pub fn is_syncing(&self) -> bool {
         matches!(self.state, State::Syncing(_))
     }
@@ -173,9 +175,9 @@ impl Checkpoints {
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Returns the pre-compaction files that a journaled truncation or deletion ([`Note`](crate::log::Note)) makes
-    /// obsolete: files that begin at or after `end`, or end at or before `start`. They can be removed even if the last
-    /// checkpoint still references them, because recovery replays that journal entry and so does not need them.
+    /// Takes the files that compaction has replaced and that lie wholly outside the offsets `start..end`. A truncation
+    /// or deletion ([`Note`](crate::log::Note)) in the journal has made them obsolete. They can be removed even if the
+    /// last checkpoint still references them, because recovery replays that journal entry and so does not need them.
     ///
     /// They must be removed now for two reasons:
     ///
@@ -198,7 +200,7 @@ impl Checkpoints {
         taken.into_iter().flat_map(|name| [FileName::Segment(name), FileName::Index(name)])
     }
 
-    /// Returns the time of the next checkpoint whose only purpose is to remove replaced files.
+    /// Returns when to force a checkpoint, so that files replaced by compaction can be removed.
     fn doom_due(&self) -> Option<Instant> {
         self.doomed_since.filter(|_| !self.doomed.is_empty()).map(|since| since + DOOMED_MAX)
     }
@@ -445,8 +447,8 @@ impl Storage {
         syncing.encoder.log(&state);
     }
 
-    /// Encodes the dropped partitions that may still have journal entries. Each is encoded as an empty log, with the
-    /// position up to which its entries are obsolete.
+    /// Encodes the dropped partitions that may still have journal entries. Each becomes an empty log with a journal
+    /// position. Recovery skips the partition's entries up to that position.
     fn encode_tombs(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
         let number = self.checkpoints.number;
         let unnoted = self.undropped.iter().filter_map(|&slot| self.log(slot));

@@ -1,9 +1,9 @@
 //! Schedules the compactions of a shard: which log is next, at what rate, and what happens to the files.
 //!
-//! One job runs at a time. It only reads closed segments and writes new files beside them,
-//! so batches continue to be written to the same log. Before a truncation or a new log start
-//! changes the list of segments, or the folder is removed, the job is cancelled and must
-//! end. Replaced files stay until a checkpoint without them is complete (`checkpoints.rs`).
+//! One job runs at a time. It only reads closed segments and writes new files beside them, so batches continue to be
+//! written to the same log. The job is cancelled if a truncation or a new log start changes the list of segments, or if
+//! the folder is removed. That change waits until the job has ended. Replaced files stay until a completed checkpoint
+//! no longer references them (`checkpoints.rs`).
 //!
 //! A log is examined when one of its segments is closed, when its configuration changes, when a
 //! truncation or a new log start was applied to its segments, and when the compaction lag of its
@@ -27,7 +27,7 @@ use crate::time::Instant;
 const SLICE_BYTES: u64 = 256 * 1024;
 /// The token bucket holds 1 / `BURST_PER_SECOND` seconds of bandwidth, but at least `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
-/// Time after which a log is examined again if its records were not yet below the last stable offset.
+/// Delay before a log is examined again when the last stable offset has blocked its compaction.
 const AGAIN_MS: i64 = 10_000;
 /// Delay before retrying a compaction after a disk error.
 const RETRY_MS: i64 = 60_000;
@@ -45,7 +45,7 @@ pub(super) struct Compactions {
     places: BTreeMap<Slot, Place>,
     /// The damaged segment of each affected log. A log is not compacted while it contains that segment.
     damaged: BTreeMap<Slot, SegmentName>,
-    /// Logs whose work waits for the end of a compaction or for the removal of replaced files.
+    /// Logs whose file updates are suspended until a compaction ends or its replaced files are removed.
     held: Vec<Slot>,
     bandwidth: Bandwidth,
     /// Whether the running job has already received a byte budget in this event loop iteration.
@@ -184,8 +184,8 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Returns an offset before which compaction has removed all aborted records from the log. This also holds for
-    /// every checkpoint that is encoded later.
+    /// Returns an offset below which compaction has removed all aborted records. No checkpoint that is encoded from now
+    /// on includes such records either.
     pub fn compacted_before(&self, slot: Slot) -> Offset {
         // A pending truncation may lower `cleaned`.
         let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());
@@ -214,8 +214,8 @@ impl Storage {
         self.is_running() && self.stop == Stop::No && self.no_space_until.is_none()
     }
 
-    /// Returns the time at which the running job has bandwidth again or,
-    /// if no job is running, the time at which to examine the next log.
+    /// Returns the next compaction deadline. With a running job, this is when its rate limit lets it continue. Without
+    /// one, it is when to examine the next log.
     pub(super) fn compaction_due(&self) -> Option<Instant> {
         if !self.may_compact() {
             return None;
@@ -461,8 +461,8 @@ impl Storage {
         }
     }
 
-    /// Suspends file work on a log until its compaction has ended and pending removals of its replaced files are done.
-    /// Cancels the log's running job. Returns `false` if there was nothing to wait for.
+    /// Cancels the log's compaction, if one is running. Suspends the log's file updates until the job has ended and no
+    /// replaced file is being removed. Returns `false` if there was nothing to wait for.
     pub(super) fn waits_for_compaction(&mut self, slot: Slot) -> bool {
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;
@@ -508,8 +508,8 @@ fn is_removal(what: &UnderWay, of: Option<crate::ids::PartitionId>) -> bool {
     matches!(what, UnderWay::RemoveOld(name) if of.is_none_or(|partition| name.partition == partition))
 }
 
-/// Returns the time of the next examination for a log that is not due now,
-/// in ms since the epoch. `None` means that a segment must be closed first.
+/// For a log that is not due for compaction, returns when to examine it again, in ms since the epoch. `None` means that
+/// the log cannot become due until another segment is closed.
 fn next_look(
     sealed: &[SegmentMeta],
     cleaned: Offset,

@@ -26,10 +26,10 @@ pub(super) struct Log {
     pub start: Offset,
     /// The log end offset, with every journal entry applied.
     pub end: Offset,
-    /// Position of the log's last journal entry. If the log has none, this
-    /// is the last entry that the journal had when the log was created.
+    /// Position of the log's last journal entry. For a log without entries, this is where the journal ended when the
+    /// log was created.
     pub last: Lsn,
-    /// Position of the last journal entry that truncated the log or moved its start past its end.
+    /// Position of the last journal entry that truncated the log, or advanced the start offset past the end offset.
     pub cut: Lsn,
     /// The newest batches, which are in memory and reach up to `end` without
     /// a gap. They include every batch that is not yet written to a segment.
@@ -48,8 +48,8 @@ pub(super) struct Log {
     pub segment_bytes: u64,
     /// Whether batches may be appended to the last segment.
     pub is_growing: bool,
-    /// When the last segment write began: an upper bound on the arrival time of all records in the segments. Until the
-    /// first segment write since startup, it is the time when the log was restored or first configured.
+    /// When the last segment write began. All records in the segments arrived before this time. If there was no such
+    /// write since startup, this is when the log was restored or first configured.
     pub grown: Option<Instant>,
     /// The index file of the active segment.
     pub index: IndexState,
@@ -119,7 +119,8 @@ pub(super) struct Moved {
 /// Whether a log's folder is free of stray files, which belong to none of the log's segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Tidy {
-    /// The folder is unchanged since the previous run. It has no stray files if that run shut down cleanly.
+    /// The folder is unchanged since the previous process exited. If that was a clean shutdown, there are no stray
+    /// files.
     AsLeft,
     /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
@@ -181,8 +182,8 @@ impl Log {
             && self.cleaned == Offset::ZERO
     }
 
-    /// Whether enough batches wait to be written to a segment: `move_bytes`, or enough to fill a segment.
-    /// Small segments must be closed in time, because only closed ones can be compacted or deleted.
+    /// Whether the batches that await a segment write total `move_bytes`, or would fill a segment. The second case lets
+    /// small segments roll promptly, which matters because only closed segments can be compacted or deleted.
     pub fn is_worth_a_move(&self, move_bytes: u64) -> bool {
         self.unmoved_bytes >= move_bytes.min(u64::from(self.config.segment_bytes))
     }
@@ -292,8 +293,8 @@ impl Log {
         bytes
     }
 
-    /// Evicts the log's oldest batch from memory if its journal position is `lsn`. Returns `None` if the batch must
-    /// stay because it is not yet written to a segment.
+    /// Evicts the batch at journal position `lsn`, if it is still the log's oldest batch in memory. Returns `None` if
+    /// the batch must stay because it is not yet written to a segment.
     pub fn evict(&mut self, lsn: Lsn) -> Option<()> {
         match self.tail.front() {
             Some(front) if front.lsn == lsn => {

@@ -19,7 +19,7 @@ pub(super) struct Memory {
     end: u64,
     /// Sequence number of the journal chunk that holds the newest batch.
     chunk: u64,
-    /// Position of the beginning of the journal chunk with number `chunk`, on the same scale as `end`.
+    /// Start position of the journal chunk `chunk`, counted like `end`.
     chunk_at: u64,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Memory {
 pub(super) struct Held {
     pub slot: Slot,
     pub lsn: Lsn,
-    /// Position of the beginning of the batch, on the same scale as `Memory::end`.
+    /// Start position of the batch, counted like `Memory::end`.
     at: u64,
 }
 

@@ -108,7 +108,7 @@ pub struct Storage {
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
     /// checkpoint references.
     is_clean_start: bool,
-    /// Logs whose work waits until the whole journal has been replayed, and the journal can create files.
+    /// Logs whose file updates are suspended until the journal is fully replayed and can create new files.
     parked: Vec<Slot>,
     /// Partitions whose folder is being removed.
     removing: BTreeMap<PartitionId, Removing>,
@@ -156,7 +156,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// Log deletion entries, for which the journal had no room earlier, are being written.
+    /// The journal is writing the log deletions that it had no room for earlier.
     Dropping,
     /// The journal is being flushed.
     Flushing,
@@ -164,7 +164,8 @@ enum Stop {
     Settling,
 }
 
-/// The removal of a partition's folder, which is repeated for each dropped log of the partition.
+/// The pending removals of a partition's folder. A partition may be dropped repeatedly, and each drop needs one
+/// removal.
 #[derive(Default, Debug)]
 struct Removing {
     /// Dropped logs of the partition, oldest first. Their folders are removed in this order. `None` stands for a folder
@@ -388,8 +389,8 @@ impl Storage {
         self.evict();
     }
 
-    /// Whether an append of `len` bytes has to wait until the disk has caught up. If so, the log speeds up the
-    /// work that frees space.
+    /// Whether an append of `len` bytes must wait for the disk to catch up. As a side effect, segment writes speed up
+    /// if they are the cause.
     pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
         // The last of the room is left to followers, offset commits and retention.
         let reserved = self.config.journal.backlog_bytes_max.min(self.config.unmoved_bytes_max as usize) / 16;
@@ -402,9 +403,8 @@ impl Storage {
         Marker(self.journal.as_ref().map_or(0, |journal| journal.last_lsn().chunk))
     }
 
-    /// Refuses an append of `len` bytes if too many bytes are not yet
-    /// written to segments, or if the journal has reached its largest size.
-    /// `reserved` bytes below these limits must stay free.
+    /// Refuses an append of `len` bytes if segment writes lag too far behind, or if the journal has reached its size
+    /// limit. `reserved` is the headroom to leave below these limits, in bytes.
     fn check_debt(&mut self, len: u64, reserved: u64) -> Result<(), AppendRefused> {
         let journal = self.journal.as_ref().ok_or(AppendRefused::NotReady)?;
         let has_room =

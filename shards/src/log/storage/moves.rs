@@ -22,7 +22,7 @@ use crate::log::segment::format::SEGMENT_HEADER_BYTES;
 use crate::log::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES};
 use crate::log::{Lsn, Note, Slot};
 
-/// Size of one read in the search for a position in a segment, in bytes.
+/// Read size when scanning a segment for a truncation position, in bytes.
 pub(super) const SEEK_BYTES: usize = 256 * 1024;
 /// Maximum number of logs with file work in progress, unless segments lag far behind the journal. More concurrency
 /// would only delay urgent operations on the disk and on this core.
@@ -200,9 +200,9 @@ impl Storage {
         false
     }
 
-    /// Whether free disk space is reserved for the journal, because it failed to create its next file. The journal can
-    /// recycle a released file only after it has started writing the next one. So if segments used up the space that a
-    /// topic deletion frees, appends would be refused permanently.
+    /// Whether segment writes must leave free disk space to the journal, which has failed to create its next file. The
+    /// journal cannot recycle a released file until it has started writing that next file. If segment writes took the
+    /// space that a topic deletion frees, the journal would stay stuck and refuse appends forever.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
             && self.stop == Stop::No
@@ -284,8 +284,8 @@ impl Storage {
         self.amend(slot, &removed, VecDeque::new(), then)
     }
 
-    /// Removes the files of the segments in `removed`, makes the file changes in `todo`, and afterwards applies `then`
-    /// to the log in memory. Returns `true` if no file had to be changed, so `then` is already applied.
+    /// Deletes the segments in `removed` and makes the file changes in `todo`. Once they are done, applies the effect
+    /// `then` to the log in memory. Returns `true` if no file had to change and `then` was applied at once.
     pub(super) fn amend(
         &mut self,
         slot: Slot,

@@ -54,7 +54,7 @@ struct Rebuilding {
     /// Segments that are still to be read, with their sizes. They are ordered by base offset, with
     /// the latest generation first.
     files: VecDeque<(SegmentName, u64)>,
-    /// Marker files that record where hard-linked journal files, which cannot be truncated, logically end.
+    /// Truncation marker files. A hard-linked journal file cannot be truncated, so a marker records its logical end.
     end_marks: Vec<SegmentName>,
     segment: Option<Segment>,
     holes: Vec<Hole>,

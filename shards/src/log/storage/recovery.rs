@@ -3,10 +3,10 @@
 //! Each log is restored as its segments were at the checkpoint, without reading them. Then the journal is replayed.
 //! Each log takes the entries that its segments do not hold yet. These entries must follow without a gap.
 //!
-//! If the checkpoint is missing or damaged, logs are rebuilt from their segments (`rebuild.rs`). A rebuilt
-//! log may end before or after the point at which the journal begins, and parts that no checkpoint covered
-//! may be lost. The journal, however, is complete from its beginning. So each rebuilt log is truncated to
-//! the offset of its first batch in the journal, and takes everything from this batch on.
+//! If the checkpoint is missing or damaged, logs are rebuilt from their segments (`rebuild.rs`). A rebuilt log may end
+//! before or after the point where the journal begins. Segment data that no checkpoint had synced may be missing. The
+//! journal, however, is complete from its beginning. So each rebuilt log is truncated to the offset of its first batch
+//! in the journal, and takes everything from this batch on.
 //!
 //! A gap in a log is not damage if a later journal entry truncates the log, advances its start or drops it. So gaps are
 //! judged only after the replay.
@@ -39,8 +39,8 @@ pub(super) struct Recovery {
     noted: Vec<Lsn>,
     /// Rebuilt logs for which at least one batch has been replayed from the journal.
     met: BTreeSet<Slot>,
-    /// Partitions that are dropped according to the checkpoint, but for which
-    /// the replay has not yet found a [`Note::Dropped`] in the journal.
+    /// Partitions that the checkpoint lists as dropped. Each is removed from this set when the replay finds its
+    /// [`Note::Dropped`].
     told: BTreeSet<PartitionId>,
     /// Gaps in the logs, in ascending order for each log.
     holes: BTreeMap<Slot, Vec<Hole>>,
@@ -178,8 +178,8 @@ impl Storage {
         }
     }
 
-    /// Marks the recovery as a rebuild, because the shard has turned out not to be new:
-    /// it has segments, or the journal continues a log whose beginning was deleted.
+    /// Marks the recovery as a rebuild. Called when a shard without a checkpoint turns out not to be new: either it has
+    /// segments, or its journal holds a log whose beginning was deleted.
     pub(super) fn is_rebuilt(&mut self) {
         self.recovery().expect("rebuilding is recovering").start = Start::Rebuilt;
     }
@@ -340,8 +340,9 @@ impl Storage {
         self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted });
     }
 
-    /// Determines which replayed entries are durable, so that they can be written to segments. If a batch were written
-    /// to a segment and then lost from the journal, a rebuild without a checkpoint would mistake it for a durable one.
+    /// Determines which replayed entries are durable. Only those may be written to segments. Otherwise a power loss
+    /// could leave a batch in a segment but not in the journal, and a rebuild without a checkpoint would treat it as
+    /// durable.
     fn note_durable(&mut self) {
         let durable = self.journal.as_ref().map_or(0, |journal| journal.replayed_durably());
         self.flushed = self.flushed.max(durable);
@@ -413,8 +414,8 @@ impl Storage {
         self.undropped.push_back(slot);
     }
 
-    /// Clamps all recorded journal positions to the journal's end. Recovery truncated the journal at damaged entries,
-    /// as the configuration allows, so later positions will be reused.
+    /// Clamps all recorded journal positions to the journal's end. Called after recovery has truncated a damaged
+    /// journal, because new entries will reuse the positions past that end.
     fn forget_lost_places(&mut self) {
         let last = self.journal.as_ref().expect("it was just recovered").last_lsn();
         for log in self.logs.iter_mut().flatten() {

@@ -3,8 +3,7 @@
 //! Only whole segments are deleted, oldest first, and only up to the high watermark. First, the
 //! new log start is recorded in the journal. When this entry is flushed, the files are removed.
 //!
-//! An ordered set holds the times at which the first segments
-//! expire, so that a log in which nothing expires costs nothing.
+//! An ordered set holds the expiry time of each log's first segment. A log therefore costs no work until that time.
 
 use super::log::Log;
 use super::{Noted, Stop, Storage, StorageEvent};
@@ -41,9 +40,9 @@ impl Clocks {
     }
 }
 
-/// Returns the time from which the age of the segment at index `at` is computed, in
-/// ms since the epoch. This is the timestamp of its newest record. If that is missing
-/// or implausible, it is the latest time at which the last record can have arrived.
+/// Returns the timestamp that determines the age of segment `at`, in ms since the epoch. Normally this is the segment's
+/// largest record timestamp. If that is missing or implausible, an upper bound on the last record's arrival time is
+/// used.
 fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     let timestamp_ms = log.segments[at].max_timestamp_ms;
     match log.segments.get(at + 1) {
@@ -53,8 +52,8 @@ fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     }
 }
 
-/// Returns the log start offset after the deletion of all segments that exceed the
-/// limits on age and size. Segments that reach beyond `below` are not deleted.
+/// Returns the log start offset that results from applying the retention time and size. Segments that reach beyond
+/// `below` are not deleted.
 fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
     let config = &log.config;
     let is_old = |at| {
@@ -108,8 +107,8 @@ impl Storage {
         Clocks { now: self.now, wall_ms: self.wall_ms() }
     }
 
-    /// Returns the log's first `count` segments, each with `max_timestamp_ms` replaced by the time from which its age
-    /// is computed.
+    /// Returns the log's first `count` segments. A missing or implausible `max_timestamp_ms` is replaced with an upper
+    /// bound on the last record's arrival time.
     pub(super) fn aged(&self, log: &Log, count: usize) -> Vec<SegmentMeta> {
         let clocks = self.clocks();
         let aged = |at| SegmentMeta { max_timestamp_ms: newest_ms(log, at, clocks), ..log.segments[at] };

@@ -2,7 +2,8 @@
 //!
 //! Overwriting a file is faster than writing into new space. The file's header identifies the journal that it came
 //! from. If that journal needs no spare file, or the file has another hard link, the segment is removed like any other.
-//! Segments are processed one at a time, so that the last segment to share a file sees a link count of 1.
+//! Segments are processed one at a time, so a file that several segments share has a link count of 1 when the last of
+//! them is processed.
 
 use super::{Storage, UnderWay};
 use crate::log::Slot;

@@ -181,7 +181,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Dispatches the result of a disk operation that neither the journal, the reader nor a compaction has issued.
+    /// Dispatches the result of one of the storage's own disk operations. The journal, the reader and compaction handle
+    /// theirs separately.
     pub(super) fn on_done(&mut self, what: UnderWay, event: DiskEvent) {
         match what {
             UnderWay::Return(step) => self.on_return_event(step, event),
@@ -208,8 +209,8 @@ impl Storage {
         }
     }
 
-    /// Stops the log. It accepts no more entries, flushes the journal, brings all segments up to date, and
-    /// makes a clean checkpoint, so that the next start reads nothing else. [`StorageEvent::Stopped`] follows.
+    /// Stops the log. It accepts no more entries, flushes the journal, brings all segments up to date, and makes a
+    /// clean checkpoint. The next start then has nothing to replay. [`StorageEvent::Stopped`] follows.
     pub fn stop(&mut self, now: Instant) {
         self.now = now;
         match &self.phase {

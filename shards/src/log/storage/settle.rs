@@ -357,8 +357,8 @@ impl Storage {
         }
     }
 
-    /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, they may
-    /// already have been removed from the files before the restart.
+    /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, the previous
+    /// process may already have removed those records from the files.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -368,7 +368,7 @@ impl Storage {
         self.log(slot).is_some_and(|log| log.notes.iter().any(takes_away))
     }
 
-    /// Suspends the work on the log until the whole journal has been replayed, and the journal can create files.
+    /// Suspends the log's file updates until the journal is fully replayed and can create new files.
     pub(super) fn park(&mut self, slot: Slot) {
         self.wait(slot);
         self.parked.push(slot);

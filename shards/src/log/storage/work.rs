@@ -51,8 +51,8 @@ pub(super) struct Move {
     pub failed: Option<DiskError>,
 }
 
-/// The search for the position at which a segment is truncated. This is
-/// the beginning of the first frame that reaches beyond the offset `end`.
+/// A scan for the file position at which to truncate a segment. It looks for the first frame that extends past the
+/// offset `end`.
 #[derive(Debug)]
 pub(super) struct Seek {
     /// Position of the truncation in the journal.
@@ -94,7 +94,7 @@ pub(super) enum Amendment {
     SyncFolder(SegmentName),
 }
 
-/// Returns the segment name in `file` if the file, whose size is `bytes`, is an *end mark*.
+/// Returns the segment name in `file` if that file is an *end mark*. `bytes` is the file's size.
 ///
 /// A segment that is a hard-linked journal file cannot be truncated. An end mark records the truncation for rebuilds
 /// instead: it is an empty index file, named after the segment's generation and new end offset. A mark is needed only

@@ -55,7 +55,7 @@ impl Gather {
         }
     }
 
-    /// Whether the write has enough parts left for another frame and the remaining buffer.
+    /// Whether another frame and the final copy buffer still fit within the limit on parts per vectored write.
     fn has_room(&self) -> bool {
         self.parts.len() + 3 <= PUT_PARTS_MAX
     }

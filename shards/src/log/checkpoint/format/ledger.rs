@@ -1,7 +1,7 @@
 //! The transactions of a log in a checkpoint. Pure.
 //!
-//! The offset `forgotten`, before which aborted transactions are no longer tracked, comes first. Four lists follow,
-//! each with its length:
+//! The first field is the offset `forgotten`. Aborted transactions before this offset are no longer tracked. Four lists
+//! follow, each with its length:
 //! - open: producer id, epoch, first offset;
 //! - ended, then aborted: producer id, epoch, first offset, marker offset minus first offset;
 //! - fences: producer id, epoch, coordinator epoch, timestamp (signed).
@@ -39,7 +39,7 @@ fn put_all(out: &mut BytesMut, values: &[u64]) {
     values.iter().for_each(|value| put_varint(out, *value));
 }
 
-/// Returns `list` if its keys strictly ascend, as those of a map do.
+/// Returns `list` if its keys are strictly ascending, and an error otherwise.
 fn ordered<K: Ord, V>(list: Vec<(K, V)>) -> Result<Vec<(K, V)>, &'static str> {
     if list.is_sorted_by(|a, b| a.0 < b.0) { Ok(list) } else { Err("transactions are out of order") }
 }

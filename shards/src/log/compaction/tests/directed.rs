@@ -1,4 +1,4 @@
-//! Tests of the rules of compaction, one rule in each.
+//! Directed tests of compaction. Each test checks one rule.
 
 use super::*;
 

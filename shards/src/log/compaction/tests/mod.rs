@@ -165,7 +165,7 @@ fn name_of(segment: &SegmentMeta) -> SegmentName {
     SegmentName { partition: PARTITION, base: segment.base, generation: segment.generation }
 }
 
-/// A log on its disk, and what the storage remembers of it.
+/// A log's simulated disk, together with the metadata that the storage would keep in memory.
 #[derive(Clone, Default)]
 struct Log {
     disk: Disk,

@@ -12,7 +12,7 @@ pub fn fill(rig: &mut Rig, n: usize) {
     }
 }
 
-/// Returns a journal right after a checkpoint. All of its files were recycled before.
+/// Returns a journal that has just been checkpointed and consists only of recycled files.
 pub fn recycled() -> Rig {
     let mut rig = Rig::running();
     for _ in 0..10 {

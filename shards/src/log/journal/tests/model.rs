@@ -42,7 +42,7 @@ impl File {
 #[derive(Clone, Debug)]
 pub struct InFlight {
     pub op: DiskOp,
-    /// Layers up to this number existed when the operation was issued. A sync makes these layers durable.
+    /// Number of the last write (`Layer`) when the operation was issued. A sync makes the writes up to it durable.
     covers: u64,
 }
 
@@ -189,8 +189,8 @@ impl Disk {
         }
     }
 
-    /// Returns what a crash leaves of an unsynced write: nothing, all of it, or some of its sectors,
-    /// which may be incomplete.
+    /// Returns the part of an unsynced write that survives a crash: nothing, everything, or some whole or partial
+    /// sectors.
     fn torn(random: &mut Random, below: &[u8], bytes: &Bytes) -> Option<Bytes> {
         match random.below(4) {
             0 => None,
@@ -277,7 +277,7 @@ impl Disk {
         }
     }
 
-    /// Makes everything durable and returns the bytes of a file, to be damaged.
+    /// Makes everything durable and returns a file's bytes, so that a test can corrupt them.
     pub fn raw(&mut self, file: u64) -> &mut Vec<u8> {
         self.settle();
         &mut self.files.get_mut(&FileNo(file)).expect("the file exists").base

@@ -1,4 +1,5 @@
-//! Random incarnations and crashes. `JOURNAL_SEEDS` is the number of seeds, `JOURNAL_SEED` the first one.
+//! Randomized tests that repeatedly run, crash and recover a journal. `JOURNAL_SEEDS` is the number of seeds,
+//! `JOURNAL_SEED` the first one.
 
 use super::super::*;
 use super::rig::*;

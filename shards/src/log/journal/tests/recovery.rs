@@ -115,8 +115,8 @@ fn torn_chunk_is_cut_as_a_whole_and_reported() {
     assert_eq!((rig.flushed, rig.report.unwrap().cut), (4, None));
 }
 
-/// Returns a journal with three durable chunks of one sector, which crashed while it was writing two more. Only the
-/// second of these is on disk.
+/// Returns a crashed journal with a gap. Three one-sector chunks are durable, the fourth was lost in the crash, and the
+/// fifth reached the disk.
 fn gap() -> Rig {
     let mut rig = Rig::new(JournalConfig { chunk_bytes_max: SECTOR, ..config() });
     rig.run();

@@ -79,7 +79,7 @@ pub struct Rig {
     pub released: u64,
     /// Bytes that this incarnation has read.
     pub read_bytes: u64,
-    /// The chunks that this incarnation appended, each with the number of entries in `log` up to the chunk's end.
+    /// One pair per chunk that this incarnation appended: its marker, and the length of `log` at its end.
     pub markers: Vec<(Marker, usize)>,
     /// Number of entries of `log` that were reported flushed, or replayed.
     pub flushed: usize,
@@ -88,7 +88,7 @@ pub struct Rig {
     pub fatal: Option<FatalReason>,
     pub others: Vec<JournalEvent>,
     pub appended: u64,
-    /// Whether batches differ only in their first bytes. If not, no two sectors of batches are equal.
+    /// Whether generated batches differ only in their first bytes. Otherwise every sector of batch data is unique.
     pub alike: bool,
 }
 
@@ -387,9 +387,8 @@ impl Rig {
         self.others.clear();
     }
 
-    /// Checks a finished recovery. It must have replayed the appended entries that
-    /// follow the checkpoint, at least up to the last flushed one. Without a checkpoint,
-    /// it may have begun earlier, but not after the oldest chunk that was not released.
+    /// Checks a finished recovery. The replay must run from the checkpoint at least to the last flushed entry. Without
+    /// a checkpoint, it must begin at or before the oldest unreleased chunk.
     pub fn settle_life(&mut self) {
         let report = self.report.unwrap();
         let first_of = |sequence| self.log.partition_point(|l| l.lsn.chunk < sequence);

@@ -107,7 +107,8 @@ impl Log {
         files.insert(FileName::Index(name), file);
     }
 
-    /// Returns a log of one indexed segment with this many batches, each of one record with a value of `len` bytes.
+    /// Returns a log with one indexed segment of `batches` batches. Each batch holds one record with a `len`-byte
+    /// value.
     pub fn simple(files: &mut Files, index: u32, batches: usize, len: usize) -> Self {
         let mut log = Self::new(index);
         let name = log.begin_segment(files, 0);

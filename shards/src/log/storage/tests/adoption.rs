@@ -1,4 +1,4 @@
-//! The rules by which full journal files become segments, and go back to the journal.
+//! Tests of hard-linking full journal files as segments, and of recycling them once the segments are deleted.
 
 use super::rig::{Rig, partition, small_config};
 use crate::ids::Offset;

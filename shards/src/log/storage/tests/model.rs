@@ -35,8 +35,8 @@ impl File {
         self.since.retain(|(version, _)| *version > upto);
     }
 
-    /// Returns the content after a power loss. Each block has its
-    /// durable bytes, or some that were written after the last sync.
+    /// Returns the content after a power loss. Each block holds either its synced bytes or bytes from a later, unsynced
+    /// write.
     fn torn(&self, random: &mut Random) -> Vec<u8> {
         if self.since.is_empty() {
             return self.durable.clone();

@@ -1,4 +1,4 @@
-//! A log on the model disk, and the history of all changes to it, against which it is checked after a crash.
+//! A log on a simulated disk. The rig records every change, and checks the log against this history after a crash.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::log::{FatalReason, Note, Slot};
 use crate::mail::LogConfig;
 use crate::time::Instant;
 
-/// The replication state of a shard whose logs have nothing but a high watermark.
+/// A stub for the shard's replication state. It holds only each log's high watermark.
 pub struct Known(pub BTreeMap<Slot, Offset>);
 
 impl Noted for Known {
@@ -35,7 +35,7 @@ pub enum Effect {
     Note(Note),
 }
 
-/// What a log holds after a part of its history.
+/// The expected content of a log at some point in its history.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct Content {
     pub start: Offset,

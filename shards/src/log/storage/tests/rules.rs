@@ -1,4 +1,4 @@
-//! Tests of the rules of the log, one rule in each.
+//! Directed tests of the log. Each test checks one rule.
 
 use std::time::Duration;
 
