@@ -363,7 +363,7 @@ fn of_settings(check: impl Fn(i8, &str, Resource<'static>) -> ApiKey) -> ApiKey 
     check(2, "events", EVENTS)
 }
 
-/// redpanda-data/redpanda#1579.
+/// This problem is known as redpanda-data/redpanda#1579.
 #[test]
 fn a_topic_prefix_opens_no_group() {
     let mut client = Client::with_rights(&[]);
@@ -372,7 +372,7 @@ fn a_topic_prefix_opens_no_group() {
     assert!(client.gets_denied(9, &m!(groups::JoinGroupRequest, group_id = "events")));
 }
 
-/// redpanda-data/redpanda#3366.
+/// This problem is known as redpanda-data/redpanda#3366.
 #[test]
 fn an_idempotent_producer_needs_only_the_right_to_write() {
     needs(5, &[(Write, EVENTS)], m!(offsets::InitProducerIdRequest));
