@@ -11,8 +11,10 @@ pub(super) struct Trie<V> {
     /// parent's `children`.
     label: Vec<u8>,
     value: V,
-    /// The child nodes, each with the next key byte, sorted by that byte.
-    children: Vec<(u8, Arc<Self>)>,
+    /// The key byte that selects `children[0]`.
+    lowest: u8,
+    /// The child nodes, indexed by the next key byte minus `lowest`. The first and the last entry are never `None`.
+    children: Vec<Option<Arc<Self>>>,
 }
 
 impl<V: Clone + Default + PartialEq> Trie<V> {
@@ -23,8 +25,9 @@ impl<V: Clone + Default + PartialEq> Trie<V> {
         loop {
             visit(&node.value, key.is_empty());
             let Some((first, rest)) = key.split_first() else { return };
-            let Ok(at) = node.children.binary_search_by_key(first, |(byte, _)| *byte) else { return };
-            node = &node.children[at].1;
+            let at = usize::from(first.wrapping_sub(node.lowest));
+            let Some(Some(child)) = node.children.get(at) else { return };
+            node = child;
             // Most labels are empty or short, so a loop is faster than a call of `memcmp`.
             if common_len(&node.label, rest) < node.label.len() {
                 return;
@@ -36,29 +39,44 @@ impl<V: Clone + Default + PartialEq> Trie<V> {
     /// Changes the value of `key`. The recursion is at most as deep as the key is long.
     pub fn update(&mut self, key: &[u8], change: impl FnOnce(&mut V)) {
         let Some((first, rest)) = key.split_first() else { return change(&mut self.value) };
-        let at = self.children.binary_search_by_key(first, |(byte, _)| *byte).unwrap_or_else(|at| {
-            self.children.insert(at, (*first, Arc::new(Self { label: rest.to_vec(), ..Self::default() })));
-            at
-        });
-        let child = Arc::make_mut(&mut self.children[at].1);
+        let new = || Arc::new(Self { label: rest.to_vec(), ..Self::default() });
+        let child = Arc::make_mut(self.child(*first).get_or_insert_with(new));
         let common = common_len(&child.label, rest);
         if let Some(&next) = child.label.get(common) {
             let mut lower = std::mem::take(child);
             lower.label.drain(..=common);
             child.label = rest[..common].to_vec();
-            child.children.push((next, Arc::new(lower)));
+            *child.child(next) = Some(Arc::new(lower));
         }
         child.update(&rest[common..], change);
         if child.children.len() > 1 || child.value != V::default() {
             return;
         }
-        match child.children.pop() {
-            None => drop(self.children.remove(at)),
-            Some((next, lower)) => {
-                let label = [&child.label[..], &[next], &lower.label[..]].concat();
+        match child.children.pop().flatten() {
+            None => self.remove_child(*first),
+            Some(lower) => {
+                let label = [&child.label[..], &[child.lowest], &lower.label[..]].concat();
                 *child = Self { label, ..Arc::unwrap_or_clone(lower) };
             }
         }
+    }
+
+    /// Returns the entry of `children` for `byte`, and extends `children` to reach it.
+    fn child(&mut self, byte: u8) -> &mut Option<Arc<Self>> {
+        let lowest = if self.children.is_empty() { byte } else { self.lowest };
+        self.children.splice(..0, (byte..lowest).map(|_| None));
+        self.lowest = lowest.min(byte);
+        let at = usize::from(byte - self.lowest);
+        self.children.resize(self.children.len().max(at + 1), None);
+        &mut self.children[at]
+    }
+
+    fn remove_child(&mut self, byte: u8) {
+        *self.child(byte) = None;
+        while self.children.pop_if(|last| last.is_none()).is_some() {}
+        let empty = self.children.iter().take_while(|child| child.is_none()).count();
+        self.children.drain(..empty);
+        self.lowest += u8::try_from(empty).expect("a child follows the empty entries");
     }
 }
 
