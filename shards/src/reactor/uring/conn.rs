@@ -6,7 +6,7 @@
 //! - If the kernel has no multishot receives, it is a single operation that writes into a plain buffer. This form is
 //!   also used between consecutive large frames, to avoid cancelling a multishot receive for every frame.
 //!
-//! With TLS, the handshake uses plain buffers, and no receive writes into a frame's body.
+//! With TLS, the handshake uses plain buffers, and a large frame arrives in large buffers instead of its body.
 
 #![expect(unsafe_code, reason = "driver: the kernel writes into receive buffers")]
 
@@ -30,6 +30,8 @@ use crate::time::Instant;
 
 /// If at least this many bytes of a frame are missing, they are received directly into the frame's body.
 const BULK: usize = 64 * 1024;
+/// Maximum size of a buffer for the TLS records of a large frame, in bytes. It stays in the processor's cache.
+const RECORDS_BYTES_MAX: usize = 256 * 1024;
 
 /// An event of a connection, which is passed to the state machine.
 pub(super) enum Event {
@@ -99,6 +101,8 @@ pub(super) enum Recv {
     Multi,
     Single(Box<[u8]>),
     Bulk(Body),
+    /// The TLS records of a large frame.
+    Records(Vec<u8>),
 }
 
 /// The buffers that a new receive may use.
@@ -159,7 +163,7 @@ impl Conn {
 
     /// Cancels the multishot receive if the rest of a large frame can be received directly into the frame's body.
     pub fn make_way_for_bulk(&mut self, ring: &mut Ring) {
-        if matches!(self.recv, Recv::Multi) && self.frames.missing() >= BULK && self.tls.is_none() {
+        if matches!(self.recv, Recv::Multi) && self.frames.missing() >= BULK {
             self.stop_receiving(ring);
         }
     }
@@ -219,13 +223,27 @@ impl Conn {
     ) -> Result<(), Broken> {
         let (conn, whose) = (self.id, self.whose);
         let fed = self.frames.feed(bytes, |frame| {
-            if frame.len() >= BULK && whose == Whose::Client {
+            self.bulky = frame.len() >= BULK;
+            if self.bulky && whose == Whose::Client {
                 intake.release(&mut self.reserved);
                 intake.deliver(&frame);
             }
             events.push(whose.frame(conn, frame));
         });
         fed.map_err(Broken::Frame)
+    }
+
+    pub fn take_in_records(
+        &mut self,
+        mut records: Vec<u8>,
+        came: usize,
+        intake: &mut Intake,
+        events: &mut Vec<Event>,
+    ) -> Result<(), Broken> {
+        assert!(came <= records.capacity(), "the kernel fills the room that it was given");
+        // SAFETY: the kernel has written the first `came` bytes, within the capacity.
+        unsafe { records.set_len(came) };
+        self.take_in(&records, intake, events)
     }
 
     pub fn take_in_bulk(
@@ -266,7 +284,15 @@ impl Conn {
     pub fn start_receive(&mut self, ring: &mut Ring, with: RecvWith<'_>) {
         let fd = types::Fd(self.socket.as_raw_fd());
         let missing = self.frames.missing();
-        let entry = if self.tls.is_none() && (missing >= BULK || (self.bulky && missing > 0)) {
+        let is_bulk = missing >= BULK || (self.bulky && missing > 0);
+        let entry = if is_bulk && self.tls.is_some() {
+            // The extra room takes the records' overhead, and the start of the next frame.
+            let mut records = Vec::with_capacity(RECORDS_BYTES_MAX.min(missing + 2 * with.buffer_bytes));
+            let len = u32::try_from(records.capacity()).expect("a receive buffer is far below 4 GiB");
+            let entry = opcode::Recv::new(fd, records.as_mut_ptr(), len).build();
+            self.recv = Recv::Records(records);
+            entry
+        } else if is_bulk {
             let mut body = self.frames.take_body().expect("bytes are missing of a body");
             let missing = body.missing();
             let room = body.bytes.spare_capacity_mut();

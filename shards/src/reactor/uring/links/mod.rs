@@ -440,12 +440,14 @@ impl Links {
                 Recv::Multi => {}
                 Recv::Single(buffer) => {
                     fed = conn.take_in(&buffer[..came], &mut self.intake, &mut self.events);
-                    conn.bulky &= conn.frames.missing() > 0;
                     if self.spare.len() < SPARE_MAX {
                         self.spare.push(buffer);
                     }
                 }
                 Recv::Bulk(body) => conn.take_in_bulk(body, came, &mut self.intake, &mut self.events),
+                Recv::Records(records) => {
+                    fed = conn.take_in_records(records, came, &mut self.intake, &mut self.events);
+                }
             }
         }
         match -c.result {
@@ -557,17 +559,13 @@ impl Links {
                     self.idle.cancel(slot);
                     self.free.push(slot);
                 }
-            } else if conn.receive_on && (matches!(conn.recv, Recv::None) || conn.tls.is_some()) {
+            } else if conn.receive_on && matches!(conn.recv, Recv::None) && !conn.waits_for_handshake() {
                 let had = conn.reserved;
                 if !conn.has_room(&mut self.intake) {
-                    conn.stop_receiving(ring);
                     continue;
                 }
                 if had == 0 && conn.reserved > 0 {
                     self.idle.set(slot, now + STALL_MAX);
-                }
-                if !matches!(conn.recv, Recv::None) || conn.waits_for_handshake() {
-                    continue;
                 }
                 let with = RecvWith {
                     multi: self.buffers.is_some(),
@@ -575,7 +573,7 @@ impl Links {
                     buffer_bytes: self.config.recv_buffer_bytes as usize,
                 };
                 conn.start_receive(ring, with);
-                self.counters.bulk += u64::from(matches!(conn.recv, Recv::Bulk(_)));
+                self.counters.bulk += u64::from(matches!(conn.recv, Recv::Bulk(_) | Recv::Records(_)));
             }
         }
         assert!(self.dirty.is_empty(), "flushing one connection touches no other");
