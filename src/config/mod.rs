@@ -196,6 +196,8 @@ pub struct Groups {
     pub first_rebalance_delay: Duration,
     /// The shortest session timeout that a member of a classic group may ask for.
     pub session_timeout_min: Duration,
+    /// The session timeout of members with `group.protocol=consumer`, which cannot choose their own.
+    pub consumer_session_timeout: Duration,
 }
 
 /// Settings of SWIM, with which the nodes detect which of them are alive.
@@ -456,6 +458,7 @@ impl Default for Config {
                 groups: Groups {
                     first_rebalance_delay: Duration::from_secs(3),
                     session_timeout_min: Duration::from_secs(6),
+                    consumer_session_timeout: Duration::from_secs(45),
                 },
                 swim: Swim {
                     port: None,

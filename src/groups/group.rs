@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use std::time::Duration;
+
 use highwater_shards::time::Instant;
 
 use super::subscription::Subscription;
@@ -29,10 +31,12 @@ impl Default for Group {
 
 impl Group {
     /// Restores a group from its stored state. All session timeouts restart at `from`.
-    pub fn restored(from: Instant, stored: &StoredGroup) -> Self {
+    pub fn restored(from: Instant, consumer_session: Duration, stored: &StoredGroup) -> Self {
         match stored {
             StoredGroup::Classic(stored) => Self::Classic(classic::Group::restored(from, stored)),
-            StoredGroup::Consumer(stored) => Self::Consumer(consumer::Group::restored(from, stored)),
+            StoredGroup::Consumer(stored) => {
+                Self::Consumer(consumer::Group::restored(from, consumer_session, stored))
+            }
         }
     }
 
@@ -157,9 +161,9 @@ impl Group {
     pub fn consumer_heartbeat(&mut self, cx: &mut Cx<'_>, ask: AskId, beat: &ConsumerHeartbeat) {
         if let Self::Classic(group) = self {
             let converted = match (beat.epoch, group.is_empty()) {
-                (0, true) => Some(consumer::Group::new()),
+                (0, true) => Some(consumer::Group::new(cx.consumer_session)),
                 (0, false) => convert::to_consumer(cx.image, &group.to_convert())
-                    .map(|stored| consumer::Group::converted(cx.now, &stored)),
+                    .map(|stored| consumer::Group::converted(cx, &stored)),
                 _ => None,
             };
             let Some(converted) = converted else {

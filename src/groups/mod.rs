@@ -43,6 +43,8 @@ pub struct Cx<'a> {
     pub wall_ms: i64,
     /// How long the first rebalance of a group waits for further members; each new member restarts the wait.
     pub first_delay: Duration,
+    /// The session timeout of members that use the consumer protocol.
+    pub consumer_session: Duration,
     /// The latest committed metadata.
     pub image: &'a Image,
     /// The source of random numbers for member ids.

@@ -20,8 +20,6 @@ use highwater_metadata::groups::request::{
 };
 use highwater_metadata::image::Image;
 
-/// Interval at which members send heartbeats.
-const HEARTBEAT_MS: i32 = 5000;
 /// From this version on, members choose their ids themselves.
 const OWN_IDS_FROM: i16 = 1;
 
@@ -104,7 +102,7 @@ pub(super) fn heard(state: MemberState) -> ConsumerGroupHeartbeatResponse {
     ConsumerGroupHeartbeatResponse {
         member_id: Some(state.member),
         member_epoch: state.epoch,
-        heartbeat_interval_ms: if state.epoch < 0 { 0 } else { HEARTBEAT_MS },
+        heartbeat_interval_ms: i32::try_from(state.heartbeat_interval.as_millis()).unwrap_or(i32::MAX),
         assignment: state.assigned.map(assignment),
         ..ConsumerGroupHeartbeatResponse::default()
     }

@@ -199,7 +199,8 @@ pub fn boot_with(
         image,
     )
     .with_listeners(listeners::named(&bound))
-    .with_session_min(config.cluster.groups.session_timeout_min);
+    .with_session_min(config.cluster.groups.session_timeout_min)
+    .with_consumer_session(config.cluster.groups.consumer_session_timeout);
     let (ready_sender, ready) = watch::channel(false);
     let core = ControlCore {
         control,

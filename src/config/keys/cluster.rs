@@ -202,6 +202,15 @@ pub(super) const KEYS: &[Key] = &[
         ]
     ),
     key!(
+        "cluster.groups.consumer_session_timeout_ms",
+        ms(1000, 1_800_000),
+        |c| c.cluster.groups.consumer_session_timeout,
+        [
+            "How long a silent member with `group.protocol=consumer` keeps its partitions (Kafka:",
+            "`group.consumer.session.timeout.ms`). Members send heartbeats nine times as often, and at least every 5 s.",
+        ]
+    ),
+    key!(
         "cluster.swim.port",
         Or("auto", count("a port", 1, 65_535)),
         |c| c.cluster.swim.port,

@@ -306,6 +306,13 @@ impl Control {
         self
     }
 
+    /// Sets the session timeout of group members that use the consumer protocol (KIP-848).
+    #[must_use]
+    pub fn with_consumer_session(mut self, timeout: Duration) -> Self {
+        self.groups.consumer_session = timeout;
+        self
+    }
+
     /// Handles one input. Inputs are ignored once the control core has stopped or failed.
     pub fn handle(&mut self, now: Instant, input: Input) {
         if self.phase == Phase::Over {

@@ -5,7 +5,7 @@
 
 use highwater_shards::time::Instant;
 
-use super::{Group, Member, plain, rebalance_timeout, session};
+use super::{Group, Member, plain, rebalance_timeout, session_of};
 use crate::convert::{encode, partitions_of};
 use crate::subscription::Subscription;
 use crate::{AskId, Cx, classic};
@@ -65,7 +65,7 @@ impl Group {
         });
         self.update(cx, &id, new, Some(&partitions_of(cx.image, &subscription.owned)));
         let member = self.members.get_mut(&id).expect("it was just updated");
-        member.expires = cx.now + session(&member.kept);
+        member.expires = cx.now + session_of(&member.kept, cx.consumer_session);
         // It has to send a Sync now.
         member.act_until = Some(cx.now + rebalance_timeout(&member.kept));
         Ok(Joined {
@@ -130,14 +130,14 @@ impl Group {
             assignment: encode(cx.image, subscription, &plain(&member.kept.assigned)),
         };
         member.act_until = None;
-        member.expires = cx.now + session(&member.kept);
+        member.expires = cx.now + session_of(&member.kept, cx.consumer_session);
         Ok(synced)
     }
 
     pub fn classic_heartbeat(&mut self, now: Instant, caller: &Caller) -> Result<(), GroupError> {
-        let (epoch, target_epoch) = (self.epoch, self.target_epoch);
+        let Self { epoch, target_epoch, session, .. } = *self;
         let member = self.classic_member(&caller.member, caller.instance.as_ref(), caller.generation)?;
-        member.expires = now + session(&member.kept);
+        member.expires = now + session_of(&member.kept, session);
         let kept = member.kept.clone();
         let has = |topic, partition| kept.assigned.get(topic).is_some_and(|all| all.contains_key(partition));
         let mut missing = kept.target.iter().flat_map(|(topic, all)| all.iter().map(move |p| (topic, p)));

@@ -34,13 +34,19 @@ use highwater_metadata::groups::request::{
 };
 use highwater_metadata::image::Image;
 
-/// The session timeout.
-const SESSION: Duration = Duration::from_secs(45);
+/// The default session timeout.
+pub const SESSION: Duration = Duration::from_secs(45);
+/// The longest interval between a member's heartbeats.
+const HEARTBEAT_MAX: Duration = Duration::from_secs(5);
+/// A member sends at least this many heartbeats in one session timeout, as with Kafka's defaults.
+const HEARTBEATS_PER_SESSION: u32 = 9;
 /// Bytes budgeted in the metadata log for each partition of the group's topics.
 const PARTITION_BYTES: usize = 20;
 
 #[derive(Debug, Default)]
 pub struct Group {
+    /// The session timeout of the members that use the consumer protocol.
+    session: Duration,
     epoch: i32,
     /// The group epoch for which the target assignment was computed; at most `epoch`.
     target_epoch: i32,
@@ -132,8 +138,9 @@ fn is_within(some: &Partitions, assigned: &Assigned) -> bool {
 
 impl Group {
     /// Restores a group from its stored state. All session timeouts restart at `from`.
-    pub fn restored(from: Instant, stored: &ConsumerGroup) -> Self {
+    pub fn restored(from: Instant, session: Duration, stored: &ConsumerGroup) -> Self {
         let mut group = Self {
+            session,
             epoch: stored.epoch,
             target_epoch: stored.target_epoch,
             since_ms: stored.since_ms,
@@ -147,7 +154,7 @@ impl Group {
             let act_until = (!kept.revoking.is_empty()).then(|| from + rebalance_timeout(kept));
             let member = Member {
                 kept: kept.clone(),
-                expires: from + session(kept),
+                expires: from + session_of(kept, session),
                 act_until,
                 rights: Rights::Unknown,
             };
@@ -163,8 +170,8 @@ impl Group {
     }
 
     /// Creates a group converted from the classic protocol, keeping its members.
-    pub fn converted(now: Instant, from: &ConsumerGroup) -> Self {
-        let mut group = Self::restored(now, from);
+    pub fn converted(cx: &Cx<'_>, from: &ConsumerGroup) -> Self {
+        let mut group = Self::restored(cx.now, cx.consumer_session, from);
         group.unsaved.members = group.members.keys().cloned().collect();
         (group.unsaved.is_whole, group.unsaved.has_changed) = (true, true);
         group
@@ -172,8 +179,8 @@ impl Group {
 
     /// Creates an empty group. Its first update to the metadata log overwrites any state stored under the same group
     /// id.
-    pub fn new() -> Self {
-        let mut group = Self::default();
+    pub fn new(session: Duration) -> Self {
+        let mut group = Self { session, ..Self::default() };
         group.unsaved.is_whole = true;
         group
     }
@@ -287,7 +294,7 @@ impl Group {
         }
         self.update(cx, id, new, beat.owned.as_ref());
         let member = self.members.get_mut(id).expect("it was just updated");
-        member.expires = cx.now + SESSION;
+        member.expires = cx.now + self.session;
         let kept = &member.kept;
         let is_whole = beat.rebalance_timeout_ms.is_some() && beat.topics.is_some() && beat.owned.is_some();
         let is_told = beat.epoch == 0 || is_whole || plain(&before.assigned) != plain(&kept.assigned);
@@ -295,6 +302,7 @@ impl Group {
             member: id.clone(),
             epoch: kept.epoch,
             assigned: is_told.then(|| plain(&kept.assigned)),
+            heartbeat_interval: HEARTBEAT_MAX.min(self.session / HEARTBEATS_PER_SESSION),
         })
     }
 
@@ -486,7 +494,7 @@ impl Group {
         } else {
             self.remove(cx, &beat.member);
         }
-        Ok(MemberState { member: beat.member.clone(), epoch: beat.epoch, assigned: None })
+        Ok(MemberState { member: beat.member.clone(), epoch: beat.epoch, ..MemberState::default() })
     }
 
     fn remove(&mut self, cx: &Cx<'_>, id: &str) {
@@ -546,7 +554,7 @@ impl Group {
     /// Restarts every member's session and rebalance timeouts.
     pub fn restart_deadlines(&mut self, now: Instant) {
         for member in self.members.values_mut() {
-            member.expires = member.expires.max(now + session(&member.kept));
+            member.expires = member.expires.max(now + session_of(&member.kept, self.session));
             member.act_until = member.act_until.map(|until| until.max(now + rebalance_timeout(&member.kept)));
         }
     }
@@ -605,6 +613,7 @@ fn rebalance_timeout(kept: &ConsumerMember) -> Duration {
     Duration::from_millis(kept.rebalance_timeout_ms.into())
 }
 
-fn session(kept: &ConsumerMember) -> Duration {
-    kept.classic.as_ref().map_or(SESSION, |classic| Duration::from_millis(classic.session_timeout_ms.into()))
+/// Returns a member's session timeout. A classic member chooses its own, and the others have `of_group`.
+fn session_of(kept: &ConsumerMember, of_group: Duration) -> Duration {
+    kept.classic.as_ref().map_or(of_group, |classic| Duration::from_millis(classic.session_timeout_ms.into()))
 }

@@ -118,6 +118,8 @@ pub struct Coordinator {
     first_delay: Duration,
     /// The shortest session timeout that a classic member may ask for.
     pub session_min: Duration,
+    /// The session timeout of members that use the consumer protocol.
+    pub consumer_session: Duration,
     now: Instant,
     wall_ms: i64,
     slots: BTreeMap<PartitionIndex, Slot<Waiter>>,
@@ -154,6 +156,7 @@ impl Coordinator {
             lease_until: None,
             first_delay,
             session_min: SESSION_MIN,
+            consumer_session: super::consumer::SESSION,
             now: Instant::ZERO,
             wall_ms: 0,
             slots: BTreeMap::new(),
@@ -288,6 +291,7 @@ impl Coordinator {
             now: self.now,
             wall_ms: self.wall_ms,
             first_delay: self.first_delay,
+            consumer_session: self.consumer_session,
             image: &self.image,
             draw,
             replies: &mut self.replies,
@@ -639,7 +643,7 @@ impl Coordinator {
                 continue;
             }
             // The last coordinator may go on to confirm sessions until its lease is over.
-            self.replace_group(&name, Group::restored(self.now + self.lease, &stored));
+            self.replace_group(&name, Group::restored(self.now + self.lease, self.consumer_session, &stored));
         }
         let names = self.groups.keys().filter(|name| slot_of(name, self.slot_count) == index);
         names.cloned().collect::<Vec<_>>().iter().for_each(|name| self.remove_orphans(name));
@@ -652,7 +656,9 @@ impl Coordinator {
         );
         self.refuse_waiting(draw, name, GroupError::GroupFull);
         let stored = self.image.groups().find(|(stored, _)| ***stored == *name);
-        let group = stored.map(|(_, stored)| Group::restored(self.now, stored)).unwrap_or_default();
+        let group = stored
+            .map(|(_, stored)| Group::restored(self.now, self.consumer_session, stored))
+            .unwrap_or_default();
         self.replace_group(name, group);
     }
 

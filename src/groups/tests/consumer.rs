@@ -494,6 +494,19 @@ fn g15_a_static_member_cannot_come_back_under_the_id_of_another_member() {
 }
 
 #[test]
+fn g14_the_configured_session_decides_heartbeats_and_expiry() {
+    for (session_s, heartbeat_s) in [(9, 1), (45, 5), (90, 5)] {
+        let mut world = World::new();
+        world.groups.consumer_session = std::time::Duration::from_secs(session_s);
+        assert_eq!(world.beat(joining("a")).unwrap().heartbeat_interval.as_secs(), heartbeat_s);
+        world.pass(session_s - 1);
+        assert_eq!(world.groups.stats().members, 1);
+        world.pass(1);
+        assert_eq!(world.groups.stats().members, 0);
+    }
+}
+
+#[test]
 fn g14_a_session_restarts_when_the_coordinator_regains_its_lease() {
     let mut world = World::new();
     world.enter("a");

@@ -277,6 +277,8 @@ pub struct MemberState {
     pub epoch: i32,
     /// The partitions that the member may use; `None` if unchanged.
     pub assigned: Option<Partitions>,
+    /// How long the member is to wait before its next heartbeat; zero once it has left.
+    pub heartbeat_interval: std::time::Duration,
 }
 
 /// A successful JoinGroup response.

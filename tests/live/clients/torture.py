@@ -32,10 +32,8 @@ from network import Network
 from rolling import PATIENCE_S, Node, wait_for
 
 TOPIC, PARTITIONS, MEMBERS_MAX, RECORDS_PER_SECOND = "tortured", 6, 8, 3
-CLASSIC_SESSION_S = 6
-# With `group.protocol=consumer` a session lasts 45 s from the last heartbeat. That may be a heartbeat interval and a fault
-# before the last commit.
-CONSUMER_SESSION_S = 30
+# The session timeout of all members.
+SESSION_S = 6
 # The processes of all members.
 PROCESSES = []
 # A group is empty when all of its members were fenced or hang.
@@ -96,7 +94,7 @@ def member(servers, group, kind, name):
     settings = {"group.id": group, "enable.auto.commit": False, "auto.offset.reset": "earliest"} | KINDS[kind]
     settings |= {"fetch.wait.max.ms": 1500, "enable.metrics.push": False}
     if kind != "consumer":
-        settings |= {"session.timeout.ms": CLASSIC_SESSION_S * 1000, "heartbeat.interval.ms": 1000}
+        settings |= {"session.timeout.ms": SESSION_S * 1000, "heartbeat.interval.ms": 1000}
     if kind == "static":
         settings |= {"group.instance.id": name}
     consumer, parent = Consumer(servers | settings), os.getppid()
@@ -124,7 +122,8 @@ class Member:
         with log.open("wb") as out:
             self.process = subprocess.Popen(command, stdout=out)
         PROCESSES.append(self.process)
-        self.session_s = CONSUMER_SESSION_S if kind == "consumer" else CLASSIC_SESSION_S
+        # With `group.protocol=consumer` a commit does not renew the session, which runs from an earlier heartbeat.
+        self.session_s = SESSION_S / 2 if kind == "consumer" else SESSION_S
         self.ended, self.hung = None, False
 
     def end(self, how):
@@ -322,10 +321,6 @@ def torture(nodes, network, home, given):
         except KafkaException:
             return False
 
-    # With `group.protocol=consumer`, a group waits 45 s for a member that was killed.
-    classic = [group for group, kind in groups.kinds.items() if kind != "consumer"]
-    wait_for("the classic groups to be stable", lambda: are_stable(classic))
-    classic_settled = time.monotonic() - last
     wait_for("all groups to be stable", lambda: are_stable(list(groups.kinds)))
     settled = time.monotonic() - last
     for group, alive in groups.alive.items():
@@ -365,7 +360,7 @@ def torture(nodes, network, home, given):
     print(f"{len(groups.all)} members in {given.groups} groups; nodes: {dict(faults)}; {sent[0]} records, {again} read again")
     print(f"{sum(each.hung for each in groups.all)} clients hung when they were to end; {unconfirmed} assignments were never confirmed")
     print(f"ok      {owned} assignments, no partition had two owners, and no offset went back in {reads[0]} looks")
-    print(f"ok      classic groups were stable {classic_settled:.1f} s after the last fault, and all groups after {settled:.1f} s")
+    print(f"ok      all groups were stable {settled:.1f} s after the last fault")
     print("ok      every record was read, and none again after its commit")
 
 
@@ -382,7 +377,8 @@ def main():
     home, network = pathlib.Path(tempfile.mkdtemp(dir=os.path.dirname(given.binary))), Network(3)
     print(f"after a failure, the logs are in {home}", flush=True)
     peers = [f"{network.host(number)}:9093" for number in (1, 2, 3)]
-    nodes = [Node(given.binary, home, n, peers, host=network.host(n), launcher=network.launcher(n)) for n in (1, 2, 3)]
+    settings = [f"cluster.groups.consumer_session_timeout_ms={SESSION_S * 1000}"]
+    nodes = [Node(given.binary, home, n, peers, settings, network.host(n), network.launcher(n)) for n in (1, 2, 3)]
     status = 1
     try:
         torture(nodes, network, home, given)
