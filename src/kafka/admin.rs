@@ -9,7 +9,7 @@ use std::time::Duration;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 
-use super::asking::{Asking, counted};
+use super::asking::{Asking, counted, invalid};
 use super::configs;
 use super::errors::ErrorCode;
 use super::messages::admin::{
@@ -41,10 +41,6 @@ pub(super) fn timeout(ms: i32) -> Duration {
     Duration::from_millis(u64::try_from(ms).ok().filter(|&ms| ms > 0).unwrap_or(10_000))
 }
 
-fn invalid(why: Why, message: &str) -> Refusal {
-    Refusal::new(why, message)
-}
-
 pub(super) fn create_topics(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
@@ -62,7 +58,7 @@ pub(super) fn create_topics(
             ..CreatableTopicResult::default()
         };
         let new = if counts[topic.name.as_str()] > 1 {
-            Err(invalid(Why::InvalidRequest, "the topic is in the request more than once"))
+            Err(invalid("the topic is in the request more than once"))
         } else if let Err(denied) =
             kafka.authorize_topic_change(cx.view, header, Operation::Create, &topic.name)
         {
@@ -106,30 +102,28 @@ fn new_topic(brokers: Brokers<'_>, topic: &CreatableTopic) -> Result<NewTopic, R
     let given = topic.num_partitions != -1 || topic.replication_factor != -1;
     if given && !topic.assignments.is_empty() {
         let words = "when replicas are assigned, the partition count and replication factor must be -1";
-        return Err(invalid(Why::InvalidRequest, words));
+        return Err(invalid(words));
     }
     let replication_factor = match topic.replication_factor {
         -1 => None,
         n @ 1.. => Some(n.unsigned_abs()),
         _ => {
             let words = "a partition has at least one replica (-1: the default)";
-            return Err(invalid(Why::InvalidReplicationFactor, words));
+            return Err(Refusal::new(Why::InvalidReplicationFactor, words));
         }
     };
     let partitions = match topic.num_partitions {
         -1 => None,
         n @ 1.. => Some(n.unsigned_abs()),
         _ => {
-            return Err(invalid(
-                Why::InvalidPartitions,
-                "a topic has at least one partition (-1: the default)",
-            ));
+            let words = "a topic has at least one partition (-1: the default)";
+            return Err(Refusal::new(Why::InvalidPartitions, words));
         }
     };
     let mut assignment = Vec::with_capacity(topic.assignments.len());
     for assigned in &topic.assignments {
         let index = u32::try_from(assigned.partition_index)
-            .map_err(|_| invalid(Why::InvalidAssignment, "an assigned partition number is negative"))?;
+            .map_err(|_| Refusal::new(Why::InvalidAssignment, "an assigned partition number is negative"))?;
         assignment.push((PartitionIndex(index), replicas(brokers, &assigned.broker_ids)));
     }
     Ok(NewTopic {
@@ -168,17 +162,14 @@ fn created(
     // A topic that was only validated is not in the image.
     let config = Arc::new(topic.config.into_iter().collect());
     let topic = Topic { id: topic.id, name: Arc::default(), partitions: imbl::Vector::new(), config };
-    let entries = topic_config::describe(&topic, image, &kafka.config.topic_defaults).into_iter();
-    result.configs = Some(
-        entries
-            .map(|entry| CreatableTopicConfigs {
-                name: entry.name.to_owned(),
-                value: Some(entry.value),
-                config_source: configs::source(entry.source),
-                ..CreatableTopicConfigs::default()
-            })
-            .collect(),
-    );
+    let entries = topic_config::describe(&topic, image, &kafka.config.topic_defaults);
+    let configs = entries.into_iter().map(|entry| CreatableTopicConfigs {
+        name: entry.name.to_owned(),
+        value: Some(entry.value),
+        config_source: configs::source(entry.source),
+        ..CreatableTopicConfigs::default()
+    });
+    result.configs = Some(configs.collect());
 }
 
 pub(super) fn delete_topics(
@@ -196,7 +187,7 @@ pub(super) fn delete_topics(
         let topic = match (name, topic_id) {
             (Some(name), TopicId(0)) => Ok(TopicRef::Name(name)),
             (None, TopicId(1..)) => Ok(TopicRef::Id(topic_id)),
-            _ => Err(invalid(Why::InvalidRequest, "give either the name or the id of a topic")),
+            _ => Err(invalid("give either the name or the id of a topic")),
         };
         let topic =
             topic.and_then(|topic| authorize_deletion(kafka, cx.view, header, &topic).map(|()| topic));
@@ -220,7 +211,8 @@ fn authorize_deletion(
         TopicRef::Name(name) => name,
         // The control core may know the id already, so an unknown one must not pass.
         TopicRef::Id(id) => {
-            &image.topic_by_id(*id).ok_or_else(|| invalid(Why::UnknownTopicId, "no topic has this id"))?.name
+            let unknown = || Refusal::new(Why::UnknownTopicId, "no topic has this id");
+            &image.topic_by_id(*id).ok_or_else(unknown)?.name
         }
     };
     Ok(kafka.authorize_topic_change(image, header, Operation::Delete, name)?)
@@ -246,7 +238,7 @@ pub(super) fn create_partitions(
             ..CreatePartitionsTopicResult::default()
         };
         let more = if counts[topic.name.as_str()] > 1 {
-            Err(invalid(Why::InvalidRequest, "the topic is in the request more than once"))
+            Err(invalid("the topic is in the request more than once"))
         } else if let Err(denied) =
             kafka.authorize(cx.view, header, Operation::Alter, Resource::Topic(&topic.name))
         {

@@ -11,7 +11,7 @@ use super::messages::cluster::AlterConfigsResourceResponse;
 use super::messages::quotas::AlteredEntryData;
 use super::messages::security::{AclCreationResult, AlterUserScramCredentialsResult, DeleteAclsFilterResult};
 use super::request::{Header, Kafka};
-use highwater_metadata::request::Refusal;
+use highwater_metadata::request::{Refusal, Why};
 
 /// The part of a response that is about one topic, partition or resource.
 pub(super) trait Element {
@@ -66,8 +66,7 @@ impl<E: Element> Asking<E> {
     ) {
         match question {
             Ok(_) if header.is_over_quota => {
-                kafka.stats.error(header.api, ErrorCode::ThrottlingQuotaExceeded);
-                *element.error().0 = ErrorCode::ThrottlingQuotaExceeded.wire();
+                *element.error().0 = kafka.error_code(header, ErrorCode::ThrottlingQuotaExceeded);
             }
             Ok(question) => {
                 questions.push(question);
@@ -113,6 +112,11 @@ impl<E: Element> Asking<E> {
 fn refuse(kafka: &mut Kafka, header: &Header, element: &mut impl Element, refusal: Refusal) {
     let (error_code, error_message) = element.error();
     (*error_code, *error_message) = kafka.refuse(header, refusal);
+}
+
+/// Returns the refusal of a request that is wrong in itself.
+pub(super) fn invalid(words: impl Into<String>) -> Refusal {
+    Refusal::new(Why::InvalidRequest, words)
 }
 
 /// Counts how often each name is in a request. Kafka refuses a topic that is named more than

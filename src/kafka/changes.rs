@@ -11,7 +11,7 @@ use highwater_shards::time::Instant;
 use super::api::ApiKey;
 use super::asking::Asking;
 use super::messages::cluster::AlterConfigsResourceResponse;
-use super::request::{Header, Kafka, Parts};
+use super::request::{Header, Kafka, Parts, Step};
 use super::{admin, configs, quotas};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::Reply;
@@ -42,18 +42,12 @@ pub(super) enum PendingChange {
     Configs(Box<Asking<AlterConfigsResourceResponse>>),
 }
 
-#[derive(Debug)]
-enum Stage {
-    PendingChange(PendingChange),
-    /// The response is complete, and waits until the responses to all earlier changes are sent.
-    Answered(Parts),
-}
-
 /// A change between the arrival of its request and its response.
 #[derive(Debug)]
 struct Change {
     header: Header,
-    stage: Stage,
+    /// A complete response waits until the responses to all earlier changes are sent.
+    stage: Step<PendingChange>,
 }
 
 /// A connection's in-flight metadata change requests, oldest first.
@@ -78,15 +72,7 @@ impl Changes {
         self.changes.len() >= CHANGES_MAX || self.bytes >= CHANGES_BYTES_MAX
     }
 
-    pub fn push_asked(&mut self, header: Header, asked: PendingChange) {
-        self.push(header, Stage::PendingChange(asked));
-    }
-
-    pub fn push_answered(&mut self, header: Header, answer: Parts) {
-        self.push(header, Stage::Answered(answer));
-    }
-
-    fn push(&mut self, header: Header, stage: Stage) {
+    pub fn push(&mut self, header: Header, stage: Step<PendingChange>) {
         self.bytes += header.bytes;
         self.changes.push_back(Change { header, stage });
     }
@@ -95,10 +81,10 @@ impl Changes {
     pub fn on_reply(&mut self, kafka: &mut Kafka, image: &Image, number: u64, reply: Reply) -> bool {
         let asked_as = |change: &&mut Change| change.header.number == number;
         let Some(Change { header, stage }) = self.changes.iter_mut().find(asked_as) else { return false };
-        let Stage::PendingChange(asked) = std::mem::replace(stage, Stage::Answered(Vec::new())) else {
+        let Step::Wait(asked) = std::mem::replace(stage, Step::Answer(Vec::new())) else {
             unreachable!("a request is answered once")
         };
-        *stage = Stage::Answered(match asked {
+        *stage = Step::Answer(match asked {
             PendingChange::Topics(waiting) => admin::on_reply(kafka, image, header, *waiting, reply),
             PendingChange::Quotas(waiting) => quotas::on_reply(kafka, header, *waiting, reply),
             PendingChange::Configs(waiting) => configs::on_reply(kafka, header, *waiting, reply),
@@ -108,7 +94,7 @@ impl Changes {
 
     /// Removes the oldest change and returns its response, if that response is ready.
     pub fn pop_answered(&mut self, kafka: &mut Kafka, now: Instant) -> Option<Parts> {
-        let Change { header, stage: Stage::Answered(answer) } = self.changes.front_mut()? else {
+        let Change { header, stage: Step::Answer(answer) } = self.changes.front_mut()? else {
             return None;
         };
         kafka.stats.answered(header.api, now - header.arrived);

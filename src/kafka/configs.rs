@@ -12,7 +12,7 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::NodeId;
 
 use super::api::ApiKey;
-use super::asking::{Asking, counted};
+use super::asking::{Asking, counted, invalid};
 use super::errors::ErrorCode;
 use super::listener;
 use super::messages::cluster::{
@@ -83,15 +83,9 @@ pub(super) fn describe(
             resource_name: resource.resource_name.clone(),
             ..DescribeConfigsResult::default()
         };
-        let permitted = authorize(
-            kafka,
-            image,
-            header,
-            Operation::DescribeConfigs,
-            resource.resource_type,
-            &resource.resource_name,
-        );
-        match permitted.and_then(|()| entries(kafka, image, resource)) {
+        let target = acl_resource(resource.resource_type, &resource.resource_name);
+        let permitted = kafka.authorize(image, header, Operation::DescribeConfigs, target);
+        match permitted.map_err(Refusal::from).and_then(|()| entries(kafka, image, resource)) {
             Ok(mut entries) => {
                 let keys = resource.configuration_keys.as_deref().filter(|keys| !keys.is_empty());
                 entries.retain(|entry| keys.is_none_or(|keys| keys.contains(&entry.name)));
@@ -109,16 +103,8 @@ pub(super) fn describe(
     Ok(header.answer(&response))
 }
 
-fn authorize(
-    kafka: &Kafka,
-    image: &Image,
-    header: &Header,
-    operation: Operation,
-    resource_type: i8,
-    name: &str,
-) -> Result<(), Refusal> {
-    let resource = if resource_type == RESOURCE_TOPIC { Resource::Topic(name) } else { Resource::Cluster };
-    Ok(kafka.authorize(image, header, operation, resource)?)
+fn acl_resource(resource_type: i8, name: &str) -> Resource<'_> {
+    if resource_type == RESOURCE_TOPIC { Resource::Topic(name) } else { Resource::Cluster }
 }
 
 fn described(entry: ConfigEntry) -> DescribeConfigsResourceResult {
@@ -194,24 +180,21 @@ fn entries(
                 entries.extend(node_entries(kafka, image).into_iter().map(read_only));
                 return Ok(entries);
             }
-            let words = format!("this is broker {this}: ask broker {name} itself for its settings");
-            Err(Refusal::new(Why::InvalidRequest, words))
+            Err(invalid(format!("this is broker {this}: ask broker {name} itself for its settings")))
         }
         other => Err(no_settings(other)),
     }
 }
 
 fn no_settings(resource_type: i8) -> Refusal {
-    let words =
-        format!("resource type {resource_type} has no settings here, only topics (2) and brokers (4)");
-    Refusal::new(Why::InvalidRequest, words)
+    invalid(format!("resource type {resource_type} has no settings here, only topics (2) and brokers (4)"))
 }
 
 fn node(kafka: &Kafka, image: &Image, broker: &str) -> Result<NodeId, Refusal> {
     let brokers = Brokers { image, this: kafka.config.node };
     // Other spellings, such as `01`, would let one request ask for the same description without limit.
     let id = broker.parse().ok().filter(|id: &i32| id.to_string() == broker).and_then(|id| brokers.node(id));
-    id.ok_or_else(|| Refusal::new(Why::InvalidRequest, format!("'{broker}' is not the id of a broker")))
+    id.ok_or_else(|| invalid(format!("'{broker}' is not the id of a broker")))
 }
 
 /// Returns the node settings that clients and tools expect, under Kafka's names.
@@ -289,8 +272,7 @@ pub(super) fn list(
         .iter()
         .all(|kind| matches!(*kind, RESOURCE_TOPIC | RESOURCE_BROKER) || RESOURCES_ABSENT.contains(kind))
     {
-        kafka.stats.error(header.api, ErrorCode::UnsupportedVersion);
-        response.error_code = ErrorCode::UnsupportedVersion.wire();
+        response.error_code = kafka.error_code(header, ErrorCode::UnsupportedVersion);
         return Ok(header.answer(&response));
     }
     let brokers = Brokers { image, this: kafka.config.node };
@@ -358,17 +340,11 @@ pub(super) fn alter(
             resource_name: resource.resource_name.clone(),
         };
         let change = if counts[&(resource.resource_type, &resource.resource_name)] == 1 {
-            authorize(
-                kafka,
-                cx.view,
-                header,
-                Operation::AlterConfigs,
-                resource.resource_type,
-                &resource.resource_name,
-            )
-            .and_then(|()| alteration(kafka, cx.view, resource))
+            let target = acl_resource(resource.resource_type, &resource.resource_name);
+            let permitted = kafka.authorize(cx.view, header, Operation::AlterConfigs, target);
+            permitted.map_err(Refusal::from).and_then(|()| alteration(kafka, cx.view, resource))
         } else {
-            Err(Refusal::new(Why::InvalidRequest, "the resource is in the request more than once"))
+            Err(invalid("the resource is in the request more than once"))
         };
         let change = change.map(|alter| if replaces { delete_others(cx.view, alter) } else { alter });
         asking.put(kafka, header, result, change, &mut resources);
@@ -387,10 +363,7 @@ fn altered(responses: Vec<AlterConfigsResourceResponse>) -> IncrementalAlterConf
 fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Result<AlterConfig, Refusal> {
     let resource = match (asked.resource_type, asked.resource_name.as_str()) {
         (RESOURCE_TOPIC, "") => {
-            return Err(Refusal::new(
-                Why::InvalidRequest,
-                "the defaults of topics are settings of the broker with the empty name",
-            ));
+            return Err(invalid("the defaults of topics are settings of the broker with the empty name"));
         }
         (RESOURCE_TOPIC, name) => ConfigResource::Topic(name.to_owned()),
         (RESOURCE_BROKER, "") => ConfigResource::Cluster,
@@ -405,15 +378,12 @@ fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Res
             (2, Some(value)) => ConfigOp::Append(value),
             (3, Some(value)) => ConfigOp::Subtract(value),
             (0 | 2 | 3, None) => {
-                return Err(Refusal::new(
-                    Why::InvalidRequest,
-                    "a setting cannot be set to null: delete it instead",
-                ));
+                return Err(invalid("a setting cannot be set to null: delete it instead"));
             }
             (other, _) => {
                 let words =
                     format!("{other} is not a config operation (0 set, 1 delete, 2 append, 3 subtract)");
-                return Err(Refusal::new(Why::InvalidRequest, words));
+                return Err(invalid(words));
             }
         };
         let is_default_of = |name: &&str| broker_name(name) == Some(&change.name);

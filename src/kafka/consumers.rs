@@ -57,13 +57,9 @@ pub(super) fn heartbeat(
         AWAY | LEAVE | 0.. => {}
         _ => return invalid("there is no such member epoch"),
     }
-    let assignor = match &request.server_assignor {
-        None => None,
-        Some(name) => match Assignor::ALL.into_iter().find(|assignor| assignor.name() == name) {
-            Some(assignor) => Some(assignor),
-            None => return Err((ErrorCode::UnsupportedAssignor, "the assignors are uniform and range")),
-        },
-    };
+    let unknown = (ErrorCode::UnsupportedAssignor, "the assignors are uniform and range");
+    let find = |name| Assignor::ALL.into_iter().find(|assignor| assignor.name() == name).ok_or(unknown);
+    let assignor = request.server_assignor.as_deref().map(find).transpose()?;
     Ok(ConsumerHeartbeat {
         group: request.group_id,
         member: request.member_id,
@@ -122,31 +118,25 @@ pub(super) fn described(
     groups: Vec<((String, i32), Result<DescribedConsumers, GroupError>)>,
     mut code: impl FnMut(GroupError) -> i16,
 ) -> ConsumerGroupDescribeResponse {
-    let mut group =
-        |((group_id, operations), result): (_, Result<DescribedConsumers, GroupError>)| match result {
-            Ok(found) => DescribedGroup {
-                group_id,
-                group_state: found.state.to_owned(),
-                group_epoch: found.epoch,
-                assignment_epoch: found.target_epoch,
-                assignor_name: found.assignor.name().to_owned(),
-                members: found
-                    .members
-                    .iter()
-                    .map(|(id, member)| described_member(image, id, member))
-                    .collect(),
-                authorized_operations: operations,
-                ..DescribedGroup::default()
-            },
-            Err(error) => DescribedGroup {
-                group_id,
-                error_code: code(error),
-                error_message: Some(error.to_string()),
-                ..DescribedGroup::default()
-            },
-        };
-    let groups = groups.into_iter().map(&mut group).collect();
-    ConsumerGroupDescribeResponse { groups, ..ConsumerGroupDescribeResponse::default() }
+    let groups = groups.into_iter().map(|((group_id, operations), result)| match result {
+        Ok(found) => DescribedGroup {
+            group_id,
+            group_state: found.state.to_owned(),
+            group_epoch: found.epoch,
+            assignment_epoch: found.target_epoch,
+            assignor_name: found.assignor.name().to_owned(),
+            members: found.members.iter().map(|(id, member)| described_member(image, id, member)).collect(),
+            authorized_operations: operations,
+            ..DescribedGroup::default()
+        },
+        Err(error) => DescribedGroup {
+            group_id,
+            error_code: code(error),
+            error_message: Some(error.to_string()),
+            ..DescribedGroup::default()
+        },
+    });
+    ConsumerGroupDescribeResponse { groups: groups.collect(), ..ConsumerGroupDescribeResponse::default() }
 }
 
 fn described_member(image: &Image, id: &str, member: &Arc<ConsumerMember>) -> Member {

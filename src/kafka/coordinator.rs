@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use highwater_shards::front::Cx;
 
-use super::api::ApiKey;
 use super::errors::ErrorCode;
 use super::listener::Listener;
 use super::messages::coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
@@ -22,7 +21,7 @@ use highwater_metadata::request::{NewTopic, Request};
 /// The key types of FindCoordinator, which select the kind of coordinator.
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
-/// How long a request waits for the creation of the internal topic.
+/// How long a request waits for the topics that are created for it.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn find(
@@ -45,13 +44,13 @@ pub(super) fn find(
         KEY_TRANSACTION if cx.view.transactions_topic().is_none() => TRANSACTIONS_TOPIC,
         _ => return Ok(Step::Answer(answer(kafka, cx.view, header, request))),
     };
-    cx.ask(header.whole(), create(new_internal_topic(missing, cx.view)));
+    cx.ask(header.whole(), create(vec![new_internal_topic(missing, cx.view)]));
     Ok(Step::Wait(request))
 }
 
-/// Returns the request that creates an internal topic.
-pub(super) fn create(topic: NewTopic) -> Request {
-    Request::CreateTopics { topics: vec![topic], validate_only: false, timeout: CREATE_TIMEOUT }
+/// Returns the request that creates internal or auto-created topics.
+pub(super) fn create(topics: Vec<NewTopic>) -> Request {
+    Request::CreateTopics { topics, validate_only: false, timeout: CREATE_TIMEOUT }
 }
 
 /// Builds the FindCoordinator response from the metadata. If the internal topic could not be created, the
@@ -108,17 +107,14 @@ fn coordinator(
     let permitted = kafka.authorize(brokers.image, header, Operation::Describe, resource(key_type, &key));
     match permitted.map_err(|denied| (denied.into(), "not authorized")).and(found) {
         Ok((node_id, host, port)) => Coordinator { key, node_id, host, port, ..Coordinator::default() },
-        Err((code, words)) => {
-            kafka.stats.error(ApiKey::FindCoordinator, code);
-            Coordinator {
-                key,
-                node_id: -1,
-                port: -1,
-                error_code: code.wire(),
-                error_message: Some(words.to_owned()),
-                ..Coordinator::default()
-            }
-        }
+        Err((code, words)) => Coordinator {
+            key,
+            node_id: -1,
+            port: -1,
+            error_code: kafka.error_code(header, code),
+            error_message: Some(words.to_owned()),
+            ..Coordinator::default()
+        },
     }
 }
 

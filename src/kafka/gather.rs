@@ -10,7 +10,7 @@ use bytes::Bytes;
 use highwater_shards::front::Cx;
 use highwater_shards::mail::{Answer, Op};
 
-use super::api::{Call, response_frame};
+use super::api::Call;
 use super::errors::ErrorCode;
 use super::request::{Header, Kafka, Step};
 use super::route::route_read;
@@ -97,8 +97,7 @@ impl<G: Gather> Gathering<G> {
             for asked in partitions {
                 let mut told = G::told(G::index(&asked));
                 if let Err(code) = gathering.ask(kafka, cx, header, &request, &asked) {
-                    kafka.stats.error(G::API, code);
-                    *G::error_code(&mut told) = code.wire();
+                    *G::error_code(&mut told) = kafka.error_code(header, code);
                 }
                 gathering.told.push(told);
             }
@@ -149,12 +148,10 @@ impl<G: Gather> Gathering<G> {
     ) -> Option<Vec<Bytes>> {
         let told = &mut self.told[part];
         if let Err(code) = G::fill(told, header, answer) {
-            kafka.stats.error(G::API, code);
-            *G::error_code(told) = code.wire();
+            *G::error_code(told) = kafka.error_code(header, code);
         }
         self.waiting -= 1;
-        (self.waiting == 0)
-            .then(|| vec![response_frame(header.api, header.v, header.correlation, &self.finish())])
+        (self.waiting == 0).then(|| header.answer(&self.finish()))
     }
 
     fn finish(&mut self) -> G::Response {

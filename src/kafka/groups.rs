@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use highwater_shards::front::Cx;
-use highwater_shards::ids::PartitionIndex;
 
 use super::api::ApiKey;
 use super::errors::ErrorCode;
@@ -15,6 +14,7 @@ use super::messages::consumer_describe::ConsumerGroupDescribeRequest;
 use super::messages::coordinator::FindCoordinatorRequest;
 use super::messages::groups::*;
 use super::request::{Header, Kafka, Parts, Step};
+use super::route::find_partition;
 use super::security::groups::{authorize, permitted, redact, then_denied};
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
@@ -82,11 +82,6 @@ fn committed(partition: OffsetCommitRequestPartition) -> Committed {
     }
 }
 
-fn exists(image: &Image, topic: &str, partition: i32) -> bool {
-    let index = u32::try_from(partition).ok().map(PartitionIndex);
-    index.is_some_and(|index| image.topic(topic).is_some_and(|topic| topic.partition(index).is_some()))
-}
-
 /// Starts a request of one of the group APIs. `peer` and `client_id` identify the client.
 pub(super) fn start(
     kafka: &mut Kafka,
@@ -151,8 +146,8 @@ pub(super) fn start(
             match consumers::heartbeat(header, header.body(r)?, peer, client_id) {
                 Ok(beat) => (Waiting::ConsumerHeartbeat, GroupRequest::ConsumerHeartbeat(Box::new(beat))),
                 Err((code, words)) => {
-                    kafka.stats.error(header.api, code);
-                    return Ok(Step::Answer(header.answer(&consumers::refused(code.wire(), words))));
+                    let response = consumers::refused(kafka.error_code(header, code), words);
+                    return Ok(Step::Answer(header.answer(&response)));
                 }
             }
         }
@@ -189,7 +184,7 @@ pub(super) fn start(
                 let denied = kafka.authorize(cx.view, header, Operation::Read, Resource::Topic(&name)).err();
                 let error = denied.map_or(ErrorCode::UnknownTopicOrPartition, ErrorCode::from);
                 let known = |p: &OffsetDeleteRequestPartition| {
-                    denied.is_none() && exists(cx.view, &name, p.partition_index)
+                    denied.is_none() && find_partition(cx.view, &name, p.partition_index).is_ok()
                 };
                 let partition = |p: &OffsetDeleteRequestPartition| OffsetDeleteResponsePartition {
                     partition_index: p.partition_index,
@@ -263,20 +258,17 @@ fn commit(
             let partition_index = asked.partition_index;
             let is_long =
                 asked.committed_metadata.as_ref().is_some_and(|text| text.chars().count() > METADATA_MAX);
-            let code = match (exists(cx.view, &topic.name, partition_index), is_long) {
-                (false, _) => ErrorCode::UnknownTopicOrPartition,
-                (true, true) => ErrorCode::OffsetMetadataTooLarge,
-                (true, false) => ErrorCode::None,
+            let code = match find_partition(cx.view, &topic.name, partition_index) {
+                Err(code) => code,
+                Ok(_) if is_long => ErrorCode::OffsetMetadataTooLarge,
+                Ok(_) => ErrorCode::None,
             };
             let code = denied.map_or(code, ErrorCode::from);
             if code == ErrorCode::None {
                 partitions.push((partition_index, committed(asked)));
-            } else {
-                kafka.stats.error(header.api, code);
             }
-            answered
-                .partitions
-                .push(OffsetCommitResponsePartition { partition_index, error_code: code.wire() });
+            let error_code = kafka.error_code(header, code);
+            answered.partitions.push(OffsetCommitResponsePartition { partition_index, error_code });
         }
         if !partitions.is_empty() {
             topics.push((topic.name, partitions));
@@ -409,13 +401,9 @@ pub(super) fn on_reply(
             header.answer(&answer)
         }
         (GroupReply::DescribeConsumers(results), Waiting::DescribeConsumers(request)) => {
+            let is_asked = request.include_authorized_operations;
             let with_operations = |group: String| {
-                let operations = kafka.operations_if(
-                    request.include_authorized_operations,
-                    image,
-                    header,
-                    Resource::Group(&group),
-                );
+                let operations = kafka.operations_if(is_asked, image, header, Resource::Group(&group));
                 (group, operations)
             };
             let groups =
@@ -478,13 +466,9 @@ pub(super) fn on_reply(
             header.answer(&response)
         }
         (GroupReply::Describe(results), Waiting::Describe(request)) => {
+            let is_asked = request.include_authorized_operations;
             let described = |(group_id, result): (String, Result<Described, GroupError>)| {
-                let operations = kafka.operations_if(
-                    request.include_authorized_operations,
-                    image,
-                    header,
-                    Resource::Group(&group_id),
-                );
+                let operations = kafka.operations_if(is_asked, image, header, Resource::Group(&group_id));
                 let mut code = |result| code_of(kafka, header, result);
                 // Those of the default stand for "not asked for".
                 let group = DescribedGroup { group_id, ..DescribedGroup::default() };
@@ -514,10 +498,7 @@ pub(super) fn on_reply(
 }
 
 fn code_of(kafka: &mut Kafka, header: &Header, result: Result<(), GroupError>) -> i16 {
-    let Err(error) = result else { return 0 };
-    let code = ErrorCode::from(error);
-    kafka.stats.error(header.api, code);
-    code.wire()
+    result.map_or_else(|error| kafka.error_code(header, error.into()), |()| 0)
 }
 
 fn joined_response(header: &Header, joined: Joined) -> JoinGroupResponse {

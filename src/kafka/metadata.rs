@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{PartitionIndex, TopicId};
 
 use super::api::ApiKey;
+use super::coordinator::create;
 use super::errors::ErrorCode;
 use super::features;
 use super::listener::Listener;
@@ -26,11 +26,8 @@ use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::groups::slots::{is_internal, new_internal_topic};
 use highwater_metadata::image::{Image, Topic};
-use highwater_metadata::request::{NewTopic, Refusal, Reply, Request};
+use highwater_metadata::request::{NewTopic, Refusal, Reply};
 use highwater_metadata::topic_name;
-
-/// How long a Metadata request waits for the topics that it creates.
-const AUTO_CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn api_versions(image: &Image, header: &Header, r: &mut Reader<'_>) -> Result<Parts, DecodeError> {
     let _: ApiVersionsRequest = header.body(r)?;
@@ -96,8 +93,7 @@ pub(super) fn start(
             },
         })
         .collect();
-    let ask = Request::CreateTopics { topics, validate_only: false, timeout: AUTO_CREATE_TIMEOUT };
-    cx.ask(header.whole(), ask);
+    cx.ask(header.whole(), create(topics));
     Ok(Step::Wait(Waiting { request, made, refused }))
 }
 
@@ -146,10 +142,7 @@ fn answer(
         topic_authorized_operations: operations(kafka, &topic.name),
         ..MetadataResponseTopic::default()
     };
-    let listed = match &request.topics {
-        Some(topics) if header.v.number > 0 || !topics.is_empty() => Some(topics),
-        _ => None,
-    };
+    let listed = request.topics.as_ref().filter(|topics| header.v.number > 0 || !topics.is_empty());
     let topics = match listed {
         None => image
             .topics()
@@ -277,9 +270,8 @@ pub(super) fn describe_cluster(
             ENDPOINTS_OF_CONTROLLERS => ErrorCode::MismatchedEndpointType,
             _ => ErrorCode::UnsupportedEndpointType,
         };
-        kafka.stats.error(ApiKey::DescribeCluster, code);
         return Ok(header.answer(&DescribeClusterResponse {
-            error_code: code.wire(),
+            error_code: kafka.error_code(header, code),
             error_message: Some("this is a broker: ask for the endpoints of brokers (type 1)".to_owned()),
 
             ..DescribeClusterResponse::default()

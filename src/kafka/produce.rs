@@ -72,15 +72,6 @@ impl Produce {
         header: Header,
         r: &mut Reader<'_>,
     ) -> Result<Self, DecodeError> {
-        Self::read(kafka, cx, header, r).map_err(|e| e.within("ProduceRequest"))
-    }
-
-    fn read(
-        kafka: &Kafka,
-        cx: &mut Cx<'_, Kafka>,
-        header: Header,
-        r: &mut Reader<'_>,
-    ) -> Result<Self, DecodeError> {
         let v = header.v;
         let by_id = v.number >= 13;
         let image = &**cx.view;

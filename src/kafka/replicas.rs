@@ -11,7 +11,7 @@ use highwater_shards::ids::PartitionIndex;
 
 use super::admin::{replicas, timeout};
 use super::asking::{Asking, Element};
-use super::errors::{ErrorCode, refused};
+use super::errors::ErrorCode;
 use super::messages::replicas::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ElectLeadersRequest,
     ElectLeadersResponse, ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse,
@@ -61,23 +61,17 @@ impl Element for OfPartition {
     }
 }
 
-fn by_topic<T, P>(
-    all: Vec<OfPartition>,
-    topic: impl Fn(String) -> T,
-    push: impl Fn(&mut T, P),
-    partition: impl Fn(OfPartition) -> P,
-) -> Vec<T> {
-    let (mut out, mut last): (Vec<T>, Option<String>) = (Vec::new(), None);
+fn by_topic<P>(all: Vec<OfPartition>, partition: impl Fn(OfPartition) -> P) -> Vec<(String, Vec<P>)> {
+    let mut topics: Vec<(String, Vec<P>)> = Vec::new();
     for of in all {
-        if last.as_ref() != Some(&of.topic) {
-            last = Some(of.topic.clone());
-            out.push(topic(of.topic.clone()));
+        if topics.last().is_none_or(|(name, _)| *name != of.topic) {
+            topics.push((of.topic.clone(), Vec::new()));
         }
         if !of.is_heading {
-            push(out.last_mut().expect("one was just pushed"), partition(of));
+            topics.last_mut().expect("one was just pushed").1.push(partition(of));
         }
     }
-    out
+    topics
 }
 
 /// Rejects overlong topic names. Each partition gets a copy of its topic's name, so long names
@@ -119,8 +113,7 @@ pub(super) fn reassign(
         return Ok(Step::Answer(header.answer(&reassigned(asking.known(), allow_replication_factor_change))));
     }
     cx.ask(header.whole(), Request::Reassign { partitions, timeout: timeout(request.timeout_ms) });
-    let waiting = Waiting::Reassign { asking, allow_replication_factor_change };
-    Ok(Step::Wait(waiting))
+    Ok(Step::Wait(Waiting::Reassign { asking, allow_replication_factor_change }))
 }
 
 fn reassignment(
@@ -147,20 +140,17 @@ fn reassigned(
     all: Vec<OfPartition>,
     allow_replication_factor_change: bool,
 ) -> AlterPartitionReassignmentsResponse {
-    let responses = by_topic(
-        all,
-        |name| ReassignableTopicResponse { name, ..ReassignableTopicResponse::default() },
-        |topic, partition| topic.partitions.push(partition),
-        |of| ReassignablePartitionResponse {
-            partition_index: of.index,
-            error_code: of.error_code,
-            error_message: of.error_message,
-        },
-    );
+    let topics = by_topic(all, |of| ReassignablePartitionResponse {
+        partition_index: of.index,
+        error_code: of.error_code,
+        error_message: of.error_message,
+    });
+    let responses =
+        topics.into_iter().map(|(name, partitions)| ReassignableTopicResponse { name, partitions });
     AlterPartitionReassignmentsResponse {
         allow_replication_factor_change,
         error_message: None,
-        responses,
+        responses: responses.collect(),
         ..AlterPartitionReassignmentsResponse::default()
     }
 }
@@ -177,12 +167,7 @@ pub(super) fn elect(
     let kind = match request.election_type {
         0 => ElectionKind::Preferred,
         1 => ElectionKind::Unclean,
-        _ => {
-            let error_code = ErrorCode::InvalidRequest.wire();
-            return Ok(Step::Answer(
-                header.answer(&ElectLeadersResponse { error_code, ..ElectLeadersResponse::default() }),
-            ));
-        }
+        _ => return Ok(Step::Answer(not_elected(header, ErrorCode::InvalidRequest.wire()))),
     };
     let permitted =
         kafka.authorize(cx.view, header, Operation::Alter, Resource::Cluster).map_err(Refusal::from);
@@ -190,12 +175,7 @@ pub(super) fn elect(
     if let Err(refusal) = &permitted
         && (header.v.number > 0 || request.topic_partitions.is_none())
     {
-        return Ok(Step::Answer(on_reply(
-            kafka,
-            header,
-            Waiting::ElectAll(Vec::new()),
-            Reply::ElectLeaders(Err(refusal.clone())),
-        )));
+        return Ok(Step::Answer(not_elected(header, kafka.error_code(header, refusal.why.into()))));
     }
     let Some(topics) = request.topic_partitions else {
         cx.ask(header.whole(), Request::ElectLeaders { kind, partitions: None, timeout });
@@ -220,17 +200,14 @@ pub(super) fn elect(
 }
 
 fn elected(all: Vec<OfPartition>) -> ElectLeadersResponse {
-    let results = by_topic(
-        all,
-        |topic| ReplicaElectionResult { topic, ..ReplicaElectionResult::default() },
-        |topic, partition| topic.partition_result.push(partition),
-        |of| PartitionResult {
-            partition_id: of.index,
-            error_code: of.error_code,
-            error_message: of.error_message,
-        },
-    );
-    ElectLeadersResponse { replica_election_results: results, ..ElectLeadersResponse::default() }
+    let topics = by_topic(all, |of| PartitionResult {
+        partition_id: of.index,
+        error_code: of.error_code,
+        error_message: of.error_message,
+    });
+    let results =
+        topics.into_iter().map(|(topic, partition_result)| ReplicaElectionResult { topic, partition_result });
+    ElectLeadersResponse { replica_election_results: results.collect(), ..ElectLeadersResponse::default() }
 }
 
 pub(super) fn on_reply(kafka: &mut Kafka, header: &Header, waiting: Waiting, reply: Reply) -> Parts {
@@ -240,10 +217,7 @@ pub(super) fn on_reply(kafka: &mut Kafka, header: &Header, waiting: Waiting, rep
             header.answer(&reassigned(all, allow_replication_factor_change))
         }
         (_, Reply::ElectLeaders(Err(refusal))) => {
-            let (code, _) = refused(refusal);
-            kafka.stats.error(header.api, code);
-            let error_code = code.wire();
-            header.answer(&ElectLeadersResponse { error_code, ..ElectLeadersResponse::default() })
+            not_elected(header, kafka.error_code(header, refusal.why.into()))
         }
         (Waiting::Elect(asking), Reply::ElectLeaders(Ok(results))) => {
             let results = results.into_iter().map(|(_, result)| result).collect();
@@ -318,4 +292,9 @@ fn ongoing(
         adding_replicas: of(&state.adding),
         removing_replicas: of(&state.removing),
     }
+}
+
+/// Returns the response to an ElectLeaders request that is refused as a whole.
+fn not_elected(header: &Header, error_code: i16) -> Parts {
+    header.answer(&ElectLeadersResponse { error_code, ..ElectLeadersResponse::default() })
 }

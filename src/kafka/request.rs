@@ -10,7 +10,7 @@ use highwater_shards::mail::Token;
 use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
-use super::errors::refused;
+use super::errors::{ErrorCode, refused};
 use super::fetch::state::Sessions;
 use super::heartbeats::Heartbeats;
 use super::listed::Listed;
@@ -99,11 +99,16 @@ pub struct Kafka {
 }
 
 impl Kafka {
+    /// Counts an error, and returns its code for the response.
+    pub(super) fn error_code(&mut self, header: &Header, code: ErrorCode) -> i16 {
+        self.stats.error(header.api, code);
+        code.wire()
+    }
+
     /// Counts a refusal, and returns its error code and message for the response.
     pub(super) fn refuse(&mut self, header: &Header, refusal: Refusal) -> (i16, Option<String>) {
         let (code, message) = refused(refusal);
-        self.stats.error(header.api, code);
-        (code.wire(), message)
+        (self.error_code(header, code), message)
     }
 
     /// Creates the protocol state of one shard, with all counters at zero.
@@ -137,6 +142,11 @@ impl<W> Step<W> {
             Self::Answer(parts) => Step::Answer(parts),
             Self::Wait(state) => Step::Wait(waiting(state)),
         }
+    }
+
+    /// Boxes the state of a waiting request as a `variant` of the enum that holds such states.
+    pub fn boxed<V, T: From<V>>(self, variant: fn(Box<W>) -> V) -> Step<T> {
+        self.map(|state| variant(Box::new(state)).into())
     }
 }
 

@@ -42,6 +42,13 @@ pub fn topic_size_min(v: Version, by_id: bool) -> usize {
     key + Vec::<i32>::size_min(v) + usize::from(v.flexible)
 }
 
+/// Looks up a partition by the name of its topic and its index.
+pub fn find_partition(image: &Image, topic: &str, index: i32) -> Result<PartitionId, ErrorCode> {
+    let index = PartitionIndex(index.cast_unsigned());
+    let topic = image.topic(topic).filter(|topic| topic.partition(index).is_some());
+    Ok(topic.ok_or(ErrorCode::UnknownTopicOrPartition)?.partition_id(index))
+}
+
 impl TopicKey {
     pub fn find<'i>(&self, image: &'i Image) -> Result<&'i Topic, ErrorCode> {
         match self {

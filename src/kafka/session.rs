@@ -24,7 +24,7 @@ use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
 use highwater_shards::time::Instant;
 
-use super::api::{self, ApiKey, Head};
+use super::api::{ApiKey, Head, name_of};
 use super::changes::{Changes, PendingChange, is_change};
 use super::fetch::Fetch;
 use super::gather::Gathering;
@@ -112,14 +112,19 @@ impl From<Other> for Pending {
 }
 
 /// Why a request cannot start, so that the connection has to be closed.
+#[derive(Debug, thiserror::Error)]
 enum Unreadable {
-    Malformed(DecodeError),
+    #[error("its request cannot be read: {0}")]
+    Malformed(#[from] DecodeError),
+    #[error("it asks for version {version} of {} (API {api_key}); {}", name_of(*.api_key), served(*.api_key))]
     Unsupported { api_key: i16, version: i16 },
 }
 
-impl From<DecodeError> for Unreadable {
-    fn from(error: DecodeError) -> Self {
-        Self::Malformed(error)
+/// Says which versions of an API this node serves.
+fn served(api_key: i16) -> String {
+    match ApiKey::from_wire(api_key) {
+        Some(api) => format!("this node has versions {} to {}", api.version_min(), api.version_max()),
+        None => "this node does not support it".to_owned(),
     }
 }
 
@@ -262,10 +267,12 @@ impl Front for Kafka {
             Other::Operation(waiting) => {
                 Step::Answer(operations::on_reply(self, cx.view, &header, *waiting, reply))
             }
-            Other::Transaction(waiting) => transactions::on_reply(self, cx, &header, part, *waiting, reply)
-                .map(|waiting| Other::Transaction(Box::new(waiting)).into()),
-            Other::Group(waiting) => groups::on_reply(self, cx.view, &header, part, *waiting, reply)
-                .map(|waiting| Other::Group(Box::new(waiting)).into()),
+            Other::Transaction(waiting) => {
+                transactions::on_reply(self, cx, &header, part, *waiting, reply).boxed(Other::Transaction)
+            }
+            Other::Group(waiting) => {
+                groups::on_reply(self, cx.view, &header, part, *waiting, reply).boxed(Other::Group)
+            }
             waits_for_shards @ (Other::Fetch(_)
             | Other::Offsets(_)
             | Other::EpochEnds(_)
@@ -415,28 +422,8 @@ impl Kafka {
             Unreadable::Malformed(_) => None,
         };
         let has_room = self.unserved.len() < UNSERVED_MAX || self.unserved.contains_key(&kind);
-        if !self.unserved.entry(kind.filter(|_| has_room)).or_default().is_due(now) {
-            return;
-        }
-        match why {
-            Unreadable::Malformed(error) => {
-                tracing::warn!(
-                    "the connection of a client at {peer} is closed: its request cannot be read: {error}"
-                );
-            }
-            Unreadable::Unsupported { api_key, version } => {
-                let name = api::name_of(*api_key);
-                let has = match ApiKey::from_wire(*api_key) {
-                    Some(api) => {
-                        format!("this node has versions {} to {}", api.version_min(), api.version_max())
-                    }
-                    None => "this node does not support it".to_owned(),
-                };
-                tracing::warn!(
-                    "the connection of a client at {peer} is closed: it asks for version {version} of {name} (API {api_key}); \
-                     {has}"
-                );
-            }
+        if self.unserved.entry(kind.filter(|_| has_room)).or_default().is_due(now) {
+            tracing::warn!("the connection of a client at {peer} is closed: {why}");
         }
     }
 
@@ -474,7 +461,7 @@ impl Kafka {
             return Ok(());
         }
         if api == ApiKey::Produce {
-            let produce = Produce::start(self, cx, header, r)?;
+            let produce = Produce::start(self, cx, header, r).map_err(|e| e.within("ProduceRequest"))?;
             session.is_silent = produce.is_silent();
             session.produces.push_back(produce);
             session.count();
@@ -485,25 +472,16 @@ impl Kafka {
             self.settle(cx, session, &header, Step::Answer(refusal));
             return Ok(());
         }
-        let security = |waiting| Other::Security(Box::new(waiting)).into();
-        let topics = |waiting| PendingChange::Topics(Box::new(waiting)).into();
-        let replicas = |waiting| Other::Replicas(Box::new(waiting)).into();
         let step = match api {
             ApiKey::Produce => unreachable!("taken up above"),
             ApiKey::Fetch => {
                 let bytes_max = session.meter.as_deref().map_or(usize::MAX, Meter::fetch_bytes_max);
-                Fetch::start(self, cx, &header, r, bytes_max, session.login.expiry())?
-                    .map(|fetch| Other::Fetch(Box::new(fetch)).into())
+                Fetch::start(self, cx, &header, r, bytes_max, session.login.expiry())?.boxed(Other::Fetch)
             }
-            ApiKey::ListOffsets => Gathering::start(self, cx, &header, r)?
-                .map(|offsets| Other::Offsets(Box::new(offsets)).into()),
-            ApiKey::OffsetForLeaderEpoch => {
-                Gathering::start(self, cx, &header, r)?.map(|ends| Other::EpochEnds(Box::new(ends)).into())
-            }
-            ApiKey::DeleteRecords => Gathering::start(self, cx, &header, r)?
-                .map(|deletions| Other::Deletions(Box::new(deletions)).into()),
-            ApiKey::Metadata => metadata::start(self, cx, &header, r)?
-                .map(|waiting| Other::Metadata(Box::new(waiting)).into()),
+            ApiKey::ListOffsets => Gathering::start(self, cx, &header, r)?.boxed(Other::Offsets),
+            ApiKey::OffsetForLeaderEpoch => Gathering::start(self, cx, &header, r)?.boxed(Other::EpochEnds),
+            ApiKey::DeleteRecords => Gathering::start(self, cx, &header, r)?.boxed(Other::Deletions),
+            ApiKey::Metadata => metadata::start(self, cx, &header, r)?.boxed(Other::Metadata),
             ApiKey::InitProducerId
             | ApiKey::AddPartitionsToTxn
             | ApiKey::AddOffsetsToTxn
@@ -511,37 +489,40 @@ impl Kafka {
             | ApiKey::WriteTxnMarkers
             | ApiKey::TxnOffsetCommit
             | ApiKey::DescribeTransactions
-            | ApiKey::ListTransactions => transactions::start(self, cx, &header, r)?
-                .map(|waiting| Other::Transaction(Box::new(waiting)).into()),
-            ApiKey::DescribeProducers => Gathering::start(self, cx, &header, r)?
-                .map(|producers| Other::Producers(Box::new(producers)).into()),
-            ApiKey::CreateTopics => admin::create_topics(self, cx, &header, r)?.map(topics),
-            ApiKey::DeleteTopics => admin::delete_topics(self, cx, &header, r)?.map(topics),
-            ApiKey::CreatePartitions => admin::create_partitions(self, cx, &header, r)?.map(topics),
-            ApiKey::AlterConfigs | ApiKey::IncrementalAlterConfigs => configs::alter(self, cx, &header, r)?
-                .map(|waiting| PendingChange::Configs(Box::new(waiting)).into()),
+            | ApiKey::ListTransactions => {
+                transactions::start(self, cx, &header, r)?.boxed(Other::Transaction)
+            }
+            ApiKey::DescribeProducers => Gathering::start(self, cx, &header, r)?.boxed(Other::Producers),
+            ApiKey::CreateTopics => admin::create_topics(self, cx, &header, r)?.boxed(PendingChange::Topics),
+            ApiKey::DeleteTopics => admin::delete_topics(self, cx, &header, r)?.boxed(PendingChange::Topics),
+            ApiKey::CreatePartitions => {
+                admin::create_partitions(self, cx, &header, r)?.boxed(PendingChange::Topics)
+            }
+            ApiKey::AlterConfigs | ApiKey::IncrementalAlterConfigs => {
+                configs::alter(self, cx, &header, r)?.boxed(PendingChange::Configs)
+            }
             ApiKey::SaslHandshake => Step::Answer(session.login.handshake(self, cx, &header, r)?),
             ApiKey::SaslAuthenticate => return Ok(session.login.authenticate(self, cx, &header, r)?),
             ApiKey::DescribeAcls => Step::Answer(acls::describe(self, cx.view, &header, r)?),
-            ApiKey::CreateAcls => acls::create(self, cx, &header, r)?.map(security),
-            ApiKey::DeleteAcls => acls::delete(self, cx, &header, r)?.map(security),
+            ApiKey::CreateAcls => acls::create(self, cx, &header, r)?.boxed(Other::Security),
+            ApiKey::DeleteAcls => acls::delete(self, cx, &header, r)?.boxed(Other::Security),
             ApiKey::DescribeUserScramCredentials => Step::Answer(users::describe(self, cx.view, &header, r)?),
-            ApiKey::AlterUserScramCredentials => users::alter(self, cx, &header, r)?.map(security),
+            ApiKey::AlterUserScramCredentials => users::alter(self, cx, &header, r)?.boxed(Other::Security),
             ApiKey::DescribeLogDirs
             | ApiKey::AlterReplicaLogDirs
             | ApiKey::DescribeQuorum
             | ApiKey::UnregisterBroker
-            | ApiKey::UpdateFeatures => operations::start(self, cx, &header, r)?
-                .map(|waiting| Other::Operation(Box::new(waiting)).into()),
+            | ApiKey::UpdateFeatures => operations::start(self, cx, &header, r)?.boxed(Other::Operation),
             ApiKey::DescribeTopicPartitions => {
                 Step::Answer(topic_partitions::describe(self, cx.view, &header, r)?)
             }
             ApiKey::ListConfigResources => Step::Answer(configs::list(self, cx.view, &header, r)?),
             ApiKey::DescribeClientQuotas => Step::Answer(quotas::describe(self, cx.view, &header, r)?),
-            ApiKey::AlterClientQuotas => quotas::alter(self, cx, &header, r)?
-                .map(|waiting| PendingChange::Quotas(Box::new(waiting)).into()),
-            ApiKey::ElectLeaders => replicas::elect(self, cx, &header, r)?.map(replicas),
-            ApiKey::AlterPartitionReassignments => replicas::reassign(self, cx, &header, r)?.map(replicas),
+            ApiKey::AlterClientQuotas => quotas::alter(self, cx, &header, r)?.boxed(PendingChange::Quotas),
+            ApiKey::ElectLeaders => replicas::elect(self, cx, &header, r)?.boxed(Other::Replicas),
+            ApiKey::AlterPartitionReassignments => {
+                replicas::reassign(self, cx, &header, r)?.boxed(Other::Replicas)
+            }
             ApiKey::ListPartitionReassignments => Step::Answer(replicas::list(self, cx.view, &header, r)?),
             ApiKey::FindCoordinator
             | ApiKey::OffsetCommit
@@ -555,8 +536,9 @@ impl Kafka {
             | ApiKey::LeaveGroup
             | ApiKey::ListGroups
             | ApiKey::DescribeGroups
-            | ApiKey::DeleteGroups => groups::start(self, cx, &header, r, (session.peer, client_id))?
-                .map(|waiting| Other::Group(Box::new(waiting)).into()),
+            | ApiKey::DeleteGroups => {
+                groups::start(self, cx, &header, r, (session.peer, client_id))?.boxed(Other::Group)
+            }
             ApiKey::ApiVersions => Step::Answer(metadata::api_versions(cx.view, &header, r)?),
             ApiKey::DescribeCluster => Step::Answer(metadata::describe_cluster(self, cx.view, &header, r)?),
             ApiKey::DescribeConfigs => Step::Answer(configs::describe(self, cx.view, &header, r)?),
@@ -580,14 +562,8 @@ impl Kafka {
             return Ok(());
         }
         let meter = session.meter.get_or_insert_default();
-        meter.refresh(
-            cx.view,
-            Client {
-                user: self.user(cx.conn),
-                id: client_id.unwrap_or_default(),
-                address: session.peer.ip(),
-            },
-        );
+        let (user, id) = (self.user(cx.conn), client_id.unwrap_or_default());
+        meter.refresh(cx.view, Client { user, id, address: session.peer.ip() });
         if header.number == 0 && !meter.admits(&self.config, cx.now) {
             session.close(cx, CloseReason::TooMany);
             return Ok(());
@@ -612,8 +588,8 @@ impl Kafka {
                 }
                 cx.send(parts);
             }
-            Step::Answer(parts) => session.changes.push_answered(*header, parts),
-            Step::Wait(Pending::Change(asked)) => session.changes.push_asked(*header, asked),
+            Step::Answer(parts) => session.changes.push(*header, Step::Answer(parts)),
+            Step::Wait(Pending::Change(asked)) => session.changes.push(*header, Step::Wait(asked)),
             Step::Wait(Pending::Other(other)) => session.other = Some((*header, other)),
         }
     }

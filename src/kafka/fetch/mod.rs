@@ -37,7 +37,7 @@ use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::{Image, Topic};
 
 /// One Fetch request from its arrival to its response.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Fetch {
     /// The topics in the order of the request, each with its number of partitions. `partitions` has the same order.
     topics: Vec<(TopicKey, usize)>,
@@ -63,7 +63,7 @@ pub(super) struct Fetch {
     complete: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Partition {
     index: i32,
     offset: i64,
@@ -94,8 +94,9 @@ struct Partition {
     held: usize,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum State {
+    #[default]
     Idle,
     Reading,
     Watching,
@@ -145,18 +146,11 @@ impl Fetch {
         let topic_count = r.array_len(v, topic_size_min(v, by_id))?;
         let mut fetch = Self {
             topics: Vec::with_capacity(topic_count),
-            partitions: Vec::new(),
-            session: 0,
             read_committed,
             bytes_min,
             deadline: (!wait.is_zero() && bytes_min > 0).then(|| header.arrived + wait),
-            timer_set: false,
-            next: 0,
             budget: bytes_max.min(usize::try_from(kafka.config.fetch_bytes_max).unwrap_or(usize::MAX)),
-            held: 0,
-            reading: 0,
-            watching: 0,
-            complete: false,
+            ..Self::default()
         };
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, cx.view)?;
@@ -460,27 +454,7 @@ impl Partition {
     }
 
     fn new(index: i32, offset: i64, current_epoch: Option<LeaderEpoch>, bytes_max: usize) -> Self {
-        Self {
-            index,
-            offset,
-            current_epoch,
-            bytes_max,
-            granted: 0,
-            forced: false,
-            target: None,
-            follows: false,
-            nearer: Vec::new(),
-            state: State::Idle,
-            is_known: false,
-            error: ErrorCode::None,
-            preferred: None,
-            high_watermark: -1,
-            first_unstable: None,
-            aborted: Vec::new(),
-            log_start: -1,
-            records: Vec::new(),
-            held: 0,
-        }
+        Self { index, offset, current_epoch, bytes_max, high_watermark: -1, log_start: -1, ..Self::default() }
     }
 
     fn last_stable(&self) -> i64 {

@@ -11,12 +11,12 @@ use std::net::IpAddr;
 
 use highwater_metadata::image::Image;
 use highwater_metadata::quotas::{Entity, EntityType, Quota, QuotaChange, Rate};
-use highwater_metadata::request::{Refusal, Reply, Request, Why};
+use highwater_metadata::request::{Refusal, Reply, Request};
 use highwater_shards::front::Cx;
 
 pub(super) use self::meter::{Client, Meter};
 pub use self::usage::QuotaUsage;
-use super::asking::{Asking, counted};
+use super::asking::{Asking, counted, invalid};
 use super::errors::ErrorCode;
 use super::messages::quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredEntryData, ComponentData,
@@ -41,10 +41,6 @@ const QUOTAS: [(Quota, &str, Option<f64>); 5] = [
 
 /// An AlterClientQuotas request that waits for the control core.
 pub(super) type Waiting = Asking<AlteredEntryData>;
-
-fn invalid(words: impl Into<String>) -> Refusal {
-    Refusal::new(Why::InvalidRequest, words)
-}
 
 fn entity_type(name: &str) -> Result<EntityType, Refusal> {
     let found = TYPES.iter().find(|(_, known)| *known == name);
@@ -91,13 +87,10 @@ pub(super) fn describe(
     let wanted = match filter(&request.components) {
         Ok(wanted) => wanted,
         Err((code, refusal)) => {
-            kafka.stats.error(header.api, code);
-            let (error_code, error_message) = (code.wire(), super::errors::refused(refusal).1);
-            return Ok(header.answer(&DescribeClientQuotasResponse {
-                error_code,
-                error_message,
-                ..Default::default()
-            }));
+            let error_code = kafka.error_code(header, code);
+            let (_, error_message) = super::errors::refused(refusal);
+            let response = DescribeClientQuotasResponse { error_code, error_message, ..Default::default() };
+            return Ok(header.answer(&response));
         }
     };
     let matches = |entity: &Entity| {
@@ -134,13 +127,8 @@ pub(super) fn alter(
         kafka.authorize(cx.view, header, Operation::AlterConfigs, Resource::Cluster).map_err(Refusal::from);
     for entry in entries {
         let change = permitted.clone().and_then(|()| change(&entry));
-        asking.put(
-            kafka,
-            header,
-            AlteredEntryData { entity: entry.entity, ..Default::default() },
-            change,
-            &mut changes,
-        );
+        let result = AlteredEntryData { entity: entry.entity, ..Default::default() };
+        asking.put(kafka, header, result, change, &mut changes);
     }
     if changes.is_empty() {
         return Ok(Step::Answer(altered(header, asking.known())));

@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use highwater_shards::front::Cx;
 
 use super::changes::Waiting;
-use crate::asking::Asking;
-use crate::errors::refused;
+use crate::asking::{Asking, invalid};
 use crate::messages::security::*;
 use crate::request::{Header, Kafka, Parts, Step};
 use crate::wire::{DecodeError, Reader, Wire as _};
@@ -33,11 +32,7 @@ pub(crate) fn describe(
     let mut response = DescribeAclsResponse::default();
     match check_enabled(kafka).and_then(|()| filter(request).ok_or_else(unknown_number)) {
         Ok(filter) => response.resources = by_resource(image.security.acls.matching(&filter)),
-        Err(refusal) => {
-            let (code, message) = refused(refusal);
-            kafka.stats.error(header.api, code);
-            (response.error_code, response.error_message) = (code.wire(), message);
-        }
+        Err(refusal) => (response.error_code, response.error_message) = kafka.refuse(header, refusal),
     }
     Ok(header.answer(&response))
 }
@@ -71,13 +66,8 @@ pub(crate) fn create(
     let (mut asking, mut changes) = (Asking::new(), Vec::new());
     for creation in request.creations {
         let acl = permitted.clone().and_then(|()| acl(creation).ok_or_else(unknown_number));
-        asking.put(
-            kafka,
-            header,
-            AclCreationResult::default(),
-            acl.map(SecurityChange::CreateAcl),
-            &mut changes,
-        );
+        let change = acl.map(SecurityChange::CreateAcl);
+        asking.put(kafka, header, AclCreationResult::default(), change, &mut changes);
     }
     Ok(Waiting::CreateAcls(asking).submit(kafka, cx, header, changes))
 }
@@ -93,13 +83,8 @@ pub(crate) fn delete(
     let (mut asking, mut changes) = (Asking::new(), Vec::new());
     for asked in request.filters {
         let filter = permitted.clone().and_then(|()| filter(asked).ok_or_else(unknown_number));
-        asking.put(
-            kafka,
-            header,
-            DeleteAclsFilterResult::default(),
-            filter.map(SecurityChange::DeleteAcls),
-            &mut changes,
-        );
+        let change = filter.map(SecurityChange::DeleteAcls);
+        asking.put(kafka, header, DeleteAclsFilterResult::default(), change, &mut changes);
     }
     Ok(Waiting::DeleteAcls(asking).submit(kafka, cx, header, changes))
 }
@@ -120,10 +105,7 @@ fn check_may_alter(kafka: &Kafka, image: &Image, header: &Header) -> Result<(), 
 }
 
 fn unknown_number() -> Refusal {
-    Refusal::new(
-        Why::InvalidRequest,
-        "the resource type, pattern type, operation or permission is not valid here",
-    )
+    invalid("the resource type, pattern type, operation or permission is not valid here")
 }
 
 fn acl(creation: AclCreation) -> Option<Acl> {

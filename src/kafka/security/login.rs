@@ -120,11 +120,8 @@ impl Login {
             kafka.clients.identify(&kafka.config.security, cx.conn, &user, self.peer.ip());
         } else {
             logins.failed += 1;
-            self.fail(
-                kafka,
-                cx.now,
-                &format!("`security.principal_mapping_rules` gives no user for {subject:?}"),
-            );
+            let why = format!("`security.principal_mapping_rules` gives no user for {subject:?}");
+            self.fail(kafka, cx.now, &why);
         }
     }
 
@@ -191,15 +188,11 @@ impl Login {
             let (asked, offered) = (format!("{:.20}", request.mechanism), mechanisms.join(", "));
             let hint =
                 if asked == Mechanism::Plain.name() { "; PLAIN needs a listener with SASL_SSL" } else { "" };
-            self.fail(
-                kafka,
-                cx.now,
-                &format!("it asks for the mechanism {asked:?} and may use {offered}{hint}"),
-            );
+            let why = format!("it asks for the mechanism {asked:?} and may use {offered}{hint}");
+            self.fail(kafka, cx.now, &why);
             ErrorCode::UnsupportedSaslMechanism
         };
-        kafka.stats.error(header.api, code);
-        Ok(header.answer(&SaslHandshakeResponse { error_code: code.wire(), mechanisms }))
+        Ok(header.answer(&SaslHandshakeResponse { error_code: kafka.error_code(header, code), mechanisms }))
     }
 
     fn offered(&self, kafka: &Kafka, conn: ConnId) -> Vec<Mechanism> {
@@ -356,11 +349,7 @@ fn send(
 
 fn refuse(kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, header: &Header, code: ErrorCode, why: &str) {
     kafka.stats.answered(header.api, cx.now - header.arrived);
-    kafka.stats.error(header.api, code);
+    let error_code = kafka.error_code(header, code);
     let error_message = Some(format!("Authentication failed: {why}"));
-    cx.send(header.answer(&SaslAuthenticateResponse {
-        error_code: code.wire(),
-        error_message,
-        ..Default::default()
-    }));
+    cx.send(header.answer(&SaslAuthenticateResponse { error_code, error_message, ..Default::default() }));
 }

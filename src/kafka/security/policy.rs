@@ -4,7 +4,6 @@
 
 use super::{Operation, Resource};
 use crate::api::ApiKey;
-use crate::errors::ErrorCode;
 use crate::messages::{configs, controller, log_dirs, quotas, replicas, security};
 use crate::request::{Header, Kafka, Parts};
 use highwater_metadata::image::Image;
@@ -16,11 +15,9 @@ pub(crate) fn refusal(kafka: &mut Kafka, image: &Image, header: &Header) -> Opti
     macro_rules! cluster {
         ($operation:ident, $response:ty) => {{
             type Response = $response;
-            let code = ErrorCode::from(
-                kafka.authorize(image, header, Operation::$operation, Resource::Cluster).err()?,
-            );
-            kafka.stats.error(header.api, code);
-            Some(header.answer(&Response { error_code: code.wire(), ..Response::default() }))
+            let denied = kafka.authorize(image, header, Operation::$operation, Resource::Cluster).err()?;
+            let error_code = kafka.error_code(header, denied.into());
+            Some(header.answer(&Response { error_code, ..Response::default() }))
         }};
     }
     match header.api {

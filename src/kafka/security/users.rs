@@ -6,7 +6,7 @@ use highwater_shards::front::Cx;
 
 use super::changes::Waiting;
 use super::{Operation, Resource, scram};
-use crate::asking::Asking;
+use crate::asking::{Asking, counted};
 use crate::errors::ErrorCode;
 use crate::messages::security::*;
 use crate::request::{Header, Kafka, Parts, Step};
@@ -25,10 +25,7 @@ pub(crate) fn describe(
 ) -> Result<Parts, DecodeError> {
     let request: DescribeUserScramCredentialsRequest = header.body(r)?;
     let users = &image.security.users;
-    let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
-    for user in request.users.iter().flatten() {
-        *counts.entry(&user.name).or_default() += 1;
-    }
+    let mut counts = counted(request.users.iter().flatten().map(|user| &user.name));
     if counts.is_empty() {
         counts.extend(users.keys().map(|name| (name, 1)));
     }
@@ -44,8 +41,7 @@ pub(crate) fn describe(
             None => (ErrorCode::ResourceNotFound, Some("there is no user of this name"), Vec::new()),
             Some(user) => (ErrorCode::None, None, user.iter().map(info).collect()),
         };
-        kafka.stats.error(header.api, code);
-        let (error_code, error_message) = (code.wire(), words.map(str::to_owned));
+        let (error_code, error_message) = (kafka.error_code(header, code), words.map(str::to_owned));
         DescribeUserScramCredentialsResult { user: name.clone(), error_code, error_message, credential_infos }
     });
     Ok(header

@@ -11,7 +11,7 @@ use highwater_metadata::image::Image;
 use highwater_metadata::request::{Refusal, Reply, Request, Why};
 use highwater_metadata::transactions::{TxnOffsets, TxnReply, TxnRequest, TxnStep};
 use highwater_shards::front::Cx;
-use highwater_shards::ids::{PartitionId, PartitionIndex, ProducerEpoch, ProducerId};
+use highwater_shards::ids::{ProducerEpoch, ProducerId};
 use highwater_shards::transaction::{Claim, Outcome, Producer};
 
 use super::api::ApiKey;
@@ -21,6 +21,7 @@ use super::groups::METADATA_MAX;
 use super::messages::offsets::{InitProducerIdRequest, InitProducerIdResponse};
 use super::messages::transactions::*;
 use super::request::{Header, Kafka, Parts, Step};
+use super::route::find_partition;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
@@ -86,7 +87,7 @@ pub(super) fn start(
             let request = header.body(r)?;
             let asked = add_offsets(sender, &request);
             if asked == Err(ErrorCode::CoordinatorLoadInProgress) {
-                cx.ask(header.whole(), create(new_offsets_topic(cx.view)));
+                cx.ask(header.whole(), create(vec![new_offsets_topic(cx.view)]));
                 return Ok(Step::Wait(Waiting::OffsetsTopic(request)));
             }
             (Response::AddOffsets, asked)
@@ -122,12 +123,6 @@ fn step(id: &str, step: TxnStep) -> Request {
     Request::Transaction(TxnRequest::Step(id.into(), step))
 }
 
-fn find(image: &Image, topic: &str, index: i32) -> Result<PartitionId, ErrorCode> {
-    let index = PartitionIndex(index.cast_unsigned());
-    let topic = image.topic(topic).filter(|topic| topic.partition(index).is_some());
-    Ok(topic.ok_or(ErrorCode::UnknownTopicOrPartition)?.partition_id(index))
-}
-
 fn init(sender: Sender<'_>, request: &InitProducerIdRequest) -> Result<Request, ErrorCode> {
     let Sender { kafka, image, header } = sender;
     match &request.transactional_id {
@@ -159,7 +154,7 @@ fn add_partitions(sender: Sender<'_>, request: AddPartitionsToTxnRequest) -> Pla
         let allowed =
             allowed.and(if name == TRANSACTIONS_TOPIC { Err(ErrorCode::InvalidTopic) } else { Ok(()) });
         let result = |partition_index| {
-            let id = allowed.and_then(|()| find(sender.image, &name, partition_index));
+            let id = allowed.and_then(|()| find_partition(sender.image, &name, partition_index));
             found.push(id.ok());
             AddPartitionsToTxnPartitionResult {
                 partition_index,
@@ -195,7 +190,7 @@ fn commit_offsets(sender: Sender<'_>, request: TxnOffsetCommitRequest) -> Planne
         let result = |asked: TxnOffsetCommitRequestPartition| {
             let (partition_index, metadata) =
                 (asked.partition_index, asked.committed_metadata.unwrap_or_default());
-            let code = match allowed.and_then(|()| find(sender.image, &name, partition_index)) {
+            let code = match allowed.and_then(|()| find_partition(sender.image, &name, partition_index)) {
                 Err(code) => code,
                 Ok(_) if metadata.chars().count() > METADATA_MAX => ErrorCode::OffsetMetadataTooLarge,
                 Ok(_) => {
@@ -288,9 +283,7 @@ pub(super) fn for_version(header: &Header, code: ErrorCode) -> ErrorCode {
 
 /// Counts an error, and returns its wire code for this version of the request.
 fn wire_code(kafka: &mut Kafka, header: &Header, code: impl Into<ErrorCode>) -> i16 {
-    let code = for_version(header, code.into());
-    kafka.stats.error(header.api, code);
-    code.wire()
+    kafka.error_code(header, for_version(header, code.into()))
 }
 
 fn respond(

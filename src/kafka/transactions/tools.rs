@@ -13,12 +13,13 @@ use highwater_shards::ids::{LeaderEpoch, Offset, ProducerId};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::transaction::{ActiveProducer, Ending};
 
-use super::{find, producer_of, wire_code};
+use super::{producer_of, wire_code};
 use crate::api::ApiKey;
 use crate::errors::ErrorCode;
 use crate::gather::{Gather, Place};
 use crate::messages::transactions::*;
 use crate::request::{Header, Kafka, Step};
+use crate::route::find_partition;
 use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, Reader};
 
@@ -95,7 +96,7 @@ fn abort(
         let (mut topics, mut targets) = (Vec::new(), Vec::new());
         for WritableTxnMarkerTopic { name, partition_indexes } in marker.topics {
             let result = |partition_index| {
-                let found = allowed.and_then(|()| find(cx.view, &name, partition_index));
+                let found = allowed.and_then(|()| find_partition(cx.view, &name, partition_index));
                 targets.extend(found.ok().and_then(|id| Some((id, cx.view.partition(id)?.leader_epoch))));
                 let error_code = found.map_or_else(|code| wire_code(kafka, header, code), |_| 0);
                 WritableTxnMarkerPartitionResult { partition_index, error_code }

@@ -377,6 +377,7 @@ impl Writer {
     }
 
     /// Writes the bytes as they are, without a length.
+    #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
         self.out.put_slice(bytes);
     }

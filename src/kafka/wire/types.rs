@@ -54,58 +54,25 @@ impl<T: Nullable> Wire for Option<T> {
     }
 }
 
-macro_rules! fixed {
-    ($($ty:ty: $method:ident, $size:literal;)*) => {$(
+macro_rules! numbers {
+    ($($ty:ty),*) => {$(
         impl Wire for $ty {
             fn size_min(_: Version) -> usize {
-                $size
+                size_of::<Self>()
             }
 
             fn decode(r: &mut Reader<'_>, _: Version) -> Result<Self> {
-                r.$method()
+                r.array().map(Self::from_be_bytes)
             }
 
             fn encode(&self, w: &mut Writer, _: Version) {
-                w.$method(*self);
+                w.raw(&self.to_be_bytes());
             }
         }
     )*};
 }
 
-fixed! {
-    i8: i8, 1;
-    i16: i16, 2;
-    i32: i32, 4;
-    i64: i64, 8;
-}
-
-impl Wire for u16 {
-    fn size_min(_: Version) -> usize {
-        2
-    }
-
-    fn decode(r: &mut Reader<'_>, _: Version) -> Result<Self> {
-        r.i16().map(i16::cast_unsigned)
-    }
-
-    fn encode(&self, w: &mut Writer, _: Version) {
-        w.i16(self.cast_signed());
-    }
-}
-
-impl Wire for f64 {
-    fn size_min(_: Version) -> usize {
-        8
-    }
-
-    fn decode(r: &mut Reader<'_>, _: Version) -> Result<Self> {
-        r.array().map(Self::from_be_bytes)
-    }
-
-    fn encode(&self, w: &mut Writer, _: Version) {
-        w.raw(&self.to_be_bytes());
-    }
-}
+numbers!(i8, i16, i32, i64, u16, f64);
 
 impl Wire for bool {
     fn size_min(_: Version) -> usize {
