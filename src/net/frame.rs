@@ -102,14 +102,12 @@ impl Header {
             let n = u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
             usize::try_from(n).expect("a usize has 32 bits at least")
         };
-        let mut call = [0; 8];
-        call.copy_from_slice(&bytes[8..16]);
         Ok(Self {
             chunk_len: u32_at(0),
             what,
             class,
             kind: u16::from_le_bytes([bytes[6], bytes[7]]),
-            call: u64::from_le_bytes(call),
+            call: u64::from_le_bytes(bytes[8..16].try_into().expect("8 bytes")),
             body_len: u32_at(16),
             at: u32_at(20),
         })

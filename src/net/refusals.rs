@@ -48,20 +48,13 @@ impl Refusals {
                 who = Who::Rest;
             }
         }
-        match self.quiet.get_mut(&who) {
-            Some(quiet) if quiet.until > now => {
-                quiet.suppressed += 1;
-                None
-            }
-            Some(quiet) => {
-                quiet.until = now + QUIET;
-                Some(std::mem::take(&mut quiet.suppressed))
-            }
-            None => {
-                self.quiet.insert(who, Quiet { until: now + QUIET, suppressed: 0 });
-                Some(0)
-            }
+        let quiet = self.quiet.entry(who).or_insert(Quiet { until: now, suppressed: 0 });
+        if quiet.until > now {
+            quiet.suppressed += 1;
+            return None;
         }
+        quiet.until = now + QUIET;
+        Some(std::mem::take(&mut quiet.suppressed))
     }
 
     /// Returns the number of refusals for each reason, sorted by the reason's name.

@@ -34,6 +34,8 @@ use crate::{BODY_MAX, Class, Incoming, REFUSAL_MAX};
 /// Pause after a failed accept. Mostly it fails because no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+const TOO_MANY_CALLS: &str = "the node has too many calls to answer; try again later";
+
 /// This node's inbound connections.
 #[derive(Default)]
 pub(super) struct Inbound {
@@ -345,25 +347,14 @@ impl Handler for Answerer {
             return Err(FrameError::Unknown);
         };
         let charge = self.charges[class as usize].take();
+        let refuse = |why: &str| put(&self.pipe, class, kind, call, Err(why.to_owned()));
         let Some(body) = body else {
-            put(
-                &self.pipe,
-                class,
-                kind,
-                call,
-                Err("the node has too many calls to answer; try again later".to_owned()),
-            );
+            refuse(TOO_MANY_CALLS);
             return Ok(());
         };
         if let Some(kinds) = self.early_kinds {
             if !kinds.contains(&kind) {
-                put(
-                    &self.pipe,
-                    class,
-                    kind,
-                    call,
-                    Err("this call must not be sent as 0-RTT data".to_owned()),
-                );
+                refuse("this call must not be sent as 0-RTT data");
                 return Ok(());
             }
             add(&self.inner.counters_of(self.peer.node).early_calls, 1);
@@ -383,9 +374,7 @@ impl Handler for Answerer {
         let incoming = Incoming { from: self.peer.node, kind, body, peer, reply: Some(reply) };
         match self.inner.incoming.try_send(incoming) {
             Ok(()) => {}
-            Err(TrySendError::Full(incoming)) => {
-                incoming.refuse("the node has too many calls to answer; try again later");
-            }
+            Err(TrySendError::Full(incoming)) => incoming.refuse(TOO_MANY_CALLS),
             Err(TrySendError::Closed(incoming)) => incoming.refuse("the node is stopping"),
         }
         Ok(())

@@ -127,10 +127,8 @@ impl Inner {
         };
         let _place = places.acquire().await.expect("nobody closes it");
         let purpose = Purpose::Stream { from, to: shard };
-        let Dialed { stream, judged, tls, .. } = match self.dial(at, Some(to), purpose).await {
-            Ok(dialed) => dialed,
-            Err(error) => return Err(self.undialed(at, &error)),
-        };
+        let Dialed { stream, judged, tls, .. } =
+            self.dial(at, Some(to), purpose).await.map_err(|error| self.undialed(at, &error))?;
         let broken = |error: std::io::Error| CallError::Unreachable(error.to_string());
         let epoch = self.registered_as(to, judged.peer.incarnation);
         let epoch =
