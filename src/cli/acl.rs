@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::NodeArgs;
 use super::connect::Connection;
-use super::output::{Align, Table, check_code, pretty, print, printable};
+use super::output::{Table, check_code, pretty, print, printable, refused};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::security::*;
 use crate::kafka::security::acls::ANY;
@@ -108,12 +108,8 @@ impl AclCommand {
                 let acls = args.combinations()?;
                 let request = CreateAclsRequest { creations: acls.iter().cloned().map(creation).collect() };
                 let results = args.node.connect()?.call(1, &request)?.results;
-                args.report(
-                    "created",
-                    acls,
-                    results.into_iter().map(|r| (r.error_code, r.error_message)),
-                    out,
-                )
+                let errors = results.into_iter().map(|r| (r.error_code, r.error_message));
+                args.report("created", acls, errors, out)
             }
             Self::List(args) => args.show("", &args.find(&mut args.node.connect()?, Acl::covers)?, out),
             Self::Delete { execute, acls: args } => {
@@ -122,22 +118,15 @@ impl AclCommand {
                     acl.name == name && acl.pattern == args.pattern(acl.resource_type)
                 })?;
                 if acls.is_empty() {
-                    return Err(Failure::new(
-                        ExitStatus::Refused,
-                        "no ACL matches; `highwater acl list` shows all",
-                    ));
+                    return Err(refused("no ACL matches; `highwater acl list` shows all"));
                 }
                 if !execute {
                     return args.show("--execute would delete:\n", &acls, out);
                 }
                 let request = DeleteAclsRequest { filters: acls.iter().cloned().map(deletion).collect() };
                 let results = client.call(1, &request)?.filter_results;
-                args.report(
-                    "deleted",
-                    acls,
-                    results.into_iter().map(|r| (r.error_code, r.error_message)),
-                    out,
-                )
+                let errors = results.into_iter().map(|r| (r.error_code, r.error_message));
+                args.report("deleted", acls, errors, out)
             }
         }
     }
@@ -261,7 +250,7 @@ impl AclArgs {
                 rows.map(|row| Value::from_iter(COLUMNS.map(str::to_lowercase).into_iter().zip(row)));
             return print(out, &pretty(&objects.collect()));
         }
-        let mut table = Table::new(&COLUMNS.map(|column| (column, Align::Left)));
+        let mut table = Table::text(&COLUMNS);
         rows.for_each(|row| table.row(row.map(printable)));
         print(out, &format!("{heading}{}", table.render("")))
     }

@@ -28,6 +28,11 @@ impl Table {
         }
     }
 
+    /// Creates a table whose columns are all aligned to the left.
+    pub fn text(headings: &[&str]) -> Self {
+        Self::new(&headings.iter().map(|heading| (*heading, Align::Left)).collect::<Vec<_>>())
+    }
+
     /// Creates a table whose first column holds names, and whose other columns hold numbers.
     pub fn figures(headings: &[&str]) -> Self {
         let aligns = std::iter::once(Align::Left).chain(std::iter::repeat(Align::Right));
@@ -49,15 +54,12 @@ impl Table {
         for row in &self.rows {
             let mut line = String::new();
             for ((cell, width), align) in row.iter().zip(&widths).zip(&self.aligns) {
-                let cell = match align {
+                line += &match align {
                     Align::Left => format!("{cell:<width$}  "),
                     Align::Right => format!("{cell:>width$}  "),
                 };
-                line.push_str(&cell);
             }
-            out.push_str(indent);
-            out.push_str(line.trim_end());
-            out.push('\n');
+            out += &format!("{indent}{}\n", line.trim_end());
         }
         out
     }
@@ -101,20 +103,18 @@ impl Outcome {
         if answered < asked.len() {
             self.failures.push(format!("the node answered for {answered} of {} topics", asked.len()));
         }
-        match self.failures.as_slice() {
-            [] => Ok(()),
-            failures => Err(Failure::new(ExitStatus::Refused, failures.join("\n"))),
-        }
+        if self.failures.is_empty() { Ok(()) } else { Err(refused(self.failures.join("\n"))) }
     }
 }
 
-fn why_refused(code: i16, message: Option<&str>) -> String {
+/// Returns the node's message, or else what its error code means.
+pub fn why_refused(code: i16, message: Option<&str>) -> String {
     message.filter(|message| !message.is_empty()).map_or_else(|| words_of(code), printable)
 }
 
 /// Fails with the node's message unless the error code is 0.
 pub fn check_code(code: i16, message: Option<&str>) -> Result<(), Failure> {
-    if code == 0 { Ok(()) } else { Err(Failure::new(ExitStatus::Refused, why_refused(code, message))) }
+    if code == 0 { Ok(()) } else { Err(refused(why_refused(code, message))) }
 }
 
 /// Returns what an error code of the protocol means, for nodes that send no message with the code.
@@ -159,9 +159,7 @@ pub fn write(out: &mut dyn Write, bytes: &[u8]) -> Result<bool, Failure> {
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(e) if e.kind() == std::io::ErrorKind::BrokenPipe => Ok(false),
-        Err(e) => {
-            Err(Failure::new(ExitStatus::Environment, format!("standard output cannot be written: {e}")))
-        }
+        Err(e) => Err(environment(format!("standard output cannot be written: {e}"))),
     }
 }
 
@@ -174,14 +172,24 @@ pub fn refused(why: impl Into<String>) -> Failure {
     Failure::new(ExitStatus::Refused, why)
 }
 
+/// Returns the failure for something that the host lacks or denies.
+pub fn environment(why: impl Into<String>) -> Failure {
+    Failure::new(ExitStatus::Environment, why)
+}
+
 pub fn file_error(path: &Path) -> impl Fn(std::io::Error) -> Failure {
-    move |error| Failure::new(ExitStatus::Environment, format!("{}: {error}", path.display()))
+    move |error| environment(format!("{}: {error}", path.display()))
 }
 
 /// Formats a number with its noun, such as `4 partitions`.
 pub fn count(number: impl ToString, noun: &str) -> String {
     let number = number.to_string();
     format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+}
+
+/// Formats a table cell, with a dash for an unknown value.
+pub fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
 pub fn list(items: &[impl ToString]) -> String {

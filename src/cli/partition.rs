@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::AdminArgs;
 use super::moves::{self, Pace, layout};
-use super::output::{Align, Table, count, list, printable, refused, show};
+use super::output::{Table, count, list, printable, refused, show};
 use super::progress::step;
 use super::values::{Target, target};
 use crate::error::Failure;
@@ -177,8 +177,7 @@ fn trouble(partition: &Partition) -> Option<String> {
 }
 
 fn render(partitions: &[Partition], admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut table =
-        Table::new(&["PARTITION", "LEADER", "REPLICAS", "IN SYNC", "STATE"].map(|name| (name, Align::Left)));
+    let mut table = Table::text(&["PARTITION", "LEADER", "REPLICAS", "IN SYNC", "STATE"]);
     let mut values = Vec::new();
     for p in partitions {
         let leader = p.leader.map_or_else(|| "none".into(), |leader| leader.to_string());

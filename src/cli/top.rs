@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
-use super::output::{Table, count, printable, show, size, write};
+use super::output::{Table, count, or_dash, printable, show, size, write};
 use crate::error::Failure;
 
 /// The arguments of `highwater top`.
@@ -93,7 +93,7 @@ fn render(sample: &Value, rows: usize) -> String {
             cell(&total(node, "records_in")),
             bytes(&total(node, "bytes_in")),
             bytes(&total(node, "bytes_out")),
-            busiest.map_or_else(|| "-".into(), |share| format!("{:.0}%", share * 100.0)),
+            or_dash(busiest.map(|share| format!("{:.0}%", share * 100.0))),
         ]);
     }
     let mut topics = Table::figures(&["TOPIC", "PARTITIONS", "RECORDS/S", "IN/S", "SIZE"]);
@@ -167,5 +167,5 @@ fn name(item: &Value) -> String {
 }
 
 fn bytes(value: &Value) -> String {
-    value.as_f64().map_or_else(|| "-".into(), |number| size(number as u64))
+    or_dash(value.as_f64().map(|number| size(number as u64)))
 }

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use super::NodeArgs;
 use super::connect::Connection;
-use super::output::{Align, Outcome, Table, check_code, pretty, print, printable};
+use super::output::{Outcome, Table, check_code, pretty, print, printable, refused};
 use crate::config::read_password;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::security::*;
@@ -104,10 +104,7 @@ fn create(args: &CreateUserArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let exists =
         describe(&mut client, std::slice::from_ref(&args.name))?.iter().any(|user| user.error_code == 0);
     if exists && !args.replace {
-        return Err(Failure::new(
-            ExitStatus::Refused,
-            format!("user {name} exists already; --replace changes its password"),
-        ));
+        return Err(refused(format!("user {name} exists already; --replace changes its password")));
     }
     let mut request = AlterUserScramCredentialsRequest::default();
     for scram in Scram::ALL {
@@ -135,8 +132,7 @@ fn create(args: &CreateUserArgs, out: &mut dyn Write) -> Result<(), Failure> {
 }
 
 fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let (mut table, mut values) =
-        (Table::new(&[("USER", Align::Left), ("MECHANISMS", Align::Left)]), Vec::new());
+    let (mut table, mut values) = (Table::text(&["USER", "MECHANISMS"]), Vec::new());
     for user in describe(&mut node.connect()?, &[])? {
         let known = user.credential_infos.iter().filter_map(|info| Scram::from_wire(info.mechanism));
         let mechanisms: Vec<_> = known.map(Scram::name).collect();

@@ -77,10 +77,8 @@ pub(super) fn back_up(data_dir: &Path, backup: &Path) -> Result<Manifest, Failur
     let scratch = backup.join("scratch");
     content.node = owner(data_dir, &scratch).map_err(file_error(&scratch))?;
     let manifest = Manifest { format: FORMAT, crc: content.crc(), content };
-    write_new(
-        &backup.join(MANIFEST),
-        &serde_json::to_vec(&manifest).map_err(|error| refused(error.to_string()))?,
-    )?;
+    let bytes = serde_json::to_vec(&manifest).map_err(|error| refused(error.to_string()))?;
+    write_new(&backup.join(MANIFEST), &bytes)?;
     Ok(manifest)
 }
 
@@ -162,12 +160,8 @@ impl Manifest {
     pub fn report(&self, done: &str, json: bool, out: &mut dyn Write) -> Result<(), Failure> {
         let (files, bytes) = (self.content.files.len(), self.content.bytes());
         let node = self.content.node.map(|node| format!("node {node}, ")).unwrap_or_default();
-        show(
-            out,
-            json,
-            &format!("{done}: {node}{}, {}", count(files, "file"), size(bytes)),
-            &json!({"node": self.content.node, "files": files, "bytes": bytes}),
-        )
+        let text = format!("{done}: {node}{}, {}", count(files, "file"), size(bytes));
+        show(out, json, &text, &json!({"node": self.content.node, "files": files, "bytes": bytes}))
     }
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::status::Status;
 use crate::cli::AdminArgs;
 use crate::cli::moves::{self, Move, Pace, layout, summary};
-use crate::cli::output::{Align, Table, count, list, print, printable, refused, show};
+use crate::cli::output::{Table, count, list, print, printable, refused, show};
 use crate::cli::progress::{Progress, step};
 use crate::error::Failure;
 use crate::metadata::image::FeatureLevel;
@@ -171,12 +171,8 @@ fn report(admin: &AdminArgs, id: NodeId, drained: bool, out: &mut dyn Write) -> 
         (false, 0) => format!("node {id} is in service, and empty. `highwater cluster rebalance` fills it"),
         (false, _) => format!("node {id} is in service: {has}"),
     };
-    show(
-        out,
-        admin.json,
-        &text,
-        &json!({"node": id, "drained": drained, "leaders": leaders, "replicas": replicas}),
-    )
+    let value = json!({"node": id, "drained": drained, "leaders": leaders, "replicas": replicas});
+    show(out, admin.json, &text, &value)
 }
 
 impl RebalanceArgs {
@@ -228,14 +224,10 @@ impl RebalanceArgs {
                 "this plan changes {changed}, copies {copied} and returns {led}; `--execute` carries it out"
             ),
         };
-        show(
-            out,
-            admin.json,
-            &text,
-            &json!({
-                "executed": self.execute, "nodes": plan.nodes, "moves": moves::to_json(&moves), "leaderships": leaderships,
-            }),
-        )
+        let value = json!({
+            "executed": self.execute, "nodes": plan.nodes, "moves": moves::to_json(&moves), "leaderships": leaderships,
+        });
+        show(out, admin.json, &text, &value)
     }
 }
 
@@ -249,9 +241,7 @@ fn awaits_handover(layout: &Layout, partition: &Partition) -> bool {
 }
 
 fn render(layout: &Layout, plan: &MovePlan, moves: &[Move<'_>]) -> String {
-    let mut table = Table::new(
-        &["NODE", "REPLICAS", "PREFERRED LEADERS", "LEADS NOW", ""].map(|name| (name, Align::Left)),
-    );
+    let mut table = Table::text(&["NODE", "REPLICAS", "PREFERRED LEADERS", "LEADS NOW", ""]);
     for node in &plan.nodes {
         let takes_part = layout.nodes.get(&node.node).is_some_and(|node| node.takes_replicas);
         table.row([

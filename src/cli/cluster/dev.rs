@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::cli::DevClusterArgs;
+use crate::cli::output::environment;
 use crate::config::memory_limit;
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::signals::StopSignals;
@@ -178,9 +179,7 @@ impl Node {
                 status = child.wait() => status,
                 () = told_to_stop(&mut stopping) => return stop(number, child).await,
             };
-            if status.as_ref().is_ok_and(|status| status.code().is_some_and(|code| code != 0))
-                || status.is_err()
-            {
+            if !status.as_ref().is_ok_and(|status| matches!(status.code(), None | Some(0))) {
                 let words = format!("node {number} failed ({}), so the others were stopped", told(&status));
                 return Err(Failure::new(exit_status(&status), words));
             }
@@ -225,10 +224,6 @@ async fn stop(number: u16, mut child: Child) -> Result<(), Failure> {
     }
 }
 
-fn environment(why: String) -> Failure {
-    Failure::new(ExitStatus::Environment, why)
-}
-
 fn say(text: &str) {
     // An error is ignored, because the nodes continue when standard output is closed.
     let _ = std::io::stdout().lock().write_all(text.as_bytes());
@@ -243,7 +238,7 @@ fn secret_file(folder: &Path) -> Result<PathBuf, Failure> {
     let drawn = rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty());
     if drawn != Ok(SECRET_BYTES) {
         return Err(environment(
-            "cannot create the cluster secret: the operating system gave no random bytes".into(),
+            "cannot create the cluster secret: the operating system gave no random bytes",
         ));
     }
     let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::cli::AdminArgs;
 use crate::cli::moves::summary;
 use crate::cli::orders::{Follower, Order};
-use crate::cli::output::{Table, count, show};
+use crate::cli::output::{Table, count, or_dash, show};
 use crate::cli::progress::Progress;
 use crate::error::Failure;
 
@@ -67,9 +67,9 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
             link.leader.to_string(),
             link.out_of_sync.to_string(),
             // A leader knows nothing of a follower that has been down since its election.
-            if is_up(link.follower) { link.lag_records.to_string() } else { "-".into() },
+            or_dash(is_up(link.follower).then_some(link.lag_records)),
             link.lag_ms.to_string(),
-            link.ack_us.map_or_else(|| "-".into(), millis),
+            or_dash(link.ack_us.map(millis)),
         ]);
     }
     let text = table.render("") + &findings.join("\n");

@@ -10,7 +10,7 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use crate::cli::admin::{Admin, Client, change, report};
-use crate::cli::output::{Align, Table, print, printable};
+use crate::cli::output::{Align, Table, pretty, print, printable};
 use crate::cli::{AdminArgs, KeysCommand, MembersArgs, MembersCommand};
 use crate::config::Secret;
 use crate::error::{ExitStatus, Failure};
@@ -18,9 +18,7 @@ use crate::error::{ExitStatus, Failure};
 impl MembersArgs {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        let admin = self.node();
-        let mut client = Client::new(admin)?;
-        self.run_with(&mut client, out)
+        self.run_with(&mut Client::new(self.node())?, out)
     }
 
     fn node(&self) -> &AdminArgs {
@@ -36,18 +34,12 @@ impl MembersArgs {
         let admin = self.node();
         let Some(MembersCommand::Keys(keys)) = &self.command else {
             let (value, members) = look(node)?;
-            return match admin.json {
-                true => print(out, &format!("{value:#}\n")),
-                false => print(out, &members.render()),
-            };
+            return print(out, &if admin.json { pretty(&value) } else { members.render() });
         };
         let done = match keys {
             KeysCommand::List(_) => {
                 let (value, members) = look(node)?;
-                return match admin.json {
-                    true => print(out, &format!("{:#}\n", value["keys"])),
-                    false => print(out, &members.render_keys()),
-                };
+                return print(out, &if admin.json { pretty(&value["keys"]) } else { members.render_keys() });
             }
             KeysCommand::Install(args) => install(node, &args.secret_file)?,
             KeysCommand::Use(args) => change(node, "/members/keys/use", &json!({ "key": args.key }))?,

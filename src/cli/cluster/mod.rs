@@ -20,17 +20,15 @@ use std::io::Write;
 use serde_json::{Value, json};
 
 use crate::cli::admin::{Admin, Client, LOOK_AGAIN, change, report};
-use crate::cli::output::print;
+use crate::cli::output::{pretty, print, refused};
 use crate::cli::{AdminArgs, ClusterCommand, RemoveArgs};
-use crate::error::{ExitStatus, Failure};
+use crate::error::Failure;
 use status::Status;
 
 impl ClusterCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        let admin = self.admin();
-        let mut client = Client::new(admin)?;
-        self.run_with(&mut client, out)
+        self.run_with(&mut Client::new(self.admin())?, out)
     }
 
     fn run_with(&self, node: &mut dyn Admin, out: &mut dyn Write) -> Result<(), Failure> {
@@ -64,10 +62,7 @@ impl ClusterCommand {
 
 fn status(node: &mut dyn Admin, args: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (value, status) = look(node)?;
-    match args.json {
-        true => print(out, &format!("{value:#}\n")),
-        false => print(out, &status.render()),
-    }
+    print(out, &if args.json { pretty(&value) } else { status.render() })
 }
 
 fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
@@ -82,25 +77,20 @@ fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Resul
     let id = *id;
     let body = json!({ "node": id, "force": force });
     let mut done = change(node, "/cluster/remove", &body)?;
-    loop {
-        let (_, status) = look(node)?;
-        if !status.is_member(id) {
-            return report(out, admin, &format!("node {id} is out of the cluster"));
-        }
+    while look(node)?.1.is_member(id) {
         if !node.pause(LOOK_AGAIN) {
             let why = format!(
                 "node {id} is still in the cluster ({done}); its removal continues, see \
                  `highwater cluster status`"
             );
-            return Err(Failure::new(ExitStatus::Refused, why));
+            return Err(refused(why));
         }
         done = match change(node, "/cluster/remove", &body) {
             Ok(done) => done,
             // The node was removed after its status was read, and before this request.
-            Err(_) if !look(node)?.1.is_member(id) => {
-                return report(out, admin, &format!("node {id} is out of the cluster"));
-            }
+            Err(_) if !look(node)?.1.is_member(id) => break,
             Err(failure) => return Err(failure),
         };
     }
+    report(out, admin, &format!("node {id} is out of the cluster"))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
-use crate::cli::output::{Align, Table, count, printable};
+use crate::cli::output::{Align, Table, count, or_dash, printable};
 
 /// A member is shown as silent after this many ms without a response to the leader.
 const SILENT_MS: u64 = 3_000;
@@ -56,15 +56,18 @@ struct Member {
 }
 
 impl Status {
+    /// Returns the ids of the registered nodes, then those of the members.
+    fn ids(&self) -> impl Iterator<Item = u32> {
+        self.nodes.iter().map(|node| node.id).chain(self.members.iter().map(|member| member.id))
+    }
+
     pub(super) fn is_member(&self, id: u32) -> bool {
-        self.members.iter().any(|member| member.id == id) || self.nodes.iter().any(|node| node.id == id)
+        self.ids().any(|other| other == id)
     }
 
     /// Returns a node that is fenced, or a member that has not registered yet.
     pub(super) fn first_down(&self) -> Option<u32> {
-        let mut ids =
-            self.nodes.iter().map(|node| node.id).chain(self.members.iter().map(|member| member.id));
-        ids.find(|id| !self.nodes.iter().any(|node| node.id == *id && !node.fenced))
+        self.ids().find(|id| !self.nodes.iter().any(|node| node.id == *id && !node.fenced))
     }
 
     pub(super) fn render(&self) -> String {
@@ -93,23 +96,16 @@ impl Status {
             ("BEHIND", Align::Right),
             ("STATE", Align::Left),
         ]);
-        let ids: BTreeSet<u32> = self
-            .nodes
-            .iter()
-            .map(|node| node.id)
-            .chain(self.members.iter().map(|member| member.id))
-            .collect();
-        for id in ids {
+        for id in BTreeSet::from_iter(self.ids()) {
             let node = self.nodes.iter().find(|node| node.id == id);
             let member = self.members.iter().find(|member| member.id == id);
-            let dash = || "-".to_owned();
             table.row([
                 id.to_string(),
-                node.map_or_else(dash, |node| format!("{}:{}", printable(&node.host), node.port)),
-                member.map_or_else(dash, |member| printable(&member.address)),
-                node.and_then(|node| node.rack.as_deref()).map_or_else(dash, printable),
-                member.map_or_else(dash, |member| if member.votes { "yes" } else { "no" }.to_owned()),
-                member.and_then(|member| member.behind).map_or_else(dash, |behind| behind.to_string()),
+                or_dash(node.map(|node| format!("{}:{}", printable(&node.host), node.port))),
+                or_dash(member.map(|member| printable(&member.address))),
+                or_dash(node.and_then(|node| node.rack.as_deref()).map(printable)),
+                or_dash(member.map(|member| if member.votes { "yes" } else { "no" })),
+                or_dash(member.and_then(|member| member.behind)),
                 self.state(id, node, member)
                     + if node.is_some_and(|node| node.drained) { ", drained" } else { "" },
             ]);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::*;
 use crate::cli::admin::Answer;
 use crate::cli::{JoinArgs, RemoveArgs, TransferArgs};
+use crate::error::ExitStatus;
 
 struct Script {
     answers: VecDeque<(&'static str, Answer)>,

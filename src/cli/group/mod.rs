@@ -16,9 +16,9 @@ use serde_json::{Value, json};
 use self::args::{GroupArgs, GroupCommand, Position, ResetArgs};
 use crate::cli::NodeArgs;
 use crate::cli::connect::Connection;
-use crate::cli::output::{Align, Outcome, Table, pretty, print, printable, words_of};
+use crate::cli::output::{Align, Outcome, Table, count, or_dash, pretty, print, printable, words_of};
 use crate::cli::progress::step;
-use crate::cli::topic::{Leader, leaders, metadata, name_of, offsets, offsets_at};
+use crate::cli::topic::{Leader, ask_offsets, leaders, metadata, name_of, offsets, offsets_at};
 use crate::error::{ExitStatus, Failure};
 use crate::groups::subscription::Assignment;
 use crate::kafka::messages::consumer_describe::{self, ConsumerGroupDescribeRequest};
@@ -28,7 +28,6 @@ use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetFetchRequest,
 };
 use crate::kafka::messages::metadata::MetadataResponse;
-use crate::kafka::messages::offsets::ListOffsetsRequest;
 
 /// `(topic name, partition index)`.
 type Partition = (String, i32);
@@ -83,8 +82,7 @@ fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Connection, i
     if code != 0 {
         return Ok(Err(code));
     }
-    let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
-    let mut client = Leader { id, address: format!("{host}:{port}") }.connect(node)?;
+    let mut client = Leader::new(id, host, port).connect(node)?;
     let request =
         DescribeGroupsRequest { groups: vec![group.to_owned()], ..DescribeGroupsRequest::default() };
     let answer = client.call(1, &request)?;
@@ -117,8 +115,7 @@ fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
     if groups.is_empty() {
         return print(out, "no groups; a consumer makes one when it subscribes\n");
     }
-    let columns = [("GROUP", Align::Left), ("STATE", Align::Left), ("PROTOCOL", Align::Left)];
-    let mut table = Table::new(&columns);
+    let mut table = Table::text(&["GROUP", "STATE", "PROTOCOL"]);
     for group in &groups {
         table.row([printable(&group.group_id), group.group_state.clone(), group.group_type.clone()]);
     }
@@ -257,22 +254,12 @@ fn describe_one(
     }
     let topics: Vec<String> = all.keys().map(|(topic, _)| topic.clone()).collect();
     let known = metadata(&mut node.connect()?, Some(&topics))?;
-    for (partition, (_, end)) in offsets(&known, &mut ask(node)) {
+    for (partition, (_, end)) in offsets(&known, &mut ask_offsets(node)) {
         if let Some(progress) = all.get_mut(&partition) {
             progress.end = end;
         }
     }
     Ok((group, all))
-}
-
-/// Returns a function that connects to a given leader and sends it a ListOffsets request.
-fn ask(
-    node: &NodeArgs,
-) -> impl FnMut(
-    &Leader,
-    &ListOffsetsRequest,
-) -> Result<crate::kafka::messages::offsets::ListOffsetsResponse, Failure> {
-    move |leader, request| leader.connect(node)?.call(1, request)
 }
 
 fn text_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> String {
@@ -286,23 +273,19 @@ fn text_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> String {
         ("HOST", Align::Left),
     ];
     let mut table = Table::new(&columns);
-    let number = |value: Option<i64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
     for ((topic, partition), progress) in all {
         let (member, host) = progress.owner.clone().unwrap_or_else(|| ("-".to_owned(), "-".to_owned()));
         table.row([
             printable(topic),
             partition.to_string(),
-            number(progress.committed),
-            number(progress.end),
-            number(progress.lag()),
+            or_dash(progress.committed),
+            or_dash(progress.end),
+            or_dash(progress.lag()),
             printable(&member),
             printable(&host),
         ]);
     }
-    let members = match group.members.len() {
-        1 => "1 member".to_owned(),
-        count => format!("{count} members"),
-    };
+    let members = count(group.members.len(), "member");
     let waits = match group.state.as_str() {
         "PreparingRebalance" => ", waiting for its members to join",
         "CompletingRebalance" => ", waiting for the assignments of its leading member",
@@ -386,7 +369,7 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
     ];
     let mut table = Table::new(&columns);
     for (at, offset) in &after {
-        let before = before.get(at).map_or_else(|| "-".to_owned(), ToString::to_string);
+        let before = or_dash(before.get(at));
         table.row([printable(&at.0), at.1.to_string(), before, offset.to_string()]);
     }
     print(out, &table.render(""))?;
@@ -423,9 +406,9 @@ fn positions(
     known: &MetadataResponse,
     wanted: &[Partition],
 ) -> Result<BTreeMap<Partition, i64>, Failure> {
-    let ends = offsets(known, &mut ask(&args.node));
+    let ends = offsets(known, &mut ask_offsets(&args.node));
     let times = match args.to {
-        Position::Time(ms) => offsets_at(known, ms, &mut ask(&args.node)),
+        Position::Time(ms) => offsets_at(known, ms, &mut ask_offsets(&args.node)),
         _ => BTreeMap::new(),
     };
     let mut all = BTreeMap::new();

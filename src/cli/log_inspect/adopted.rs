@@ -53,10 +53,7 @@ pub fn inspect(
         report.item("batch", path, [vec![("position", json!(position))], batch_fields(header)].concat())?;
     }
     let index = path.with_extension("index");
-    let layout = Source::open(&index)
-        .and_then(|source| source.whole())
-        .ok()
-        .and_then(|bytes| Layout::parse(&name, &bytes));
+    let layout = Source::whole(&index).ok().and_then(|bytes| Layout::parse(&name, &bytes));
     if layout.is_none() {
         report.finding(&index, 0, Severity::Noted, "the index is missing or damaged; reads rebuild it")?;
     }

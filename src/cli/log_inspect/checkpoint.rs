@@ -12,8 +12,7 @@ use super::{Known, shard_of};
 use crate::error::Failure;
 
 pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Result<(), Failure> {
-    let read = Source::open(path).and_then(|source| source.whole());
-    let bytes = match read {
+    let bytes = match Source::whole(path) {
         Ok(bytes) => bytes,
         Err(e) => return report.unreadable(path, 0, &e),
     };
@@ -49,12 +48,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
         ],
     )?;
     if shard_of(path).is_some_and(|shard| shard != checkpoint.shard) {
-        report.finding(
-            path,
-            0,
-            Severity::Damaged,
-            "the checkpoint belongs to another shard than its folder",
-        )?;
+        report.damaged(path, "the checkpoint belongs to another shard than its folder")?;
     }
     if let Some(folder) = path.parent() {
         let resume = (checkpoint.resume, checkpoint.journal, checkpoint.incarnation);

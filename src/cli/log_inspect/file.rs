@@ -40,10 +40,11 @@ impl Source {
     }
 
     /// Reads the whole file, if it has at most [`WHOLE_BYTES_MAX`] bytes.
-    pub fn whole(&self) -> io::Result<Vec<u8>> {
-        if self.bytes > WHOLE_BYTES_MAX {
+    pub fn whole(path: &Path) -> io::Result<Vec<u8>> {
+        let source = Self::open(path)?;
+        if source.bytes > WHOLE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        self.read(0, self.bytes)
+        source.read(0, source.bytes)
     }
 }

@@ -13,8 +13,7 @@ use super::segment_of;
 use crate::error::Failure;
 
 pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
-    let read = Source::open(path).and_then(|source| source.whole());
-    let bytes = match read {
+    let bytes = match Source::whole(path) {
         Ok(bytes) => bytes,
         Err(e) => return report.unreadable(path, 0, &e),
     };
@@ -22,7 +21,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
         Ok(name) => name,
         Err(bad) => {
             report.file("index", path, vec![("file_bytes", json!(bytes.len()))])?;
-            return report.finding(path, 0, Severity::Damaged, bad);
+            return report.damaged(path, bad);
         }
     };
     let segment = Source::open(&path.with_extension("log")).ok();
@@ -43,20 +42,11 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
         ],
     )?;
     if segment_of(path, ".index").is_some_and(|by_name| by_name != name) {
-        report.finding(
-            path,
-            0,
-            Severity::Damaged,
-            "the header names another index than the file name does",
-        )?;
+        report.damaged(path, "the header names another index than the file name does")?;
     }
     if segment.is_none() {
-        report.finding(
-            path,
-            0,
-            Severity::Noted,
-            "its segment file is missing, so the index entries were not checked against it",
-        )?;
+        let reason = "its segment file is missing, so the index entries were not checked against it";
+        report.finding(path, 0, Severity::Noted, reason)?;
     }
     for entry in loaded.index.entries() {
         report.item(

@@ -63,10 +63,8 @@ pub fn inspect(paths: &[PathBuf], report: &mut Report<'_>, known: &mut Known) ->
             }
             None => {
                 report.file("journal", path, vec![("file_bytes", json!(source.bytes))])?;
-                report.finding(
+                report.damaged(
                     path,
-                    0,
-                    Severity::Damaged,
                     "neither the file name nor the header gives the number of this journal file",
                 )?;
             }
@@ -145,9 +143,7 @@ impl Pass<'_> {
                 }
                 Ok(_) => {}
                 Err(bad @ BadJournalFile::Empty) => report.finding(file.path, 0, Severity::Noted, bad)?,
-                Err(bad @ BadJournalFile::Version(_)) => {
-                    report.finding(file.path, 0, Severity::Damaged, bad)?
-                }
+                Err(bad @ BadJournalFile::Version(_)) => report.damaged(file.path, bad)?,
                 // If records were lost with this file, recovery reports that.
                 Err(bad) => report.finding(file.path, 0, Severity::Torn, bad)?,
             }
@@ -158,7 +154,7 @@ impl Pass<'_> {
         }
         match ended {
             Ended::Recovered(recovered) => self.report_cut(&recovered, report),
-            Ended::Fatal(reason) => report.finding(&self.folder, 0, Severity::Damaged, reason),
+            Ended::Fatal(reason) => report.damaged(&self.folder, reason),
         }
     }
 

@@ -27,6 +27,7 @@ use highwater_shards::log::inspect::JOURNAL_MAGIC;
 use highwater_shards::log::segment::format::SEGMENT_MAGIC;
 use highwater_shards::log::segment::index::INDEX_MAGIC;
 
+use crate::cli::output::file_error;
 use crate::cli::{InspectArgs, LogCommand};
 use crate::error::{ExitStatus, Failure};
 use file::Source;
@@ -77,21 +78,20 @@ enum Kind {
 
 fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let path = &args.path;
-    let environment =
-        |e: std::io::Error| Failure::new(ExitStatus::Environment, format!("{}: {e}", path.display()));
+    let environment = &file_error(path);
     let is_folder = std::fs::metadata(path).map_err(environment)?.is_dir();
     let mut report = Report::new(out, args.json, args.batches);
     let mut known = Known::default();
     if is_folder {
         let mut files = Vec::new();
         walk(path, DEPTH_MAX, &mut files).map_err(environment)?;
-        // Checkpoints and journals are inspected first, because they say what the segments must contain.
-        files.sort_by_key(|(kind, path)| (order(*kind), path.clone()));
+        files.sort_by(|(_, a), (_, b)| a.cmp(b));
         let is_whole = path.join("partitions").is_dir();
         let mut journals: BTreeMap<PathBuf, Vec<PathBuf>> = BTreeMap::new();
         for (_, path) in files.iter().filter(|(kind, _)| *kind == Kind::Journal) {
             journals.entry(path.parent().unwrap_or(path).to_owned()).or_default().push(path.clone());
         }
+        // Checkpoints and journals are inspected first, because they say what the segments must contain.
         for (_, path) in files.iter().filter(|(kind, _)| *kind == Kind::Checkpoint) {
             checkpoint::inspect(path, &mut report, &mut known)?;
         }
@@ -125,14 +125,6 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
         }
     }
     report.finish()
-}
-
-fn order(kind: Kind) -> u8 {
-    match kind {
-        Kind::Checkpoint => 0,
-        Kind::Journal => 1,
-        Kind::Segment | Kind::Index | Kind::Adopted(_) => 2,
-    }
 }
 
 /// Finds every file of the log below `folder`. Symbolic links are not followed.

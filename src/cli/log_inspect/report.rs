@@ -7,6 +7,7 @@ use std::path::Path;
 use highwater_shards::batch::{BatchHeader, Compression};
 use serde_json::{Map, Value, json};
 
+use crate::cli::output::environment;
 use crate::error::{ExitStatus, Failure};
 
 /// The severity of a problem or observation that the inspection reports.
@@ -54,12 +55,12 @@ impl<'a> Report<'a> {
     /// Prints a line for a file, with a summary of its contents.
     pub fn file(&mut self, kind: &'static str, path: &Path, fields: Fields) -> Result<(), Failure> {
         self.files += 1;
-        self.line(kind, "", path, 0, fields)
+        self.line(kind, path, false, fields)
     }
 
     /// Prints an item of a file, if `lists` is set.
     pub fn item(&mut self, kind: &'static str, path: &Path, fields: Fields) -> Result<(), Failure> {
-        if self.lists { self.line(kind, "  ", path, 1, fields) } else { Ok(()) }
+        if self.lists { self.line(kind, path, true, fields) } else { Ok(()) }
     }
 
     pub fn finding(
@@ -81,10 +82,15 @@ impl<'a> Report<'a> {
                 ("position", json!(position)),
                 ("reason", json!(reason)),
             ];
-            return self.line("finding", "", path, 0, fields);
+            return self.line("finding", path, false, fields);
         }
         let text = format!("  {}: {} at byte {position}: {reason}\n", severity.name(), path.display());
         self.print(&text)
+    }
+
+    /// Reports damage that concerns a file as a whole.
+    pub fn damaged(&mut self, path: &Path, reason: impl ToString) -> Result<(), Failure> {
+        self.finding(path, 0, Severity::Damaged, reason)
     }
 
     /// Reports an unreadable file. A missing file does not count as damage, because a running node deletes files.
@@ -113,9 +119,8 @@ impl<'a> Report<'a> {
     fn line(
         &mut self,
         kind: &'static str,
-        indent: &str,
         path: &Path,
-        depth: usize,
+        is_item: bool,
         fields: Fields,
     ) -> Result<(), Failure> {
         let text = if self.json {
@@ -125,10 +130,8 @@ impl<'a> Report<'a> {
             object.extend(fields.into_iter().map(|(name, value)| (name.to_owned(), value)));
             format!("{}\n", Value::Object(object))
         } else {
-            let mut text = format!("{indent}{kind}");
-            if depth == 0 {
-                text += &format!(" {}\n   ", path.display());
-            }
+            let mut text =
+                if is_item { format!("  {kind}") } else { format!("{kind} {}\n   ", path.display()) };
             for (i, (name, value)) in fields.iter().filter(|(_, value)| !value.is_null()).enumerate() {
                 let comma = if i == 0 { "" } else { "," };
                 let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -140,19 +143,15 @@ impl<'a> Report<'a> {
     }
 
     fn print(&mut self, text: &str) -> Result<(), Failure> {
-        if self.is_closed {
-            return Ok(());
-        }
-        match self.out.write_all(text.as_bytes()) {
-            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => {
-                self.is_closed = true;
-                Ok(())
+        if !self.is_closed
+            && let Err(e) = self.out.write_all(text.as_bytes())
+        {
+            if e.kind() != io::ErrorKind::BrokenPipe {
+                return Err(environment(format!("cannot write to standard output: {e}")));
             }
-            Err(e) => {
-                Err(Failure::new(ExitStatus::Environment, format!("cannot write to standard output: {e}")))
-            }
-            Ok(()) => Ok(()),
+            self.is_closed = true;
         }
+        Ok(())
     }
 }
 

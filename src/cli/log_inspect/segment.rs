@@ -39,12 +39,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
     let mut pass = Pass { path, source, header, promised: None, has_checkpoint: !known.promised.is_empty() };
     pass.promised = known.promised(&header.name);
     if by_name.is_some_and(|name| name != header.name) {
-        report.finding(
-            path,
-            0,
-            Severity::Damaged,
-            "the header names another segment than the file name does",
-        )?;
+        report.damaged(path, "the header names another segment than the file name does")?;
     }
     pass.run(report)
 }
@@ -149,12 +144,8 @@ impl Pass<'_> {
             report.finding(self.path, position, self.severity(position), reason)?;
         }
         if let Some(position) = findings.more_from {
-            report.finding(
-                self.path,
-                position,
-                self.severity(position),
-                "there are more findings from here on, which are not listed",
-            )?;
+            let reason = "there are more findings from here on, which are not listed";
+            report.finding(self.path, position, self.severity(position), reason)?;
         }
         if let Some(bytes) = self.promised.filter(|bytes| *bytes > self.source.bytes) {
             let reason = format!("the file ends here; a checkpoint says that it has {bytes} bytes");
@@ -195,8 +186,7 @@ impl Pass<'_> {
                         break;
                     }
                     Scanned::Frame(frame) => {
-                        let bad = order.check(&frame).and_then(|()| frame.check_records(&window));
-                        match bad {
+                        match order.check(&frame).and_then(|()| frame.check_records(&window)) {
                             Ok(()) => {
                                 counts.add(&frame);
                                 on_frame(&frame)?;

@@ -20,7 +20,7 @@ use highwater_shards::ids::TopicId;
 use serde_json::{Value, json};
 
 use crate::cli::connect::Connection;
-use crate::cli::output::{Align, Outcome, Table, pretty, print, printable};
+use crate::cli::output::{self, Align, Outcome, Table, count, or_dash, pretty, print, printable};
 use crate::cli::{CreateArgs, DeleteArgs, DescribeArgs, NodeArgs, TopicCommand};
 use crate::client::Client;
 use crate::error::Failure;
@@ -29,10 +29,10 @@ use crate::kafka::messages::admin::{
 };
 use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
 use crate::kafka::messages::metadata::{
-    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseTopic,
+    MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponsePartition, MetadataResponseTopic,
 };
 use crate::kafka::messages::offsets::{
-    DeleteRecordsRequest, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic,
+    DeleteRecordsRequest, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
 };
 
 const TOPIC_EXISTS: i16 = 36;
@@ -50,10 +50,7 @@ impl TopicCommand {
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let node = self.node();
         let mut client = node.connect()?;
-        let mut offsets_of = |leader: &Leader, request: &ListOffsetsRequest| {
-            let mut client = leader.connect(node)?;
-            client.call(1, request)
-        };
+        let mut offsets_of = ask_offsets(node);
         match self {
             Self::Create(args) => create(&mut client, args, out),
             Self::Alter(args) => args.run(&mut client, out),
@@ -64,10 +61,8 @@ impl TopicCommand {
             Self::Describe(args) => describe(&mut client, args, &mut offsets_of, out),
             Self::Delete(args) => delete(&mut client, args, out),
             Self::DeleteRecords(args) => {
-                let mut ask = |leader: &Leader, request: &DeleteRecordsRequest| {
-                    let mut client = leader.connect(node)?;
-                    client.call(0, request)
-                };
+                let mut ask =
+                    |leader: &Leader, request: &DeleteRecordsRequest| leader.connect(node)?.call(0, request);
                 delete_records::delete_records(&mut client, args, &mut ask, &mut offsets_of, out)
             }
         }
@@ -209,6 +204,11 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
+    pub(in crate::cli) fn new(id: i32, host: &str, port: i32) -> Self {
+        let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        Self { id, address }
+    }
+
     /// Connects to this node.
     pub(in crate::cli) fn connect(&self, node: &NodeArgs) -> Result<Connection, Failure> {
         node.connect_to(&self.address).map_err(|failure| {
@@ -227,10 +227,14 @@ pub(in crate::cli) type Offsets = BTreeMap<(String, i32), (Option<i64>, Option<i
 
 /// Sends a ListOffsets request to one leader.
 pub(in crate::cli) type AskOffsets<'a> =
-    &'a mut dyn FnMut(
-        &Leader,
-        &ListOffsetsRequest,
-    ) -> Result<crate::kafka::messages::offsets::ListOffsetsResponse, Failure>;
+    &'a mut dyn FnMut(&Leader, &ListOffsetsRequest) -> Result<ListOffsetsResponse, Failure>;
+
+/// Returns a function that connects to a given leader and sends it a ListOffsets request.
+pub(in crate::cli) fn ask_offsets(
+    node: &NodeArgs,
+) -> impl FnMut(&Leader, &ListOffsetsRequest) -> Result<ListOffsetsResponse, Failure> {
+    move |leader, request| leader.connect(node)?.call(1, request)
+}
 
 fn describe<S: Read + Write>(
     client: &mut Client<S>,
@@ -256,11 +260,7 @@ fn describe<S: Read + Write>(
 
 /// Returns every broker of the cluster, because each may lead partitions.
 pub(in crate::cli) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = Leader> {
-    metadata.brokers.iter().map(|broker| {
-        let host = &broker.host;
-        let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
-        Leader { id: broker.node_id, address: format!("{host}:{}", broker.port) }
-    })
+    metadata.brokers.iter().map(|broker| Leader::new(broker.node_id, &broker.host, broker.port))
 }
 
 /// Requests each partition's offsets from its leader. Partitions whose leader does not respond are omitted, because the
@@ -349,28 +349,21 @@ fn describe_text(
         ("END", Align::Right),
     ];
     let mut table = Table::new(&columns);
-    let nodes = |ids: &[i32]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    let number = |value: Option<i64>| value.map_or_else(|| "-".into(), |value| value.to_string());
     for p in sorted(topic) {
         let (start, end) = offset_of(topic, p.partition_index, offsets);
         let leader = known(p.leader_id);
         table.row([
             p.partition_index.to_string(),
             if leader.is_null() { "none".into() } else { leader.to_string() },
-            number((p.leader_epoch >= 0).then_some(p.leader_epoch.into())),
-            nodes(&p.replica_nodes),
-            nodes(&p.isr_nodes),
-            number(start),
-            number(end),
+            or_dash((p.leader_epoch >= 0).then_some(p.leader_epoch)),
+            output::list(&p.replica_nodes),
+            output::list(&p.isr_nodes),
+            or_dash(start),
+            or_dash(end),
         ]);
     }
-    let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
-    let mut text = format!(
-        "{}{}, id {}\n",
-        printable(name_of(topic)),
-        counted(count, "partition", ": "),
-        topic.topic_id
-    );
+    let partitions = count(topic.partitions.len(), "partition");
+    let mut text = format!("{}: {partitions}, id {}\n", printable(name_of(topic)), topic.topic_id);
     for (name, value) in config {
         text.push_str(&format!("  {}={}\n", printable(name), printable(value)));
     }
@@ -398,9 +391,7 @@ fn describe_json(
     })
 }
 
-fn sorted(
-    topic: &MetadataResponseTopic,
-) -> Vec<&crate::kafka::messages::metadata::MetadataResponsePartition> {
+fn sorted(topic: &MetadataResponseTopic) -> Vec<&MetadataResponsePartition> {
     let mut partitions: Vec<_> = topic.partitions.iter().collect();
     partitions.sort_by_key(|p| p.partition_index);
     partitions
@@ -420,11 +411,7 @@ fn known(value: i32) -> Value {
 }
 
 /// Returns the prefix `before` followed by a count such as `4 partitions`. Returns an empty string if
-/// `count` is negative (unknown).
-fn counted(count: i32, noun: &str, before: &str) -> String {
-    match count {
-        1 => format!("{before}1 {noun}"),
-        _ if count < 0 => String::new(),
-        _ => format!("{before}{count} {noun}s"),
-    }
+/// `number` is negative (unknown).
+fn counted(number: i32, noun: &str, before: &str) -> String {
+    if number < 0 { String::new() } else { format!("{before}{}", count(number, noun)) }
 }

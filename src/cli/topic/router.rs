@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Leader, leaders, metadata};
 use crate::cli::connect::Connection;
-use crate::cli::output::{count, printable, refused, words_of};
+use crate::cli::output::{count, refused, why_refused, words_of};
 use crate::cli::patience::{first_to_answer, watch};
 use crate::cli::progress::Progress;
 use crate::cli::{NodeArgs, Target};
@@ -122,7 +122,7 @@ impl<'a> Router<'a> {
             _ if RETRIABLE.iter().any(|error| error.wire() == code) => ExitStatus::Unreachable,
             _ => ExitStatus::Refused,
         };
-        let why = message.filter(|why| !why.is_empty()).map_or_else(|| words_of(code), printable);
+        let why = why_refused(code, message);
         Err(Failure::new(status, format!("{}:{partition}: {why}", self.target.topic)))
     }
 

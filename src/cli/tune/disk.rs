@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::DiskArgs;
-use crate::cli::output::{pretty, print};
+use crate::cli::output::{environment, pretty, print};
 use crate::cli::serve::load_or_refuse;
 use crate::config::Sources;
 use crate::error::{ExitStatus, Failure};
@@ -43,10 +43,7 @@ impl DiskArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let (config, folder) = (self.common.load()?, self.common.folder()?);
         let measured = measure(&folder, Duration::from_secs(self.seconds.into())).map_err(|error| {
-            Failure::new(
-                ExitStatus::Environment,
-                format!("cannot measure the disk under {}: {error}", folder.display()),
-            )
+            environment(format!("cannot measure the disk under {}: {error}", folder.display()))
         })?;
         let settings = settings(&measured, config.storage.journal_file_bytes);
         let text = if self.common.json {

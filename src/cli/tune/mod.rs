@@ -14,10 +14,10 @@ use serde_json::json;
 
 use self::checks::{Finding, Verdict};
 use self::host::{Change, Host};
-use super::output::{pretty, print};
+use super::output::{environment, pretty, print, refused};
 use super::serve::{load_or_refuse, with_file};
 use crate::config::{Config, Sources};
-use crate::error::{ExitStatus, Failure};
+use crate::error::Failure;
 
 pub(super) const HELP: &str = "Examples:\n  \
     highwater tune check /var/lib/highwater          what this host could do better\n  \
@@ -116,7 +116,7 @@ impl HostArgs {
         if !self.root.join("proc/sys").is_dir() {
             let why =
                 format!("there is no proc/sys under {}: mount it, or correct --root", self.root.display());
-            return Err(Failure::new(ExitStatus::Environment, why));
+            return Err(environment(why));
         }
         Ok(checks::all(&Host { root: self.root.clone() }, &self.common.folder()?))
     }
@@ -132,10 +132,7 @@ impl HostArgs {
         };
         print(out, &text)?;
         match findings.iter().find(|finding| finding.verdict == Verdict::Wrong) {
-            Some(wrong) => Err(Failure::new(
-                ExitStatus::Refused,
-                format!("a node would not start here: see `{}` above", wrong.name),
-            )),
+            Some(wrong) => Err(refused(format!("a node would not start here: see `{}` above", wrong.name))),
             None => Ok(()),
         }
     }
@@ -167,6 +164,6 @@ impl ApplyArgs {
             "kernel settings need root, and are read-only in most containers\n{}",
             failures.join("\n")
         );
-        Err(Failure::new(ExitStatus::Refused, why))
+        Err(refused(why))
     }
 }
