@@ -261,19 +261,16 @@ impl Consumer {
         let Lane { state, changes } = &mut self.lanes[index];
         let partition = u32::try_from(index).expect("partitions are few");
         let token = Token(u64::from(*changes) << 32 | u64::from(partition));
-        let at = match *state {
+        let locate = |at| Op::Locate { current_epoch: None, at };
+        let op = match *state {
             State::Starting(Start::Offset(offset)) => {
                 *state = State::At(Offset(offset.min(i64::MAX as u64)));
                 return self.ask(index);
             }
-            State::Starting(Start::Earliest) => Some(Locate::Earliest),
-            State::Starting(Start::Latest | Start::TimestampMs(_)) => Some(Locate::Latest),
-            State::Searching { timestamp_ms, .. } => Some(Locate::Timestamp(timestamp_ms.max(0))),
-            State::At(_) => None,
-            State::Resting => return,
-        };
-        let op = match (*state, at) {
-            (State::At(offset), _) => Op::Read {
+            State::Starting(Start::Earliest) => locate(Locate::Earliest),
+            State::Starting(Start::Latest | Start::TimestampMs(_)) => locate(Locate::Latest),
+            State::Searching { timestamp_ms, .. } => locate(Locate::Timestamp(timestamp_ms.max(0))),
+            State::At(offset) => Op::Read {
                 from_follower: false,
                 nearer: Vec::new(),
                 current_epoch: None,
@@ -282,8 +279,7 @@ impl Consumer {
                 first_batch_whole: true,
                 watch_below_bytes: 1,
             },
-            (_, Some(at)) => Op::Locate { current_epoch: None, at },
-            (_, None) => unreachable!("an offset was just set"),
+            State::Resting => return,
         };
         match self.roads.submit(partition, token, Op::Committed(Box::new(op))) {
             Ok(true) => {}

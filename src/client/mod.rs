@@ -123,8 +123,7 @@ impl<S: Read + Write> Client<S> {
     /// Sends a request and waits for its response. The version is the newest one that both sides
     /// support, at least `version_min`.
     pub fn call<C: Call>(&mut self, version_min: i16, body: &C) -> Result<C::Response, Failure> {
-        let version = self.version(C::API, version_min)?;
-        self.call_version(version, body)
+        self.call_up_to(version_min, i16::MAX, body)
     }
 
     fn call_version<C: Call>(&mut self, version: i16, body: &C) -> Result<C::Response, Failure> {
@@ -156,9 +155,6 @@ impl<S: Read + Write> Client<S> {
             .ok_or_else(|| self.not_kafka(&format!("an answer of {announced} bytes was announced")))?;
         // The buffer grows with the bytes that arrive, not with the announced length.
         let mut frame = Vec::new();
-        let unreachable = |e: io::Error| {
-            Failure::new(ExitStatus::Unreachable, why_unreachable(&self.address, &e, self.advice))
-        };
         (&mut self.stream).take(len as u64).read_to_end(&mut frame).map_err(unreachable)?;
         if frame.len() < len {
             return Err(unreachable(ErrorKind::UnexpectedEof.into()));

@@ -1,7 +1,5 @@
 //! The errors of the engine's handles.
 
-use std::fmt;
-
 use highwater_shards::mail::PartitionError;
 
 use crate::error::{ExitStatus, Failure};
@@ -11,7 +9,8 @@ use crate::metadata::request::{Refusal, Why};
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation failed.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
@@ -104,14 +103,6 @@ impl Error {
         self.outcome
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {

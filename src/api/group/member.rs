@@ -87,7 +87,7 @@ impl From<Failure> for Refused {
     }
 }
 
-fn check(code: i16, message: Option<&str>) -> std::result::Result<(), Refused> {
+fn check(code: i16, message: Option<&str>) -> Result<(), Refused> {
     use ErrorCode as E;
     match E::ALL.iter().find(|known| known.wire() == code) {
         Some(E::None) => Ok(()),
@@ -237,7 +237,7 @@ impl Member {
         }
     }
 
-    fn coordinator(&mut self) -> std::result::Result<&mut NodeClient, Refused> {
+    fn coordinator(&mut self) -> Result<&mut NodeClient, Refused> {
         if self.coordinator.is_none() {
             let Some(slot) = self.site.image().slot_of_group(&self.group) else {
                 // This request creates the offsets topic. Version 3 is the last that asks for one group.
@@ -251,7 +251,7 @@ impl Member {
         self.coordinator.as_mut().ok_or(Refused::Elsewhere)
     }
 
-    fn heartbeat(&mut self) -> std::result::Result<(), Refused> {
+    fn heartbeat(&mut self) -> Result<(), Refused> {
         let image = self.site.image();
         let topic = image.topic(&self.topic).map(|topic| topic.id);
         let epoch = self.membership.epoch;
@@ -287,7 +287,7 @@ impl Member {
     }
 
     /// Returns the committed offset of each of these partitions.
-    fn committed(&mut self, partitions: &[u32]) -> std::result::Result<Vec<(u32, Option<u64>)>, Refused> {
+    fn committed(&mut self, partitions: &[u32]) -> Result<Vec<(u32, Option<u64>)>, Refused> {
         let indexes = partitions.iter().filter_map(|p| i32::try_from(*p).ok()).collect();
         let topic = OffsetFetchRequestTopics { name: self.topic.clone(), partition_indexes: indexes };
         let group = OffsetFetchRequestGroup {
@@ -347,7 +347,7 @@ impl Member {
         }
     }
 
-    fn try_commit(&mut self) -> std::result::Result<(), Refused> {
+    fn try_commit(&mut self) -> Result<(), Refused> {
         let partition = |(partition, offset): (&u32, &u64)| OffsetCommitRequestPartition {
             partition_index: i32::try_from(*partition).unwrap_or(i32::MAX),
             committed_offset: i64::try_from(*offset).unwrap_or(i64::MAX),

@@ -263,16 +263,14 @@ struct Core {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Calls `work` with the lock held. Any other code that takes the lock must release it with [`Self::let_go`], or a
-    /// response that arrived meanwhile might never be handled.
+    /// Calls `work` with the lock held, then handles the responses that arrived meanwhile. Any other code that takes
+    /// the lock must release it with [`Self::release`], or such a response might never be handled.
     fn with<T>(&self, work: impl FnOnce(&mut Core) -> T) -> T {
-        let mut core = self.lock();
+        let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
         let result = work(&mut core);
-        self.let_go(core);
+        if self.release(core) {
+            self.on_answers();
+        }
         result
     }
 
@@ -344,13 +342,6 @@ impl Shared {
             );
             Error::new(ErrorKind::Invalid, words)
         })
-    }
-
-    /// Releases the lock, and handles the responses that arrived while it was held.
-    fn let_go(&self, core: MutexGuard<'_, Core>) {
-        if self.release(core) {
-            self.on_answers();
-        }
     }
 
     /// Releases the lock. Returns whether responses arrived while it was held and are still unhandled.
