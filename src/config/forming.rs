@@ -1,13 +1,15 @@
 //! Checks the `cluster` and `security` keys for contradictions. The checks run for every configuration.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::{Config, Mode, Routing, SECRET_BYTES_MIN, SHARDS_MAX, overlap_ip};
 
 /// Minimum number of heartbeats in the shortest election timeout. With fewer, one late heartbeat could depose a leader.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 3;
 
-pub(super) type Contradictions = Vec<(&'static [&'static str], String)>;
+/// The keys that contradict each other, and what to do about it.
+type Contradiction = (&'static [&'static str], String);
+pub(super) type Contradictions = Vec<Contradiction>;
 
 impl Config {
     /// Adds the contradictions in `cluster` and `security` to `out`. Each entry names the keys and says what to do.
@@ -129,32 +131,27 @@ impl Config {
                 ),
             ));
         }
-        if overlap_ip(peers.ip(), cluster.client_addr.ip()) && peers.port() == cluster.client_addr.port() {
-            out.push((
-                &["cluster.cluster_addr", "cluster.client_addr"],
-                format!("`cluster.cluster_addr` and `cluster.client_addr` both take port {}", peers.port()),
-            ));
+        out.extend(same_port(&["cluster.cluster_addr", "cluster.client_addr"], peers, cluster.client_addr));
+        if let Some(admin) = self.admin.addr {
+            out.extend(same_port(&["cluster.cluster_addr", "admin.addr"], peers, admin));
         }
-        if let Some(admin) = self.admin.addr.filter(|admin| overlap_ip(admin.ip(), peers.ip()))
-            && admin.port() == peers.port()
-        {
-            out.push((
-                &["cluster.cluster_addr", "admin.addr"],
-                format!("`cluster.cluster_addr` and `admin.addr` both take port {}", peers.port()),
-            ));
-        }
-        let core_ports = self.kafka.core_port_first..self.kafka.core_port_first + SHARDS_MAX;
-        if self.kafka.routing == Routing::Core && core_ports.contains(&u32::from(peers.port())) {
-            out.push((
-                &["kafka.core_port_first", "cluster.cluster_addr"],
-                format!(
-                    "the {SHARDS_MAX} ports from `kafka.core_port_first: {}` contain that of `cluster.cluster_addr` \
-                     ({peers})",
-                    self.kafka.core_port_first
-                ),
-            ));
-        }
+        out.extend(self.on_core_ports(&["kafka.core_port_first", "cluster.cluster_addr"], peers));
     }
+
+    /// Reports if the shards' own ports contain that of `addr`, which is the value of the second key.
+    pub(super) fn on_core_ports(&self, keys: &'static [&str; 2], addr: SocketAddr) -> Option<Contradiction> {
+        let ([of_first, of_addr], first) = (keys, self.kafka.core_port_first);
+        let is_taken = (first..first + SHARDS_MAX).contains(&u32::from(addr.port()));
+        let why =
+            format!("the {SHARDS_MAX} ports from `{of_first}: {first}` contain that of `{of_addr}` ({addr})");
+        (self.kafka.routing == Routing::Core && is_taken).then_some((keys, why))
+    }
+}
+
+/// Reports if the addresses of two keys take the same port.
+pub(super) fn same_port(keys: &'static [&str; 2], a: SocketAddr, b: SocketAddr) -> Option<Contradiction> {
+    let why = format!("`{}` and `{}` both take port {}", keys[0], keys[1], a.port());
+    (overlap_ip(a.ip(), b.ip()) && a.port() == b.port()).then_some((keys, why))
 }
 
 /// Whether this address can be advertised to other hosts. A wildcard address cannot. Neither can a link-local IPv6

@@ -154,19 +154,10 @@ pub fn load(sources: &Sources) -> Result<Loaded, Problems> {
 
 /// Like [`load`], with `host` as the host name.
 pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<Loaded, Problems> {
-    let mut reader = Reader { host, ..Reader::default() };
-    if let Some((name, text)) = &sources.file {
-        reader.read_file(text, &|line| Origin::File(name.clone(), line));
-    }
-    reader.read_environment(&sources.env);
-    reader.read_flags(&sources.flags);
+    let mut reader = Reader::of(host, sources);
 
     // The other layers choose the profile, but they also override its keys. So the profile's keys are applied first.
-    let mut chosen = Config::default();
-    let profile = key_index("profile").expect("the table has it");
-    for assignment in reader.assignments.iter().filter(|a| a.key == profile) {
-        (KEYS[profile].set)(&mut chosen, &assignment.raw);
-    }
+    let chosen = reader.with_only("profile");
     let rest = std::mem::take(&mut reader.assignments);
     if let Some(profile) = chosen.profile {
         reader.read_profile(profile);
@@ -207,18 +198,7 @@ pub fn check(config: &Config) -> Result<Loaded, Problems> {
 
 /// Returns the format for log lines and errors, even if the rest of the configuration is invalid.
 pub fn log_format(sources: &Sources) -> LogFormat {
-    let mut reader = Reader::default();
-    if let Some((name, text)) = &sources.file {
-        reader.read_file(text, &|line| Origin::File(name.clone(), line));
-    }
-    reader.read_environment(&sources.env);
-    reader.read_flags(&sources.flags);
-    let mut config = Config::default();
-    let format = key_index("log.format").expect("the table has it");
-    for assignment in reader.assignments.iter().filter(|a| a.key == format) {
-        (KEYS[format].set)(&mut config, &assignment.raw);
-    }
-    config.log.format
+    Reader::of(None, sources).with_only("log.format").log.format
 }
 
 /// Whether this variable stands for a flag of the command line instead of a key.
@@ -299,6 +279,26 @@ struct Reader {
 }
 
 impl Reader {
+    /// Reads the file, the environment and the flags, in this order.
+    fn of(host: Option<String>, sources: &Sources) -> Self {
+        let mut reader = Self { host, ..Self::default() };
+        if let Some((name, text)) = &sources.file {
+            reader.read_file(text, &|line| Origin::File(name.clone(), line));
+        }
+        reader.read_environment(&sources.env);
+        reader.read_flags(&sources.flags);
+        reader
+    }
+
+    /// Returns the defaults with the valid assignments to one key applied.
+    fn with_only(&self, path: &str) -> Config {
+        let mut config = Config::default();
+        for Assignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {
+            (KEYS[*key].set)(&mut config, raw);
+        }
+        config
+    }
+
     fn problem(&mut self, origin: Origin, message: String) {
         if self.problems.len() < PROBLEMS_MAX {
             self.problems.push(Problem { origin, message });
@@ -369,8 +369,7 @@ impl Reader {
         match cores_settings(text) {
             Some(settings) => {
                 for (path, value) in settings {
-                    let key = key_index(path).expect("the table has it");
-                    self.assignments.push(Assignment { key, raw: Raw::Text(value), origin: origin.clone() });
+                    self.assign(path, Raw::Text(value), origin.clone());
                 }
             }
             None => {
@@ -402,10 +401,7 @@ impl Reader {
                 _ => paths().find(|path| env_name(path) == *name),
             };
             match path {
-                Some(path) => {
-                    let raw = if value.trim().is_empty() { Raw::Empty } else { Raw::Text(value.clone()) };
-                    self.assign(path, raw, origin);
-                }
+                Some(path) => self.assign(path, Raw::of_text(value), origin),
                 None => {
                     let names: Vec<String> =
                         KEYS.iter().map(|key| env_name(key.path)).chain([ENV_CONFIG.into()]).collect();
@@ -428,8 +424,7 @@ impl Reader {
             if path == "cores" {
                 self.on_cores(value, origin);
             } else if is_key(path) {
-                let raw = if value.trim().is_empty() { Raw::Empty } else { Raw::Text(value.clone()) };
-                self.assign(path, raw, origin);
+                self.assign(path, Raw::of_text(value), origin);
             } else if SECTIONS.iter().any(|(name, _)| name == path) {
                 let names: Vec<String> = names_in(path).map(|name| format!("{path}.{name}")).collect();
                 self.problem(

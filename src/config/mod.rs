@@ -40,6 +40,7 @@ pub use admin::AdminAccess;
 pub use clients::{ClientSecurity, OAuth};
 pub use cores::{CoreError, CoreId, CorePlan, Host};
 pub use forming::can_be_told;
+use forming::{Contradictions, same_port};
 pub use host::{CoreClaims, memory_limit};
 #[cfg(feature = "cli")]
 pub(crate) use layers::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
@@ -606,8 +607,8 @@ impl Config {
 
     /// Finds keys whose values are valid individually but contradict each other. Each entry names
     /// the keys and says why.
-    fn contradictions(&self) -> Vec<(&'static [&'static str], String)> {
-        let mut out: Vec<(&'static [&'static str], String)> = Vec::new();
+    fn contradictions(&self) -> Contradictions {
+        let mut out = Contradictions::new();
         let (cluster, kafka, cores) = (&self.cluster, &self.kafka, &self.cores);
         if cluster.client_addr.ip().is_unspecified() && cluster.client_addr_advertised.is_none() {
             out.push((
@@ -664,36 +665,14 @@ impl Config {
                     .into(),
             ));
         }
-        let core_ports = kafka.core_port_first..kafka.core_port_first + SHARDS_MAX;
-        let on_core_ports =
-            |addr: SocketAddr| kafka.routing == Routing::Core && core_ports.contains(&u32::from(addr.port()));
         if let Some(admin) = self.admin.addr.filter(|admin| overlap_ip(admin.ip(), cluster.client_addr.ip()))
         {
-            if admin.port() == cluster.client_addr.port() {
-                out.push((
-                    &["admin.addr", "cluster.client_addr"],
-                    format!("`admin.addr` and `cluster.client_addr` both take port {}", admin.port()),
-                ));
-            }
-            if on_core_ports(admin) {
-                out.push((
-                    &["kafka.core_port_first", "admin.addr"],
-                    format!(
-                        "the {SHARDS_MAX} ports from `kafka.core_port_first: {}` contain that of `admin.addr` ({admin})",
-                        kafka.core_port_first
-                    ),
-                ));
-            }
+            out.extend(same_port(&["admin.addr", "cluster.client_addr"], admin, cluster.client_addr));
+            out.extend(self.on_core_ports(&["kafka.core_port_first", "admin.addr"], admin));
         }
-        if on_core_ports(cluster.client_addr) {
-            out.push((
-                &["kafka.core_port_first", "cluster.client_addr"],
-                format!(
-                    "the {SHARDS_MAX} ports from `kafka.core_port_first: {}` contain that of `cluster.client_addr` ({})",
-                    kafka.core_port_first, cluster.client_addr
-                ),
-            ));
-        }
+        out.extend(
+            self.on_core_ports(&["kafka.core_port_first", "cluster.client_addr"], cluster.client_addr),
+        );
         self.cluster_contradictions(&mut out);
         self.peer_contradictions(&mut out);
         self.listener_contradictions(&mut out);

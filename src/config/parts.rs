@@ -8,7 +8,6 @@ use std::time::Duration;
 use highwater_shards::ids::ShardId;
 use highwater_shards::log::journal::JournalConfig;
 use highwater_shards::log::storage::StorageConfig;
-use highwater_shards::mail::Durability;
 use highwater_shards::shard::ReplicationConfig;
 
 use super::shape::Words as _;
@@ -135,14 +134,10 @@ impl Config {
         defaults.partitions = own.partitions;
         defaults.replication_factor = u16::try_from(own.replication_factor).unwrap_or(u16::MAX);
         defaults.batch_bytes_limit = self.storage.batch_bytes_max();
-        let durability = match own.durability {
-            Durability::Fsync => "fsync",
-            Durability::Replicated => "replicated",
-        };
         let millis = |time: Duration| time.as_millis().to_string();
         let unbounded = || "-1".to_owned();
         for (name, value) in [
-            ("highwater.durability", durability.to_owned()),
+            ("highwater.durability", own.durability.word().to_owned()),
             ("min.insync.replicas", own.isr_min.to_string()),
             ("max.message.bytes", own.batch_bytes_max.to_string()),
             ("cleanup.policy", own.cleanup_policy.word().to_owned()),

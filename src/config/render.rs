@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use super::Config;
-use super::keys::{KEYS, Key, SECTIONS};
+use super::keys::{KEYS, SECTIONS};
 use super::layers::{Loaded, env_name};
 
 /// Column of the comments in [`render_effective`], unless a value is too long for that.
@@ -15,10 +15,18 @@ const COMMENT_COLUMN: usize = 44;
 /// Renders every key with its value, and a comment that says where the value came from.
 pub fn render_effective(loaded: &Loaded) -> String {
     let mut out = String::new();
-    each_key(&mut out, |out, key, index, indent| {
-        let line = format!("{indent}{}: {}", key.name(), (key.show)(&loaded.config));
-        let _ = writeln!(out, "{line:<COMMENT_COLUMN$}  # {}", loaded.origins[index]);
-    });
+    let mut section = "";
+    for (key, origin) in KEYS.iter().zip(&loaded.origins) {
+        let parent = key.path.rsplit_once('.').map_or("", |(parent, _)| parent);
+        let depth = key.path.matches('.').count();
+        if parent != section {
+            section = parent;
+            let name = parent.rsplit('.').next().unwrap_or(parent);
+            let _ = writeln!(out, "{}{name}:", "  ".repeat(depth - 1));
+        }
+        let line = format!("{}{}: {}", "  ".repeat(depth), key.name(), (key.show)(&loaded.config));
+        let _ = writeln!(out, "{line:<COMMENT_COLUMN$}  # {origin}");
+    }
     out
 }
 
@@ -53,19 +61,4 @@ pub fn render_reference() -> String {
         let _ = writeln!(out, "{indent}{}: {}", key.name(), (key.show)(&defaults));
     }
     out
-}
-
-/// Calls `line` for every key in order. Writes a section's heading before its first key.
-fn each_key(out: &mut String, line: impl Fn(&mut String, &Key, usize, &str)) {
-    let mut section = "";
-    for (index, key) in KEYS.iter().enumerate() {
-        let parent = key.path.rsplit_once('.').map_or("", |(parent, _)| parent);
-        let depth = key.path.matches('.').count();
-        if parent != section {
-            section = parent;
-            let name = parent.rsplit('.').next().unwrap_or(parent);
-            let _ = writeln!(out, "{}{name}:", "  ".repeat(depth - 1));
-        }
-        line(out, key, index, &"  ".repeat(depth));
-    }
 }

@@ -62,11 +62,10 @@ fn read_line(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     // The buffer has room for more bytes than are accepted. So it
     // never moves, which would leave a copy that is not wiped.
     let mut bytes = Zeroizing::new(Vec::with_capacity(SECRET_BYTES_MAX + 8));
-    let file = File::open(path).map_err(|e| format!("{} cannot be read: {e}", path.display()))?;
+    let unreadable = |e| format!("{} cannot be read: {e}", path.display());
+    let file = File::open(path).map_err(unreadable)?;
     let limit = u64::try_from(SECRET_BYTES_MAX + 3).unwrap_or(u64::MAX);
-    file.take(limit)
-        .read_to_end(&mut bytes)
-        .map_err(|e| format!("{} cannot be read: {e}", path.display()))?;
+    file.take(limit).read_to_end(&mut bytes).map_err(unreadable)?;
     let len = bytes.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |last| last + 1);
     bytes.truncate(len);
     Ok(bytes)

@@ -45,6 +45,11 @@ impl Raw {
         }
     }
 
+    /// Reads the value of a variable or a flag, where blank text means no value.
+    pub fn of_text(text: &str) -> Self {
+        if text.trim().is_empty() { Self::Empty } else { Self::Text(text.into()) }
+    }
+
     /// Describes what was found, for a message. Long values are shortened so that the message stays on one line.
     pub fn describe(&self) -> String {
         match self {
@@ -550,15 +555,7 @@ impl Shape for CoreList {
     }
 
     fn read(&self, raw: &Raw) -> Option<Vec<CoreId>> {
-        let cores = match raw {
-            Raw::List(items) => super::cores::parse_cores(&items.join(","))?,
-            Raw::Text(text) => {
-                let text = text.trim();
-                let inner = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-                super::cores::parse_cores(inner)?
-            }
-            Raw::Empty | Raw::Section(_) | Raw::Nested(_) => return None,
-        };
+        let cores = super::cores::parse_cores(&raw.items()?.join(","))?;
         (!cores.is_empty()).then_some(cores)
     }
 
