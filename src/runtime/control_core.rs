@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use highwater_shards::ids::{ConnId, RegistrationEpoch, Revision, ShardId};
 use highwater_shards::mail::{FromControl, ToControl, Token};
-use highwater_shards::reactor::boot::{ShardExit, Shards};
+use highwater_shards::reactor::boot::Shards;
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::handover::ToDriver;
 use highwater_shards::reactor::mailbox::Full;
@@ -27,6 +27,7 @@ use super::data_dir::DataDir;
 use super::logins::{Asker, LoginSetup, Logins};
 use super::loop_stats::Watch;
 use super::operations::{self, OPERATIONS_MAX};
+use super::shards::check_exit;
 use super::{Command, NodeError, Snapshot};
 use crate::control::membership::change::Change;
 use crate::control::{Control, Input, LocalId, Output};
@@ -177,10 +178,6 @@ impl Loop {
         })
     }
 
-    fn now(&self) -> Instant {
-        clock::now()
-    }
-
     async fn run(mut self) -> Result<(), NodeError> {
         self.drain_outputs()?;
         let effects = self.cluster.begin().await?;
@@ -191,7 +188,7 @@ impl Loop {
             self.serve_groups()?;
             self.retry_backlog();
             self.answer_snapshots();
-            if self.core.control.poll_timeout().is_some_and(|at| at <= self.now()) {
+            if self.core.control.poll_timeout().is_some_and(|at| at <= clock::now()) {
                 self.handle(Input::Timeout)?;
             }
             if let Some((late, clean)) = self.stopped.take() {
@@ -206,7 +203,7 @@ impl Loop {
     /// and HTTP are polled without sleeping, so that busy shards cannot starve them.
     async fn wait(&mut self, may_sleep: bool) -> Result<(), NodeError> {
         let wake_at = self.wake_at();
-        let until = wake_at.map(|at| tokio::time::Instant::now() + at.since(self.now()));
+        let until = wake_at.map(|at| tokio::time::Instant::now() + at.since(clock::now()));
         let timeout = async {
             match until {
                 _ if !may_sleep => tokio::task::yield_now().await,
@@ -258,10 +255,8 @@ impl Loop {
         self.cluster.use_certificate(&self.core.certificates);
         for (listener, tls) in self.core.certificates.news() {
             for at in 0..self.backlog.len() {
-                self.tell(
-                    self.core.shards.links[at].shard,
-                    ToDriver::SetTls { listener, tls: Arc::clone(&tls) },
-                );
+                let shard = self.core.shards.links[at].shard;
+                self.tell(shard, ToDriver::SetTls { listener, tls: Arc::clone(&tls) });
             }
         }
     }
@@ -271,7 +266,7 @@ impl Loop {
     }
 
     fn wake_at(&self) -> Option<Instant> {
-        let retry = self.backlog.iter().any(|b| !b.is_empty()).then(|| self.now() + RING_RETRY);
+        let retry = self.backlog.iter().any(|b| !b.is_empty()).then(|| clock::now() + RING_RETRY);
         let stats = self.asked.iter().map(|a| a.deadline).min();
         [self.core.control.poll_timeout(), retry, stats].into_iter().flatten().min()
     }
@@ -311,11 +306,7 @@ impl Loop {
             }
         }
         while let Some((shard, exit)) = self.core.shards.try_exit() {
-            match exit {
-                ShardExit::Stopped => {}
-                ShardExit::Fatal(reason) => return Err(NodeError::Shard { shard, reason }),
-                ShardExit::Panicked => return Err(NodeError::ShardPanicked { shard }),
-            }
+            check_exit(shard, exit)?;
         }
         Ok(())
     }
@@ -329,7 +320,7 @@ impl Loop {
     }
 
     fn handle(&mut self, input: Input) -> Result<(), NodeError> {
-        let now = self.now();
+        let now = clock::now();
         match &input {
             Input::Committed { revision, .. } => self.watch.on_committed(*revision, now),
             Input::FromShard { shard, message: ToControl::Applied { revision } } => {
@@ -390,12 +381,9 @@ impl Loop {
 
     fn tell(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
         let at = usize::from(shard.0);
-        if self.backlog[at].is_empty() {
-            match self.core.shards.links[at].hand_over(message) {
-                Ok(()) => {}
-                Err(Full(message)) => self.backlog[at].push_back(message),
-            }
-        } else {
+        if !self.backlog[at].is_empty() {
+            self.backlog[at].push_back(message);
+        } else if let Err(Full(message)) = self.core.shards.links[at].hand_over(message) {
             self.backlog[at].push_back(message);
         }
     }
@@ -432,7 +420,7 @@ impl Loop {
         match event {
             StoreEvent::Input(input) => self.handle(input),
             StoreEvent::ClusterKept => {
-                let effects = self.cluster.on_kept().await?;
+                let effects = self.cluster.start_log().await?;
                 self.carry_out(effects)
             }
             StoreEvent::Failed(error) => Err(NodeError::Store(error)),
@@ -492,12 +480,8 @@ impl Loop {
             }
             NodeOperation::DescribeQuorum => {
                 let quorum = self.cluster.quorum();
-                self.operations.spawn_local(async {
-                    (
-                        operator,
-                        Reply::Operation(quorum.await.map(Report::Quorum).ok_or_else(operations::busy)),
-                    )
-                });
+                let report = async { quorum.await.map(Report::Quorum).ok_or_else(operations::busy) };
+                self.operations.spawn_local(async { (operator, Reply::Operation(report.await)) });
             }
             NodeOperation::DescribeLogDir => {
                 let (reply, snapshot) = oneshot::channel();
@@ -527,32 +511,27 @@ impl Loop {
 
     fn on_command(&mut self, command: Command) -> Result<(), NodeError> {
         match command {
-            Command::Request { request, reply } => self.on_request(request, reply),
-            Command::Snapshot { reply } => {
-                self.ask_stats(reply);
-                Ok(())
-            }
+            Command::Request { request, reply } => self.on_request(request, reply)?,
+            Command::Snapshot { reply } => self.ask_stats(reply),
             Command::Cluster { change, reply } => {
                 let reply = Box::new(move |changed| {
                     // The requester may be gone.
                     let _ = reply.send(changed);
                 });
-                let effects = self.cluster.change(self.now(), change, self.core.control.image(), reply)?;
-                self.carry_out(effects)
+                let effects = self.cluster.change(clock::now(), change, self.core.control.image(), reply)?;
+                self.carry_out(effects)?;
             }
             Command::Connect { node, reply } => {
                 let effect = self.cluster.open_kafka(node, self.core.control.image(), reply);
-                self.carry_out(effect.into_iter().collect())
+                self.carry_out(effect.into_iter().collect())?;
             }
             Command::Keys { change, reply } => {
                 // The requester may be gone.
                 let _ = reply.send(self.cluster.change_keys(change));
-                Ok(())
             }
             Command::Metadata { reply } => {
                 let _ =
                     reply.send((Arc::new(self.core.control.image().clone()), self.core.control.placement()));
-                Ok(())
             }
             Command::SetLimits { config, reply } => {
                 let shards = self.core.shards.links.len();
@@ -561,36 +540,28 @@ impl Loop {
                     self.tell(shard, ToDriver::Control(FromControl::CatchUpLimit(limit)));
                 }
                 let _ = reply.send(());
-                Ok(())
             }
             Command::ReloadSecrets { security, reply } => {
                 let _ = reply.send(self.cluster.reload_secrets(&security));
-                Ok(())
             }
-            Command::Order { node, order } => {
-                self.cluster.order(node, order);
-                Ok(())
-            }
-            Command::SendOrdersTo(program) => {
-                self.cluster.send_orders_to(program);
-                Ok(())
-            }
+            Command::Order { node, order } => self.cluster.order(node, order),
+            Command::SendOrdersTo(program) => self.cluster.send_orders_to(program),
             Command::Stop => {
                 self.cluster.on_stop();
-                self.handle(Input::Stop { deadline: STOP_DEADLINE })
+                self.handle(Input::Stop { deadline: STOP_DEADLINE })?;
             }
         }
+        Ok(())
     }
 
     fn ask_stats(&mut self, reply: oneshot::Sender<Snapshot>) {
         self.asked_next += 1;
         let id = self.asked_next;
-        let shards: Vec<ShardId> = self.core.shards.links.iter().map(|link| link.shard).collect();
-        for &shard in &shards {
+        let shards: Vec<_> = self.core.shards.links.iter().map(|link| (link.shard, None)).collect();
+        for &(shard, _) in &shards {
             self.tell(shard, ToDriver::Control(FromControl::Stats { id }));
         }
-        let shards = shards.into_iter().map(|shard| (shard, None)).collect();
-        self.asked.push(PendingSnapshot { id, deadline: self.now() + STATS_DEADLINE, shards, reply });
+        self.asked.push(PendingSnapshot { id, deadline: clock::now() + STATS_DEADLINE, shards, reply });
     }
 
     fn on_stats(&mut self, shard: ShardId, id: u64, stats: ShardStats) {
@@ -602,7 +573,7 @@ impl Loop {
     }
 
     fn answer_snapshots(&mut self) {
-        let now = self.now();
+        let now = clock::now();
         let mut at = 0;
         while at < self.asked.len() {
             let asked = &self.asked[at];
@@ -641,11 +612,7 @@ impl Loop {
             return Err(NodeError::Late(late));
         }
         for (shard, exit) in shards.join() {
-            match exit {
-                ShardExit::Stopped => {}
-                ShardExit::Fatal(reason) => return Err(NodeError::Shard { shard, reason }),
-                ShardExit::Panicked => return Err(NodeError::ShardPanicked { shard }),
-            }
+            check_exit(shard, exit)?;
         }
         // The clean stop is recorded last, because it says that everything that was acknowledged is on disk.
         if clean.is_some() {

@@ -28,11 +28,11 @@ use highwater_shards::log::checkpoint::{Checkpoint, LogState, Resume};
 use highwater_shards::log::disk::FileNo;
 use highwater_shards::log::journal::LogPosition;
 use highwater_shards::mail::{FromControl, ToControl};
-use highwater_shards::reactor::boot::{ShardExit, Shards, start};
+use highwater_shards::reactor::boot::{Shards, start};
 
 use super::NodeError;
 use super::data_dir::DataDir;
-use super::shards::{entropy, shard_setups};
+use super::shards::{check_exit, entropy, shard_setups};
 use crate::config::{Config, CorePlan};
 use crate::metadata::image::Image;
 use crate::runtime::fronts::Fronts;
@@ -102,9 +102,10 @@ fn stop_in_order(mut shards: Shards<Fronts>) -> Result<(), NodeError> {
             }
         }
         match shards.try_exit() {
-            Some((_, ShardExit::Stopped)) => running -= 1,
-            Some((shard, ShardExit::Fatal(reason))) => return Err(NodeError::Shard { shard, reason }),
-            Some((shard, ShardExit::Panicked)) => return Err(NodeError::ShardPanicked { shard }),
+            Some((shard, exit)) => {
+                check_exit(shard, exit)?;
+                running -= 1;
+            }
             None => std::thread::sleep(LOOK_AGAIN),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use highwater_shards::ids::ShardId;
 use highwater_shards::log::storage::{Owned, StorageConfig};
-use highwater_shards::reactor::boot::{Listen, ShardSetup};
+use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
 use highwater_shards::shard::{Shard, ShardConfig};
 
@@ -98,6 +98,15 @@ pub(super) fn shard_setups(
         });
     }
     Ok(setups)
+}
+
+/// Fails unless the shard stopped in order.
+pub(super) fn check_exit(shard: ShardId, exit: ShardExit) -> Result<(), NodeError> {
+    match exit {
+        ShardExit::Stopped => Ok(()),
+        ShardExit::Fatal(reason) => Err(NodeError::Shard { shard, reason }),
+        ShardExit::Panicked => Err(NodeError::ShardPanicked { shard }),
+    }
 }
 
 pub(super) fn entropy<const N: usize>() -> Result<[u8; N], NodeError> {

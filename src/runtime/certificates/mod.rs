@@ -202,20 +202,12 @@ impl Certificates {
             let files =
                 TlsFiles { cert_file: peer.cert_file, key_file: peer.key_file, client_ca_file: peer.ca_file };
             let settings = Tls { files, client_auth: ClientAuth::Required, ..shared.clone() };
-            sites.push(Site::load(
-                "cluster",
-                Some(Subject::Node(config.cluster.node_id)),
-                Vec::new(),
-                settings,
-            )?);
+            let subject = Some(Subject::Node(config.cluster.node_id));
+            sites.push(Site::load("cluster", subject, Vec::new(), settings)?);
         }
         if config.admin_access() == AdminAccess::Login {
-            sites.push(Site::load(
-                ADMIN,
-                None,
-                Vec::new(),
-                Tls { client_auth: ClientAuth::None, ..shared.clone() },
-            )?);
+            let settings = Tls { client_auth: ClientAuth::None, ..shared.clone() };
+            sites.push(Site::load(ADMIN, None, Vec::new(), settings)?);
         }
         let (sender, sites) = watch::channel(sites);
         Ok(Self { sender, sites, interval: shared.reload_interval, handed_out: BTreeMap::new() })

@@ -18,7 +18,7 @@ use super::{Effect, OnChanged, Slots, TaskResult};
 use crate::control;
 use crate::control::forming::{Member, show};
 use crate::control::liveness::Heard;
-use crate::control::membership::change::{Change, Unchanged};
+use crate::control::membership::change::{Change, Changed, Unchanged};
 use crate::control::membership::{self, HEARD_WITHIN, Node, Obstacle, Step, View};
 use crate::metadata::apply::Outcome;
 use crate::metadata::command::Command;
@@ -332,30 +332,22 @@ impl Members {
         match view.check_removal(node) {
             Ok(()) => {}
             Err(Obstacle::NotAMember(_)) if is_in_image => {}
-            Err(obstacle) => {
-                reply(Err(Unchanged::refused(obstacle.to_string())));
-                return Vec::new();
-            }
+            Err(obstacle) => return answer(reply, Err(Unchanged::refused(obstacle.to_string()))),
         }
         if node == view.leader {
-            let hand_over = view.successor();
-            match hand_over {
-                Some(to) if !self.is_changing => self.take(raft, Step::TransferLeader(to)),
-                _ => {}
+            if let Some(to) = view.successor().filter(|_| !self.is_changing) {
+                self.take(raft, Step::TransferLeader(to));
             }
             let why = format!("node {node} is the metadata leader and has to transfer the leadership first");
-            reply(Err(Unchanged::not_now(why)));
-            return Vec::new();
+            return answer(reply, Err(Unchanged::not_now(why)));
         }
         let done = format!("node {node} leaves the cluster");
         if !is_in_image {
             self.leaving.insert(node);
-            reply(Ok(done));
-            return Vec::new();
+            return answer(reply, Ok(done));
         }
         let Some(slot) = self.changes.take(CHANGES_MAX) else {
-            reply(Err(Unchanged::not_now("too many changes of the members are in progress")));
-            return Vec::new();
+            return answer(reply, Err(Unchanged::not_now("too many changes of the members are in progress")));
         };
         let (asked, answered) = oneshot::channel();
         let tell = self.tell.clone();
@@ -382,30 +374,24 @@ impl Members {
         reply: OnChanged,
     ) -> Vec<Effect> {
         let Some(info) = image.nodes.get(&node) else {
-            reply(Err(Unchanged::refused(Obstacle::NotAMember(node).to_string())));
-            return Vec::new();
+            return answer(reply, Err(Unchanged::refused(Obstacle::NotAMember(node).to_string())));
         };
         let done = format!("node {node} may come back under its id, with an empty data directory");
         let member = view.nodes.get(&node);
         let is_heard = member.is_some_and(|member| member.silent < HEARD_WITHIN);
         // The old disk was declared lost before, so a member that is heard now has its new disk.
         if info.disk == DiskId::ANY && (member.is_none() || is_heard) {
-            reply(Ok(done));
-            return Vec::new();
+            return answer(reply, Ok(done));
         }
         if is_heard || !info.fenced {
             let why = format!("node {node} was heard just now: only a dead one is replaced");
-            reply(Err(Unchanged::not_now(why)));
-            return Vec::new();
+            return answer(reply, Err(Unchanged::not_now(why)));
         }
-        let obstacle = member.and_then(|_| view.check_removal(node).err());
-        if let Some(obstacle) = obstacle {
-            reply(Err(Unchanged::refused(obstacle.to_string())));
-            return Vec::new();
+        if let Some(obstacle) = member.and_then(|_| view.check_removal(node).err()) {
+            return answer(reply, Err(Unchanged::refused(obstacle.to_string())));
         }
         let Some(slot) = self.changes.take(CHANGES_MAX) else {
-            reply(Err(Unchanged::not_now("too many changes of the members are in progress")));
-            return Vec::new();
+            return answer(reply, Err(Unchanged::not_now("too many changes of the members are in progress")));
         };
         let (asked, answered) = oneshot::channel();
         let raft = raft.clone();
@@ -514,6 +500,12 @@ async fn take_out(raft: &Raft, node: NodeId) -> Result<(), Unchanged> {
 
 fn request(node: NodeId, change: NodeChange, reply: oneshot::Sender<Reply>) -> Effect {
     Effect::Request { request: Request::ChangeNode { node, change, timeout: REQUEST_TIME_MAX }, reply }
+}
+
+/// Answers a change at once, which leaves no effects to carry out.
+fn answer(reply: OnChanged, changed: Changed) -> Vec<Effect> {
+    reply(changed);
+    Vec::new()
 }
 
 fn list(nodes: &BTreeSet<NodeId>) -> String {

@@ -132,12 +132,7 @@ enum State {
 struct Start {
     config: RaftConfig,
     storage: raft::Storage,
-    gossip: Option<GossipStart>,
-}
-
-/// Startup parameters of gossip.
-struct GossipStart {
-    setup: GossipSetup,
+    gossip: Option<GossipSetup>,
     incarnation: Incarnation,
 }
 
@@ -239,7 +234,7 @@ pub(in crate::runtime) enum TaskResult {
 /// An action that the control loop has to carry out.
 pub(in crate::runtime) enum Effect {
     Input(control::Input),
-    /// Persist the node's cluster identity, then call [`Cluster::on_kept`].
+    /// Persist the node's cluster identity, then call [`Cluster::start_log`].
     Keep {
         cluster: ClusterId,
         founders: Founders,
@@ -272,23 +267,11 @@ pub(in crate::runtime) type OnChanged = Box<dyn FnOnce(Changed)>;
 impl Cluster {
     /// Starts the connections to peers. [`Self::begin`] then starts the metadata log.
     pub fn new(setup: Setup, pin: Pin) -> Result<Self, NodeError> {
-        let Setup {
-            member,
-            incarnation,
-            may_vote,
-            mut seeds,
-            voters,
-            raft,
-            storage,
-            peers,
-            formed,
-            shards,
-            seed,
-        } = setup;
+        let Setup { member, incarnation, may_vote, mut seeds, shards, seed, .. } = setup;
         seeds.sort_unstable_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
         let (mut handle, mut calls, mut streams, mut gossip) = (None, None, None, None);
         let mut kafka = None;
-        if let Some(setup) = peers {
+        if let Some(setup) = setup.peers {
             let me = PeerIdentity {
                 node: member.node,
                 disk: member.disk,
@@ -298,14 +281,14 @@ impl Cluster {
             };
             let (peers, incoming, setup) =
                 setup.start(me, seed).map_err(|e| NodeError::Resources(e.to_string()))?;
-            gossip = Some(GossipStart { setup, incarnation });
+            gossip = Some(setup);
             kafka = Some(peers.take_kafka());
             streams = Some(peers.take_streams(shards));
             (handle, calls) = (Some(peers), Some(incoming));
         }
         let (tell, told) = mpsc::channel(TOLD_MAX);
-        let start = Start { config: raft, storage, gossip };
-        let state = match formed {
+        let start = Start { config: setup.raft, storage: setup.storage, gossip, incarnation };
+        let state = match setup.formed {
             Some((cluster, founders)) => State::Keeping { cluster, founders, start },
             None => {
                 let config = FormingConfig { member: member.clone(), seeds: seeds.clone(), seed };
@@ -318,7 +301,7 @@ impl Cluster {
             member,
             may_vote,
             seeds,
-            voters,
+            voters: setup.voters,
             peers: handle,
             calls,
             on_query: None,
@@ -496,16 +479,12 @@ impl Cluster {
     }
 
     /// Starts the metadata log. Call this once the node's cluster identity is durable.
-    pub async fn on_kept(&mut self) -> Result<Vec<Effect>, NodeError> {
-        self.start_log().await
-    }
-
-    async fn start_log(&mut self) -> Result<Vec<Effect>, NodeError> {
+    pub async fn start_log(&mut self) -> Result<Vec<Effect>, NodeError> {
         let State::Keeping { cluster, founders, start } = std::mem::replace(&mut self.state, State::Over)
         else {
             unreachable!("the log starts once, when the cluster is known")
         };
-        let Start { config, storage, gossip } = start;
+        let Start { config, storage, gossip, incarnation } = start;
         let patience = config.election_min;
         let is_new = storage.is_new();
         self.pin.loosen();
@@ -537,11 +516,8 @@ impl Cluster {
         let mut tick = tokio::time::interval(LOOK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let members = Members::new(self.member.clone(), self.voters, patience, self.tell.clone());
-        let gossip = gossip.map(|start| {
-            let GossipStart { setup, incarnation } = start;
-            let seeds = &self.seeds;
-            Gossip::start(setup, self.member.node, incarnation, cluster, seeds)
-        });
+        let gossip =
+            gossip.map(|setup| Gossip::start(setup, self.member.node, incarnation, cluster, &self.seeds));
         let gossip = gossip.transpose()?;
         let leases = Leases::new(Times::of(patience).lease);
         let running = Running { raft, events, cluster, founders, members, tick, gossip, leases };

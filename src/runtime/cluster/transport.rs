@@ -130,7 +130,7 @@ impl Cluster {
         let Secrets { current, next, gossip: keys } = Secrets::read(security)?;
         let has_changed = match &mut self.state {
             State::Forming { start, .. } | State::Keeping { start, .. } => {
-                let setup = &mut start.gossip.as_mut().expect("a node with peers gossips").setup;
+                let setup = start.gossip.as_mut().expect("a node with peers gossips");
                 std::mem::replace(&mut setup.keys, keys) != setup.keys
             }
             State::Running(running) => {

@@ -68,21 +68,8 @@ pub(super) fn is_change(path: &str) -> bool {
 }
 
 /// Carries out the requested change, or responds with the reason for refusing it.
-pub(super) async fn change<B>(
-    request: Request<B>,
-    client: SocketAddr,
-    commands: &mpsc::Sender<Command>,
-) -> Answer
-where
-    B: Body<Data = Bytes>,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let path = request.uri().path().to_owned();
-    let body = match body_of_change(request, client).await {
-        Ok(body) => body,
-        Err(refused) => return refused,
-    };
-    let change = match parse(&path, &body) {
+pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Command>) -> Answer {
+    let change = match parse(path, body) {
         Ok(change) => change,
         Err(why) => return refused(StatusCode::BAD_REQUEST, &why),
     };
@@ -94,18 +81,6 @@ where
 
 /// Reads the body of a mutating request, with a size limit and a timeout. Refuses browsers, and clients on other hosts
 /// unless they are superusers. The returned body is wiped when it is dropped.
-pub(super) async fn body_of_change<B>(
-    request: Request<B>,
-    client: SocketAddr,
-) -> Result<Zeroizing<Vec<u8>>, Answer>
-where
-    B: Body<Data = Bytes>,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    body_within(request, client, BODY_BYTES_MAX).await
-}
-
-/// Like [`body_of_change`], for a body of up to `bytes_max` bytes.
 pub(super) async fn body_within<B>(
     request: Request<B>,
     client: SocketAddr,
@@ -216,7 +191,8 @@ mod tests {
             let name: hyper::header::HeaderName = name.parse().unwrap();
             request.headers_mut().insert(name, value.parse().unwrap());
         }
-        let answer = change(request, SocketAddr::new(client.parse().unwrap(), 5), &commands).await;
+        let answer =
+            super::super::change(request, SocketAddr::new(client.parse().unwrap(), 5), &commands).await;
         drop(commands);
         let status = answer.status().as_u16();
         let body = answer.into_body().collect().await.unwrap().to_bytes();

@@ -13,18 +13,15 @@
 //! A secret is neither logged nor returned, and its bytes are overwritten once the key has been made.
 
 use std::borrow::Cow;
-use std::net::SocketAddr;
 
-use bytes::Bytes;
-use hyper::body::Body;
-use hyper::{Request, StatusCode};
+use hyper::StatusCode;
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use zeroize::{Zeroize as _, Zeroizing};
 
 use super::super::{Command, KeyChange, KeySecret, MemberInfo, Snapshot, ask};
 use super::Answer;
-use super::cluster::{body_of_change, json, refused};
+use super::cluster::{json, refused};
 use crate::swim::Reject;
 
 #[derive(Deserialize)]
@@ -46,21 +43,8 @@ pub(super) fn is_change(path: &str) -> bool {
 }
 
 /// Carries out the requested change, or responds with the reason for refusing it.
-pub(super) async fn change<B>(
-    request: Request<B>,
-    client: SocketAddr,
-    commands: &mpsc::Sender<Command>,
-) -> Answer
-where
-    B: Body<Data = Bytes>,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    let path = request.uri().path().to_owned();
-    let body = match body_of_change(request, client).await {
-        Ok(body) => body,
-        Err(refused) => return refused,
-    };
-    let change = match parse(&path, body) {
+pub(super) async fn change(path: &str, body: Zeroizing<Vec<u8>>, commands: &mpsc::Sender<Command>) -> Answer {
+    let change = match parse(path, body) {
         Ok(change) => change,
         Err(why) => return refused(StatusCode::BAD_REQUEST, &why),
     };

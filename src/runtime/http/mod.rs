@@ -22,7 +22,7 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
 use highwater_shards::time::LogLimit;
 use http_body_util::Full;
-use hyper::body::{Body as _, Incoming};
+use hyper::body::{Body, Incoming};
 use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
@@ -36,6 +36,7 @@ use super::{Command, Snapshot, ask};
 use crate::metadata::image::DiskId;
 use crate::raft::Status;
 use guard::Guard;
+use operations::Operation;
 
 /// Maximum number of open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 32;
@@ -156,31 +157,13 @@ async fn answer(
     commands: &mpsc::Sender<Command>,
     page: &Page,
 ) -> Answer {
-    if cluster::is_change(request.uri().path()) {
-        if request.method() == Method::POST {
-            return cluster::change(request, client, commands).await;
-        }
-        return not_allowed("POST", "only POST is answered here\n");
-    }
-    if let Some(operation) = operations::Operation::of(request.uri().path()) {
-        if request.method() != Method::POST {
-            return not_allowed("POST", "only POST is answered here\n");
-        }
-        return match cluster::body_within(request, client, operation.body_bytes_max()).await {
-            Ok(body) => operation.answer(&body, commands).await,
-            Err(refused) => refused,
-        };
-    }
-    if members::is_change(request.uri().path()) {
-        if request.method() == Method::POST {
-            return members::change(request, client, commands).await;
-        }
-        return not_allowed("POST", "only POST is answered here\n");
+    let path = request.uri().path();
+    if cluster::is_change(path) || members::is_change(path) || Operation::of(path).is_some() {
+        return change(request, client, commands).await;
     }
     if request.method() != Method::GET && request.method() != Method::HEAD {
         return not_allowed("GET, HEAD", "only GET is answered here\n");
     }
-    let path = request.uri().path();
     if matches!(path, "/cluster/layout" | "/cluster/moving") {
         if request.extensions().get::<guard::Superuser>().is_none()
             && let Err((status, why)) = page::check_host(&page.hosts, request.headers())
@@ -212,6 +195,26 @@ async fn answer(
         "/readyz" => readiness(&snapshot),
         "/members" => typed(StatusCode::OK, "application/json", members::render(&snapshot)),
         _ => typed(StatusCode::OK, "application/json", cluster(&snapshot)),
+    }
+}
+
+/// Answers a request for one of the routes that change something.
+async fn change<B>(request: Request<B>, client: SocketAddr, commands: &mpsc::Sender<Command>) -> Answer
+where
+    B: Body<Data = Bytes>,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    if request.method() != Method::POST {
+        return not_allowed("POST", "only POST is answered here\n");
+    }
+    let path = request.uri().path().to_owned();
+    let operation = Operation::of(&path);
+    let bytes_max = operation.map_or(cluster::BODY_BYTES_MAX, Operation::body_bytes_max);
+    match (cluster::body_within(request, client, bytes_max).await, operation) {
+        (Err(refused), _) => refused,
+        (Ok(body), Some(operation)) => operation.answer(&body, commands).await,
+        (Ok(body), None) if members::is_change(&path) => members::change(&path, body, commands).await,
+        (Ok(body), None) => cluster::change(&path, &body, commands).await,
     }
 }
 

@@ -356,7 +356,7 @@ pub(super) fn disk(space: (u64, u64)) -> String {
         gauge("disk_free_bytes", "Bytes of it that the node can still use.", |space| space.1),
     ];
     let mut out = Exposition::default();
-    DISK.iter().for_each(|family| out.whole(family, &space));
+    out.whole(&DISK, &space);
     out.text
 }
 
@@ -367,16 +367,12 @@ fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
     out.family("highwater_ready", Kind::Gauge, "Whether clients can be served.");
     out.sample("highwater_ready", &[], u8::from(snapshot.ready));
     process.render(&mut out);
-    for family in &CONTROL {
-        out.whole(family, &snapshot.control);
-    }
+    out.whole(&CONTROL, &snapshot.control);
     for (name, help, recorded) in LOOP_LATENCIES {
         out.family(name, Kind::Histogram, help);
-        out.histogram(name, None, Some(recorded(&snapshot.control_loop)));
+        out.latencies(name, &[], recorded(&snapshot.control_loop), 1);
     }
-    for family in &IMAGE {
-        out.whole(family, &snapshot.image);
-    }
+    out.whole(&IMAGE, &snapshot.image);
     if let Some((status, stats)) = &snapshot.raft {
         raft(&mut out, status, stats);
     }
@@ -394,9 +390,7 @@ fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
 }
 
 fn raft(out: &mut Exposition, status: &Status, stats: &RaftStats) {
-    for family in &RAFT_STATUS {
-        out.whole(family, status);
-    }
+    out.whole(&RAFT_STATUS, status);
     let name = "highwater_raft_lag_entries";
     out.family(name, Kind::Gauge, "Entries that a member lacks of the leader's log; told by the leader.");
     for (node, progress) in &status.progress {
@@ -404,12 +398,10 @@ fn raft(out: &mut Exposition, status: &Status, stats: &RaftStats) {
         let lag = next(status.last_log).saturating_sub(next(progress.matched));
         out.sample(name, &[("node", node)], lag);
     }
-    for family in &RAFT {
-        out.whole(family, stats);
-    }
+    out.whole(&RAFT, stats);
     for (name, help, recorded) in RAFT_LATENCIES {
         out.family(name, Kind::Histogram, help);
-        out.histogram(name, None, Some(recorded(stats)));
+        out.latencies(name, &[], recorded(stats), 1);
     }
 }
 
@@ -420,9 +412,7 @@ fn gossip(out: &mut Exposition, view: &GossipView) {
         let count = view.members.iter().filter(|member| member.status == status).count();
         out.sample(name, &[("status", &status.name())], count);
     }
-    for family in &GOSSIP {
-        out.whole(family, view);
-    }
+    out.whole(&GOSSIP, view);
     let name = "highwater_gossip_rejected_datagrams_total";
     out.family(name, Kind::Counter, "Datagrams that were not taken in, by reason.");
     for (reject, count) in Reject::ALL.iter().zip(view.stats.rejected) {
@@ -506,12 +496,16 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     let name = "highwater_append_seconds";
     out.family(name, Kind::Histogram, "From the arrival of an append at its partition to its answer.");
     for (shard, stats) in &up {
-        out.histogram(name, Some(*shard), stats.append_latency.as_ref());
+        if let Some(recorded) = &stats.append_latency {
+            out.latencies(name, &[("shard", shard)], recorded, 1);
+        }
     }
     let name = "highwater_flush_seconds";
     out.family(name, Kind::Histogram, "From handing a synced write to the disk to its completion.");
     for (shard, stats) in &up {
-        out.histogram(name, Some(*shard), stats.flush_latency.as_ref());
+        if let Some(recorded) = &stats.flush_latency {
+            out.latencies(name, &[("shard", shard)], recorded, 1);
+        }
     }
 }
 
@@ -615,10 +609,12 @@ impl Exposition {
         name
     }
 
-    /// Writes a family that has a single sample.
-    fn whole<S>(&mut self, family: &Family<S>, source: &S) {
-        let name = self.head(family);
-        self.sample(&name, &[], (family.value)(source));
+    /// Writes families that have a single sample each.
+    fn whole<S>(&mut self, families: &[Family<S>], source: &S) {
+        for family in families {
+            let name = self.head(family);
+            self.sample(&name, &[], (family.value)(source));
+        }
     }
 
     fn sample(&mut self, name: &str, labels: &[(&str, &dyn Display)], value: impl Display) {
@@ -638,14 +634,6 @@ impl Exposition {
         }
         let close = if labels.is_empty() { "" } else { "}" };
         self.line(format_args!("{close} {value}\n"));
-    }
-
-    /// Writes the buckets, sum and count of latencies that were
-    /// recorded in nanoseconds, for one shard or for the whole node.
-    fn histogram(&mut self, name: &str, shard: Option<ShardId>, recorded: Option<&Histogram<u64>>) {
-        let Some(recorded) = recorded else { return };
-        let source = shard.as_ref().map(|shard| ("shard", shard as &dyn Display));
-        self.latencies(name, &source.into_iter().collect::<Vec<_>>(), recorded, 1);
     }
 
     /// Writes the buckets, sum and count of latencies that were recorded in units of `unit_nanos` nanoseconds.

@@ -61,9 +61,7 @@ const CALL_FAILURES: [CallFailure; 4] = [
 ];
 
 pub(super) fn render(out: &mut Exposition, net: &NetStats) {
-    for family in &NET {
-        out.whole(family, net);
-    }
+    out.whole(&NET, net);
     let name = "highwater_peer_refusals_total";
     out.family(name, Kind::Counter, "Connections of or to other nodes that were refused, by reason.");
     for (reason, count) in &net.refusals {

@@ -140,12 +140,8 @@ impl Page {
     }
 
     async fn ask(&self, queries: Vec<(NodeId, Query)>) -> Answers {
-        Answers(
-            join_all(
-                queries.into_iter().map(|(to, query)| async move { (to, self.ask_one(to, query).await) }),
-            )
-            .await,
-        )
+        let ask = |(to, query)| async move { (to, self.ask_one(to, query).await) };
+        Answers(join_all(queries.into_iter().map(ask)).await)
     }
 
     /// Sends a query to all nodes that are not fenced.
