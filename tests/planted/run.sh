@@ -1,12 +1,19 @@
 #!/bin/sh
-# Applies each planted bug to a copy of the last commit, builds the simulator with it, and requires that the simulator finds
-# the bug, and nothing in the source as it is. The first line of a patch names the world that has to find it
-# (`world: NAME.`). Without that line it is the log's. A world has 2,000 seeds for it, the log and the Raft group 1,000, and
-# groups and transactions 500. A patch that does not apply or build any more is a failure, too. The copy and what is built stay in one
-# place, so that only what a patch touches is compiled again.
+# Checks that the simulator finds each planted bug, and finds nothing while no bug is switched on.
+#
+# Each patch plants one bug behind the switch `planted!("NAME")`, which switch.rs defines. This script applies the patches
+# to a copy of the last commit and builds the simulator once. It runs 100 seeds of each world without a bug. Then it runs
+# each bug alone, with the bug's name in the environment variable PLANTED.
+#
+# The first line of a patch names the world that has to find the bug (`world: NAME.`). The default is the log. The log and
+# the Raft group get 1,000 seeds to find a bug, transactions get 500, and every other world gets 2,000.
+#
+# A patch that no longer applies or builds is a failure, too. Each patch must apply alone, and also after the patches that
+# precede it in the alphabet.
 #
 # Usage: tests/planted/run.sh [--world WORLD | NAME...]   (names of patches without .patch; default: all)
 set -eu
+unset PLANTED
 
 root=$(git -C "$(dirname "$0")" rev-parse --show-toplevel)
 built="${PLANTED_TARGET_DIR:-$root/target/planted}"
@@ -20,21 +27,23 @@ trap 'exit 1' INT TERM
 mkdir -p "$built"
 forget
 git -C "$root" worktree add --quiet --detach "$source" HEAD
-# Little is compiled again each time, so that optimizing it a little pays: thousands of seeds are run.
-export CARGO_TARGET_DIR="$built" CARGO_INCREMENTAL=1 CARGO_PROFILE_RELEASE_OPT_LEVEL=2 CARGO_PROFILE_RELEASE_LTO=off \
-    CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 CARGO_PROFILE_RELEASE_DEBUG=0
+export CARGO_TARGET_DIR="$built"
 
-# Runs the world $1. The verdict of the simulator goes to `$said`.
+# Runs the world $1 with the bug $2, or briefly without a bug if there is no $2. The simulator's output goes to `$said`.
 simulate() {
-    (cd "$source" && cargo build --quiet --release -p highwater-sim --bin highwater-sim) || return 2
-    node=$1
+    node=$1 first=0 count=2000
     case $1 in
-        log | raft) seeds=0..1000 ;;
-        groups) node=cluster seeds=4294967296..4294967796 ;;
-    transactions) node=cluster seeds=8589934592..8589935092 ;;
-        *) seeds=0..2000 ;;
+        log | raft) count=1000 ;;
+        groups) node=cluster first=4294967296 ;;
+        transactions) node=cluster first=8589934592 count=500 ;;
     esac
-    said=$("$built/release/highwater-sim" --node "$node" --seeds "$seeds" 2>&1)
+    [ $# -gt 1 ] || count=100
+    said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" --seeds "$first..$((first + count))" 2>&1)
+}
+
+# Prints the simulator's judgement in `$said`, if there is one. A line that names the seed is preferred.
+judgement() {
+    printf '%s\n' "$said" | grep -m1 -E '^FAILED|a seed panicked' || printf '%s\n' "$said" | grep -m1 panicked || true
 }
 
 world_of() {
@@ -56,43 +65,46 @@ if [ $# -eq 0 ]; then
     done
 fi
 [ $# -gt 0 ] || { echo "no bug of the world $only is planted" >&2; exit 1; }
-for world in $(for name in "$@"; do world_of "$name"; done | sort -u); do
+
+failed=0
+applied=
+for name in $(printf '%s\n' "$@" | LC_ALL=C sort -u); do
+    # `git apply` passes over the sentence that each patch begins with.
+    if git -C "$source" apply -C1 --recount "$root/tests/planted/$name.patch"; then
+        applied="$applied $name"
+    else
+        echo "STALE  $name: it does not apply any more"
+        failed=1
+    fi
+done
+[ -n "$applied" ] || exit 1
+cat "$root/tests/planted/switch.rs" >>"$source/shards/src/lib.rs"
+if ! (cd "$source" && cargo build --quiet --release --workspace --bin highwater-sim); then
+    echo "STALE  the source does not build with the planted bugs: the compiler's errors show where"
+    exit 1
+fi
+
+for world in $(for name in $applied; do world_of "$name"; done | sort -u); do
     if ! simulate "$world"; then
-        echo "FAILED without any planted bug: $(echo "${said:-it does not build}" | grep -m1 -E '^FAILED|panicked|build')"
+        what=$(judgement)
+        echo "FAILED without any planted bug, in the world $world: ${what:-$(printf '%s\n' "$said" | tail -n 1)}"
         exit 1
     fi
 done
-failed=0
-for name in "$@"; do
+
+for name in $applied; do
     began=$(date +%s)
-    git -C "$source" checkout --quiet --force HEAD
-    # `git apply` passes over the sentence that each patch begins with.
-    if ! git -C "$source" apply -C1 --recount "$root/tests/planted/$name.patch"; then
-        echo "STALE  $name: it does not apply any more"
-        failed=1
-        continue
-    fi
     status=0
-    simulate "$(world_of "$name")" || status=$?
-    case $status in
-        0)
-            echo "MISSED $name"
-            failed=1
-            ;;
-        2)
-            echo "STALE  $name: it does not build any more"
-            failed=1
-            ;;
-        *)
-            # Without such words it was not the simulator's judgement that ended it.
-            what=$(echo "$said" | grep -m1 -E '^FAILED|panicked' | cut -c1-160)
-            if [ -n "$what" ]; then
-                echo "found  $name in $(($(date +%s) - began)) s: $what"
-            else
-                echo "BROKEN $name: the simulator ended with status $status: $(echo "$said" | tail -n 1)"
-                failed=1
-            fi
-            ;;
-    esac
+    simulate "$(world_of "$name")" "$name" || status=$?
+    what=$(judgement | cut -c1-160)
+    if [ "$status" -eq 0 ]; then
+        echo "MISSED $name"
+        failed=1
+    elif [ -n "$what" ]; then
+        echo "found  $name in $(($(date +%s) - began)) s: $what"
+    else
+        echo "BROKEN $name: the simulator ended with status $status: $(printf '%s\n' "$said" | tail -n 1)"
+        failed=1
+    fi
 done
 exit $failed
