@@ -1,7 +1,8 @@
 //! One group of the classic protocol: its membership and rebalances.
 //!
 //! Pure. In a rebalance all members rejoin, and the group leader receives every subscription. The leader computes the
-//! assignments and sends them in its SyncGroup. They are stored in the metadata log before any member receives them.
+//! assignments and sends them in its SyncGroup. The assignments are stored in the metadata log before any member
+//! receives them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use highwater_metadata::groups::request::{
 };
 use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 
-/// The default range of allowed session timeouts.
+/// The default for the shortest session timeout that a member may request.
 pub const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
 /// Minimum rebalance timeout. A group with only absent static members keeps restarting its rebalance timer, so zero
@@ -43,7 +44,8 @@ pub struct Group {
     sync_until: Option<Instant>,
     /// When the group became empty, in ms since the epoch.
     since_ms: i64,
-    /// States to store in the metadata log, oldest first, each with its follow-up action.
+    /// Group states that wait to be stored in the metadata log, oldest first. Each has an action to take once it is
+    /// stored.
     stores: VecDeque<(ClassicGroup, Then)>,
 }
 
@@ -51,8 +53,9 @@ pub struct Group {
 enum Phase {
     #[default]
     Empty,
-    /// Waiting for members to join. `first` is set only in the initial rebalance, and is the maximum extension of the
-    /// deadline `until`. `has_newcomer` is true if a new member joined during the current wait.
+    /// Waiting for members to join. The wait ends at `until`. Only an empty group's first rebalance sets `first`: the
+    /// time by which the wait may still be extended. The wait is extended only if a new member joined during it
+    /// (`has_newcomer`).
     Joining {
         until: Instant,
         first: Option<Duration>,
@@ -77,12 +80,12 @@ struct Member {
     joining: Option<(AskId, bool)>,
     syncing: Option<AskId>,
     has_synced: bool,
-    /// Whether the member has never completed a rebalance.
+    /// Whether the member has yet to complete its first rebalance.
     is_new: bool,
     expires: Instant,
 }
 
-/// The action to take once a state is stored.
+/// The action to take once a group state is stored in the metadata log.
 #[derive(Debug)]
 enum Then {
     Nothing,
@@ -476,7 +479,8 @@ impl Group {
         self.stores.push_back((stored, Then::Nothing));
     }
 
-    /// Selects the assignment protocol by vote. Each member votes for its first choice that all members support.
+    /// Selects the assignment protocol by vote. Among the protocols that all members support, each member votes for the
+    /// one that it prefers.
     fn select_protocol(&self) -> String {
         let by_all = |name: &String| {
             self.members.values().all(|member| member.protocols.iter().any(|(known, _)| known == name))

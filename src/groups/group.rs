@@ -54,7 +54,7 @@ impl Group {
         }
     }
 
-    /// Returns the name of the protocol that the members speak with the coordinator.
+    /// Returns the group type: `classic` or `consumer`.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Classic(_) => "classic",

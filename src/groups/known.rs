@@ -11,7 +11,7 @@ use highwater_metadata::image::Image;
 
 #[derive(Debug, Default)]
 pub struct Known {
-    /// Identifies the group in timers.
+    /// The number by which the coordinator's timers refer to the group.
     pub no: u64,
     pub group: Group,
     pub offsets: Offsets,
@@ -89,7 +89,8 @@ impl Known {
         replies.extend(waiting.map(|(ask, reply)| (ask, reply.refuse(error))));
     }
 
-    /// Returns the partitions whose offsets have expired, given the retention cutoff `oldest_ms`.
+    /// Returns the partitions whose committed offsets have expired. Offsets committed at or after the time `oldest_ms`
+    /// are always kept.
     pub fn old_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
         let (is_empty, since_ms) = (self.group.is_empty(), self.group.since_ms());
         let subscribed = self.group.subscribed(image);

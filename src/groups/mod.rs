@@ -1,9 +1,10 @@
 //! The group coordinator, which manages the members and committed offsets of consumer groups.
 //!
-//! Pure; runs on the control core. Read [`coordinator`] first: it manages the groups that map to the slots this node
-//! leads. A slot is a partition of the offsets topic. `group.rs` is one group, which uses the protocol in `classic.rs`
-//! or `consumer/`; `convert.rs` converts between the two. `slot.rs` reads and appends a slot's offsets, and
-//! `offsets.rs` defines their format. [`highwater_metadata::groups`] defines the group state in the cluster metadata.
+//! Pure; runs on the control core. Read [`coordinator`] first: it manages this node's groups. Each group maps to a
+//! partition of the offsets topic (a "slot"), and the slot's leader coordinates the group. `group.rs` is one group,
+//! which uses the protocol in `classic.rs` or `consumer/`; `convert.rs` converts between the two. `slot.rs` reads and
+//! appends a slot's offsets, and `offsets.rs` defines their format. [`highwater_metadata::groups`] defines the group
+//! state in the cluster metadata.
 //!
 //! [`transactions`] is the transaction coordinator, which keeps its state in slots of another topic.
 
@@ -34,7 +35,7 @@ use highwater_metadata::image::Image;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct AskId(pub u64);
 
-/// The context of each call into a group: its inputs, and the queues for its replies.
+/// The context passed to a group's methods: the inputs that they need, and the queues for their replies.
 #[derive(Debug)]
 pub struct Cx<'a> {
     /// The current monotonic time.

@@ -6,7 +6,7 @@ use highwater_shards::ids::ProducerId;
 use highwater_shards::transaction::marker::TxnMarker;
 use highwater_shards::transaction::{Outcome, Producer};
 
-/// Size limit in bytes for batching records into one append. It is half of Kafka's default batch limit.
+/// Records are combined into one append up to this size, in bytes. It is half of Kafka's default `max.message.bytes`.
 pub const APPEND_BYTES_MAX: usize = 512 * 1024;
 /// Maximum decompressed size of one batch's records, in bytes. The coordinator never writes a larger
 /// batch, but another tool could.
@@ -26,7 +26,7 @@ pub trait Record: Sized {
     fn decode(key: &[u8], value: Option<&[u8]>) -> Option<Self>;
 }
 
-/// A record or a marker that was read from the log.
+/// A record or a transaction marker that was read from an internal topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Logged<R> {
     Plain(R),

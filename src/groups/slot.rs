@@ -1,9 +1,10 @@
 //! A partition of an internal topic (a "slot") that this node leads: loads its records and appends new ones.
 //!
-//! Pure. After an election, the coordinator loads the partition up to the high watermark. The shard reports no high
-//! watermark until the watermark reaches the start offset of the new leader epoch. Once loaded, the offsets in memory
-//! match the log. If an append has an unknown outcome, the slot reads the log to catch up. Transactional writes are
-//! always read back from the log, because only the shard knows which transaction markers are duplicates.
+//! Pure. After an election, the coordinator loads the partition up to the high watermark. The shard withholds the high
+//! watermark until the watermark reaches the start of the new leader epoch, so the load misses no committed record.
+//! From then on, the state in memory matches the log. If an append has an unknown outcome, the slot reads the log to
+//! catch up. Transactional writes are always read back from the log, because only the shard knows which transaction
+//! markers are duplicates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +46,7 @@ pub enum Txn {
     /// The changes are part of the producer's transaction. The stamp is the logical time at which the transaction
     /// coordinator verified that transaction.
     Pending(Producer, Stamp),
-    /// The commit has no changes, and appends a marker.
+    /// The commit has no changes, and appends the marker that ends the transaction.
     End(Ending),
 }
 
@@ -53,7 +54,7 @@ pub enum Txn {
 enum Phase {
     /// Looking up the log start offset.
     Beginning,
-    /// Looking up the high watermark, in order to read from `next` up to it.
+    /// Looking up the high watermark, which is where the next read of the log will end.
     Looking,
     Reading {
         end: Offset,
@@ -84,7 +85,7 @@ pub struct Slot<W, R = Change> {
 #[derive(Debug)]
 pub enum Heard<W, R> {
     Nothing,
-    /// Changes read from the log. `is_first` is set if they complete the initial load after an election.
+    /// These changes were read from the log. `is_first` is set if they complete the initial load after an election.
     Read {
         changes: Vec<Logged<R>>,
         is_first: bool,
@@ -303,7 +304,8 @@ pub fn led_by(
     led.map(|(index, state)| (index, (topic.partition_id(index), state.leader_epoch))).collect()
 }
 
-/// A shard operation's number is `sequence * SLOT_NUMBERS + partition index`.
+/// The multiplier that packs a partition index into a shard operation's number:
+/// `sequence * SLOT_NUMBERS + partition index`.
 pub const SLOT_NUMBERS: u64 = 1 << 20;
 
 /// Returns the index of the partition that issued shard operation `number`.

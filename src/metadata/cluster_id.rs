@@ -14,7 +14,7 @@ pub struct ClusterId(pub u128);
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// Length of a cluster id's text form, in base64 characters.
 pub const DIGITS: usize = 22;
-/// 22 digits of 6 bits hold 132 bits, so the last digit ends with four zero bits.
+/// Number of zero bits that pad the last base64 character: 22 characters hold 132 bits, and an id has 128.
 const SPARE_BITS: u32 = 4;
 
 impl ClusterId {

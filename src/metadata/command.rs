@@ -62,18 +62,20 @@ pub enum Command {
         /// Number of ids: 1 to [`PRODUCER_ID_BLOCK`].
         count: u32,
     },
-    /// Registers a node that has started. The node leaves every ISR and stays fenced until [`Command::UnfenceNode`].
-    /// This ensures that two incarnations of a node never lead in the same leader epoch.
+    /// Registers a node that has started. The node leaves every ISR, loses its leaderships and stays fenced until
+    /// [`Command::UnfenceNode`]. It can lead again only in a new leader epoch, so two incarnations of a node never lead
+    /// in the same epoch.
     RegisterNode(RegisterNode),
     /// Fences a node that is considered dead or has stopped. The node leaves every ISR and loses its leaderships, and
-    /// new leaders are elected. This is one change for any number of partitions (R32).
+    /// new leaders are elected. One command covers all of the node's partitions (rule R32 in `shards/README.md`).
     FenceNode {
         /// The node to fence.
         node: NodeId,
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Unfences a node that has applied its own registration (R31). Partitions that had no leader may get one.
+    /// Unfences a node that has applied its own registration. Partitions that had no leader may get one (rule R31 in
+    /// `shards/README.md`).
     UnfenceNode {
         /// The node to unfence, which must not be stopping.
         node: NodeId,
@@ -103,8 +105,8 @@ pub enum Command {
         /// The node's Raft term. The command is refused if a later term is already recorded.
         term: u64,
     },
-    /// Raises the cluster's feature level, so that nodes may write the formats of that
-    /// level. This is refused while a node cannot read them. The level never goes down.
+    /// Raises the cluster's feature level, so that nodes may write the formats of that level. This is refused while any
+    /// node cannot read those formats. The level never goes down.
     SetFeatureLevel(FeatureLevel),
     /// Changes settings of a node. If one change is refused, none is made.
     SetNodeConfig {
@@ -119,8 +121,9 @@ pub enum Command {
     ElectLeaders(ElectLeaders),
     /// Begins, changes or cancels the reassignment of replicas (KIP-455).
     Reassign(Vec<ReassignTopic>),
-    /// Uploads some replica sets of a topic that is too large for one log entry. The sets take effect only when the
-    /// same node proposes [`Command::CreateStaged`] or [`Command::GrowStaged`].
+    /// Uploads some replica sets of a topic that is too large for one log entry. A replica set lists the nodes of one
+    /// partition. The sets take effect only when the same node proposes [`Command::CreateStaged`] or
+    /// [`Command::GrowStaged`].
     Stage(Stage),
     /// Creates a topic whose first replica sets were uploaded with [`Command::Stage`]. `topic` holds the remaining
     /// sets.
@@ -191,7 +194,8 @@ pub struct RegisterNode {
     pub node: NodeId,
     /// The node's start counter, which must be higher than at every earlier start.
     pub incarnation: Incarnation,
-    /// Id of the node's data directory. It must match the registered id, unless that is [`DiskId::ANY`].
+    /// Id of the node's data directory. It must match the disk id that the metadata has for the node, unless that id is
+    /// [`DiskId::ANY`].
     pub disk: DiskId,
     /// Whether the node may vote, lead partitions and hold replicas.
     pub capabilities: Capabilities,
@@ -208,7 +212,8 @@ pub struct RegisterNode {
     /// The highest feature level that the node supports. It must be at least the cluster's level.
     pub feature_level: FeatureLevel,
     /// The node's registration epoch at its last clean stop; `None` if it never stopped cleanly. A clean stop flushes
-    /// everything. If the node has registered since that stop, it may have lost unflushed records (R27).
+    /// everything. If the node's latest registration has another epoch, its last run did not stop cleanly and may have
+    /// lost unflushed records (rule R27 in `shards/README.md`).
     pub clean_stop: Option<RegistrationEpoch>,
 }
 
@@ -232,8 +237,8 @@ pub struct IsrOfTopic {
     pub partitions: Vec<NewIsr>,
 }
 
-/// The proposed ISR of one partition. It is refused if the partition's
-/// epochs have changed, or if a member is not eligible any more (R9).
+/// The proposed ISR of one partition. It is refused if the partition's epochs have changed, or if a proposed member is
+/// no longer allowed in the ISR (rule R9 in `shards/README.md`).
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NewIsr {
     /// Index of the partition within its topic.
@@ -307,7 +312,7 @@ pub struct CreateTopic {
     pub replicas: Vec<Vec<NodeId>>,
     /// The topic's own settings as (name, value) pairs. No name may appear twice.
     pub config: Vec<(String, String)>,
-    /// Whether an existing topic of this name counts as a success.
+    /// Whether this is an auto-creation, which also succeeds if a topic of this name exists.
     pub automatic: bool,
 }
 
@@ -354,7 +359,7 @@ pub enum ConfigOp {
 }
 
 impl ConfigOp {
-    /// Alias of [`Self::Delete`], for compatibility with the released `SettingOp::Unset`.
+    /// Alias of [`Self::Delete`], so that programs that use the earlier name `SettingOp::Unset` still compile.
     #[expect(non_upper_case_globals, reason = "it stands for a variant")]
     pub const Unset: Self = Self::Delete;
 }

@@ -13,7 +13,8 @@
 //! | 16 | | body, in postcard's encoding |
 //!
 //! The body uses postcard because rkyv's zero-copy access does not pay off: a node needs an owned copy of the image.
-//! An image of 100,000 partitions takes 1.5 MB and 53 ms to read with postcard, and 7.5 MB and 44 ms with rkyv.
+//! With postcard, a metadata image of 100,000 partitions is 1.5 MB and is read in 53 ms. With rkyv, it is 7.5 MB and is
+//! read in 44 ms.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::Serialize;

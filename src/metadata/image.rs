@@ -28,7 +28,8 @@ use crate::security::Security;
 pub struct Incarnation(pub u64);
 
 /// Random id of a data directory, generated at its creation. A node that restarts with a different id has lost its
-/// data. 0 is a wildcard: the node registered before disk ids existed, or its lost disk may be replaced.
+/// data. The id 0 matches any disk. A node has id 0 if its registration predates disk ids, or if its disk was declared
+/// lost and may be replaced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DiskId(pub u128);
@@ -129,7 +130,8 @@ pub struct Image {
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// Index for detecting name collisions: metric names cannot tell '.' from '_', so topic names must not differ only
-    /// in these characters. Holds each topic whose name contains either. The key is the name with '.' replaced by '_'.
+    /// in these characters. Holds each topic whose name contains '.' or '_'. The key is the name with '.' replaced by
+    /// '_'.
     blurred: OrdMap<Arc<str>, TopicId>,
     partitions: usize,
     replicas: usize,
@@ -342,8 +344,8 @@ impl Image {
         })
     }
 
-    /// Whether `self` and `other` hold equal replicated metadata. `before` must hold earlier versions of `self` and
-    /// `other` that are known to agree. Topics unchanged since then are not compared.
+    /// Whether `self` and `other` hold equal replicated metadata. `before` is `(earlier self, earlier other)`, two
+    /// images that are known to be equal. Only the topics that changed since then are compared.
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum length of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Maximum length of a value, in bytes. A key and two values fit into one entry of the metadata log.
+/// Maximum length of a value, in bytes. A conditional write (key, new value and expected value) must fit into one entry
+/// of the metadata log.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of the whole space, in bytes. Every node keeps it in memory and in each snapshot.
 pub const STORE_BYTES_MAX: usize = 8 << 20;

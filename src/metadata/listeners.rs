@@ -10,7 +10,8 @@ pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
 /// The addresses at which clients reach one listener of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Advertised {
-    /// The listener's name. A client that connects to this listener is directed only to listeners of the same name.
+    /// The listener's name. A client that connects to this listener is told only the addresses of listeners with the
+    /// same name.
     pub name: String,
     /// A host name or an IP address.
     pub host: String,

@@ -1,5 +1,5 @@
-//! Operator requests that need access to the node's disk, shards or Raft group. The pure control core has only the
-//! metadata, so its I/O driver answers them.
+//! Operator requests that need access to the node's disk, shards or Raft group. The control core's pure logic sees only
+//! the metadata, so the core's I/O driver answers these requests.
 
 use std::collections::BTreeMap;
 

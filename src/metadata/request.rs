@@ -1,7 +1,7 @@
 //! Requests to the control core, and its replies. The requests
 //! come from client sessions, embedders and the admin HTTP server.
 //!
-//! Plain types: the wire encoding stays on the shard that the client is connected to.
+//! These are plain data types. The shard that holds the client's connection does the wire encoding.
 
 use std::time::Duration;
 
@@ -306,7 +306,7 @@ pub enum Why {
     LimitReached,
     /// The request timed out, or the node is overloaded or stopping. The change may still take effect.
     TimedOut,
-    /// The metadata store refused or failed.
+    /// A write to the metadata log failed, or the node could not read its data directory.
     StorageFailed,
     /// The metadata log has no leader, or its leader could not accept the change. The change was not made.
     NoController,

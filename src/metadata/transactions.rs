@@ -31,7 +31,8 @@ pub enum TxnStep {
     Init {
         /// How long each transaction may stay open.
         timeout_ms: u32,
-        /// The identity of a running producer that wants a new epoch (KIP-360); `None` for a producer that starts.
+        /// The current id and epoch of a running producer that wants a new epoch (KIP-360); `None` for a newly started
+        /// producer.
         running: Option<Producer>,
     },
     /// Adds partitions to the transaction, and begins one if necessary. Answered by [`TxnReply::Verified`].
@@ -52,7 +53,7 @@ pub enum TxnStep {
 /// A TxnOffsetCommit request: offsets that take effect if the transaction commits (KIP-447).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TxnOffsets {
-    /// The transaction.
+    /// The transactional id, and whether this request adds the group's offsets partition to the transaction.
     pub claim: Claim,
     /// The transaction's producer.
     pub producer: Producer,
@@ -63,13 +64,13 @@ pub struct TxnOffsets {
 /// The filters of a ListTransactions request. A transactional id must match all of them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct TxnFilter {
-    /// Names of states; empty means all.
+    /// Names of the transaction states to list; empty means all.
     pub states: BTreeSet<String>,
     /// Producer ids; empty means all.
     pub producers: BTreeSet<ProducerId>,
-    /// The latest transaction must have begun more than this many ms ago.
+    /// If set, lists only ids whose latest transaction began more than this many ms ago.
     pub older_than_ms: Option<i64>,
-    /// A regular expression for the whole transactional id.
+    /// A regular expression that must match the whole transactional id.
     pub pattern: Option<String>,
 }
 
@@ -79,7 +80,7 @@ pub type TxnResult = Result<TxnReply, TxnError>;
 /// The reply to a [`TxnRequest`] that was not refused as a whole.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnReply {
-    /// The identity under which the producer continues.
+    /// The producer id and epoch that the producer must use from now on.
     Producer(Producer),
     /// The requested partitions belong to the ongoing transaction. The stamp is the logical time of that check.
     Verified(Stamp),
@@ -87,7 +88,7 @@ pub enum TxnReply {
     Marked(Vec<Result<(), TxnError>>),
     /// One result per requested id.
     Described(Vec<Result<Transaction, TxnError>>),
-    /// The matching transactional ids of this node.
+    /// The matching transactional ids that this node coordinates, each with its producer id and state.
     Listed(Vec<(Arc<str>, ProducerId, TxnState)>),
 }
 
@@ -96,8 +97,8 @@ pub enum TxnReply {
 pub struct Transaction {
     /// The current producer id and epoch. While a transaction is ending, the markers carry them.
     pub producer: Producer,
-    /// The producer id and epoch before the last epoch bump. Set while that producer is allowed to retry and obtain the
-    /// current id and epoch.
+    /// The producer id and epoch before the last epoch bump. While this is set, a producer may present this pair to
+    /// obtain the current id and epoch.
     pub previous: Option<Producer>,
     /// The replacement producer id if the current id has run out of epochs. It takes effect once the markers are
     /// written.
@@ -158,7 +159,8 @@ pub enum TxnError {
     /// The client must look up the coordinator again.
     #[error("this node does not coordinate the transactional id")]
     NotCoordinator,
-    /// The coordinator waits for its log, for metadata or for producer ids. The client should retry.
+    /// The coordinator is still loading its log, or is waiting for metadata or for unused producer ids. The client
+    /// should retry.
     #[error("the coordinator is not ready yet")]
     Loading,
     /// A write or a call to another node did not complete in time. It may still take effect.
@@ -176,7 +178,7 @@ pub enum TxnError {
     /// The request does not fit the state of the transaction.
     #[error("the transaction is not in a state that allows the request")]
     InvalidState,
-    /// The transactional id is empty, or the transaction's state would exceed the size of a record.
+    /// The transactional id is empty, or the transaction's state would exceed the maximum record size.
     #[error("the transactional id is empty or too long, or the transaction has too many partitions")]
     InvalidRequest,
     /// The transactional id to describe is unknown.

@@ -71,7 +71,7 @@ struct Member {
     rights: Rights,
 }
 
-/// For each partition, the number of members that own it or are revoking it. The number can exceed 1 only in a group
+/// For each partition, the number of members that own it or are revoking it. The count can exceed 1 only in a group
 /// converted from the classic protocol.
 #[derive(Debug, Default)]
 struct Holders(BTreeMap<(TopicId, u32), u32>);
@@ -122,7 +122,7 @@ impl Unsaved {
     }
 }
 
-/// Returns the partitions without their epochs.
+/// Returns the assigned partitions without the epochs in which they were assigned.
 pub fn plain(assigned: &Assigned) -> Partitions {
     assigned.iter().map(|(topic, all)| (*topic, all.keys().copied().collect())).collect()
 }
@@ -306,7 +306,7 @@ impl Group {
         })
     }
 
-    /// Validates the heartbeat's member id and member epoch, or lets the sender join.
+    /// Validates the heartbeat's member id and member epoch. If the heartbeat is a join, adds the sender to the group.
     fn admit(&mut self, beat: &ConsumerHeartbeat) -> Result<(), GroupError> {
         let joins = beat.epoch == 0;
         if let Some(instance) = &beat.instance {
@@ -565,7 +565,8 @@ impl Group {
         self.members.values().map(of).min()
     }
 
-    /// Removes and returns the members that missed their session deadline or their `act_until` deadline.
+    /// Removes and returns the members that let their session expire, or did not revoke partitions or rejoin by
+    /// `act_until`.
     pub fn on_timeout(&mut self, cx: &Cx<'_>) -> Vec<String> {
         let is_late = |member: &Member| {
             member.expires <= cx.now || member.act_until.is_some_and(|until| until <= cx.now)

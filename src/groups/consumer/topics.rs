@@ -36,11 +36,12 @@ pub fn compile(pattern: &str) -> Option<Regex> {
     build(&format!(r"\A(?:{pattern})\z"))
 }
 
-/// A member's topic permissions. They limit which matches of its regex subscription can be assigned to it.
+/// A member's topic permissions. If a topic matches the member's regex but is not permitted, it is not assigned to the
+/// member.
 #[derive(Debug, Default, PartialEq)]
 pub enum Rights {
-    /// Unknown until this coordinator receives the member's first heartbeat. If ACLs exist, the member is assigned
-    /// no new topics meanwhile.
+    /// This coordinator has not yet received a heartbeat from the member. If ACLs exist, the member's regex matches
+    /// only topics that are already in its target assignment.
     #[default]
     Unknown,
     All,
@@ -57,8 +58,8 @@ pub struct Topics {
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
     /// The earliest time at which regex subscriptions are matched against new topics again.
     patterns_due: Instant,
-    /// Maps a member id to the regex matches that the ACLs permit for that member. A member has an entry only if some
-    /// of its matches are forbidden.
+    /// By member id, the topics that match the member's regex and that the ACLs permit. A member has an entry only if
+    /// the ACLs forbid some of the matching topics.
     restricted: BTreeMap<String, BTreeSet<TopicId>>,
 }
 
@@ -107,7 +108,8 @@ impl Topics {
         has_changed
     }
 
-    /// Filters the member's regex matches by `rights`. Returns `None` if all matches are permitted.
+    /// Returns the topics that match the member's regex and that `rights` permits, or `None` if no matching topic is
+    /// forbidden.
     fn restrict(&self, image: &Image, member: &ConsumerMember, rights: &Rights) -> Option<BTreeSet<TopicId>> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
         let may_get = |id: &TopicId| match rights {

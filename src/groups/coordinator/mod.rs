@@ -83,7 +83,7 @@ pub struct GroupOffset {
     pub offset: i64,
 }
 
-/// The request or follow-up action that waits for a commit.
+/// The request or follow-up action that waits for an append to the offsets topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Waiter {
     /// A client's OffsetCommit request, with its arrival time.
@@ -137,7 +137,8 @@ pub struct Coordinator {
     timers: TimerTable<Timer>,
     /// Groups whose state is to be stored in the metadata log.
     to_store: BTreeSet<String>,
-    /// The changes in the last proposal, in order. Each is a group id, with `true` if the change removes the group.
+    /// The changes in the in-flight metadata log proposal, in order. Each is a group id, with `true` if the change
+    /// removes the group.
     storing: Vec<(String, bool)>,
     /// The per-item results so far of each pending OffsetDelete or DeleteGroups request.
     partial: BTreeMap<AskId, Vec<Option<Result<(), GroupError>>>>,
@@ -328,7 +329,7 @@ impl Coordinator {
         self.groups.insert(name.to_owned(), known);
     }
 
-    /// Checks that this node coordinates the group and has read its offsets.
+    /// Checks that this node coordinates the group and has loaded the group's committed offsets.
     fn check(&self, group: &str) -> Result<(), GroupError> {
         let slot = self.image.slot_of_group(group).ok_or(GroupError::NotCoordinator)?;
         match self.slots.get(&slot.partition.index) {
@@ -516,8 +517,8 @@ impl Coordinator {
         self.commit(&group, changes, Waiter::Commit(ask, self.now), txn);
     }
 
-    /// Answers the OffsetFetch requests whose preceding commits have completed. `index` is a partition of the offsets
-    /// topic. If this node no longer leads it, all its pending OffsetFetch requests fail.
+    /// Answers the OffsetFetch requests for offsets partition `index` whose preceding commits have completed. If this
+    /// node no longer leads the partition, all requests that wait on the partition fail.
     fn answer_fetches(&mut self, index: PartitionIndex) {
         let state = self.slots.get(&index).map(|slot| (slot.ended, slot.is_ready()));
         let is_due = |f: &Fetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
@@ -550,7 +551,7 @@ impl Coordinator {
         Ok(all.collect())
     }
 
-    /// Reports the result of a commit to its waiter.
+    /// Reports the result of an append to the request or action that waits for it.
     fn end(&mut self, group: &str, waiter: Waiter, result: Result<(), GroupError>) {
         match waiter {
             Waiter::Commit(ask, since) => {
@@ -622,7 +623,7 @@ impl Coordinator {
         self.answer_fetches(index);
     }
 
-    /// Restores the groups of an offsets-topic partition once it is loaded. Members keep their assignments;
+    /// Restores the groups that map to a newly loaded partition of the offsets topic. Members keep their assignments;
     /// session timeouts restart.
     fn take_over(&mut self, index: PartitionIndex) {
         // Replaying the commits and tombstones of a deleted group leaves it without offsets.
@@ -742,7 +743,7 @@ impl Coordinator {
         }
     }
 
-    /// Requeues the changes of a failed proposal.
+    /// Requeues the group changes of a metadata log proposal that failed.
     pub fn on_store_failed(&mut self) {
         for (name, _) in std::mem::take(&mut self.storing) {
             if let Some(known) = self.groups.get_mut(&name).filter(|known| known.is_storing) {

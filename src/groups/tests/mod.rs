@@ -1,5 +1,5 @@
-//! Tests of the coordinator against a simulated metadata image and partition log. Each test with a name prefix such as
-//! `g27` checks one numbered rule of Kafka's group protocol.
+//! Tests of the coordinator against a simulated metadata image and partition log. A prefix such as `g27` in a test's
+//! name is the number of the group protocol rule that the test checks.
 
 mod classic;
 mod consumer;
@@ -60,7 +60,7 @@ struct World {
     draw: Count,
     last: u64,
     replies: VecDeque<(AskId, GroupReply)>,
-    /// Whether shards and the metadata log answer.
+    /// Whether the simulated shards and metadata log respond to the coordinator.
     answers: bool,
     refuse_append: Option<PartitionError>,
 }
@@ -232,7 +232,7 @@ impl World {
         self.replies.remove(at).map(|(_, reply)| reply)
     }
 
-    /// Lets time pass, second by second.
+    /// Advances the clock by `seconds`, one second at a time.
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.now = self.now + SECOND;

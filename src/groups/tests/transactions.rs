@@ -1,4 +1,4 @@
-//! The transaction coordinator, over the log of a [`World`].
+//! Tests of the transaction coordinator, using the simulated partition log of a [`World`].
 
 use highwater_metadata::groups::slots::TRANSACTIONS_TOPIC;
 use highwater_metadata::transactions::{TxnError, TxnFilter, TxnReply, TxnResult, TxnState, TxnStep};
@@ -39,7 +39,8 @@ impl Rig {
         (rig, producer)
     }
 
-    /// Sets the leader epochs of the coordinator and of the partition. `None` deletes the partition's topic.
+    /// Sets the leader epochs of the coordinator's `__transaction_state` partition and of the data partition. If
+    /// `partition` is `None`, the data topic is deleted.
     fn elect(&mut self, coordinator: u32, partition: Option<u32>) {
         let led = |epoch| PartitionState {
             leader: Some(ME),
@@ -92,7 +93,7 @@ impl Rig {
         self.txns.on_marked(markers, &Ok(TxnReply::Marked(vec![Ok(())])));
     }
 
-    /// Confirms the next marker, and returns it.
+    /// Reports the next transaction marker as written, and returns its producer and outcome.
     fn mark(&mut self) -> (Producer, Outcome) {
         let markers = self.txns.poll_markers().unwrap();
         self.confirm(&markers);

@@ -53,7 +53,7 @@ struct Entry {
     /// `stored <= version`.
     version: u64,
     stored: u64,
-    /// The version in which `txn` entered its current state.
+    /// The value of `version` when `txn` entered its current state.
     entered: u64,
     /// Held replies, each with the version of `txn` that must be stored before the reply is sent.
     held: VecDeque<(u64, AskId, TxnResult)>,
@@ -66,7 +66,8 @@ struct Entry {
 #[derive(Debug)]
 struct Marking {
     ending: Ending,
-    /// The partitions that still need the marker. The value is the leader epoch of the in-flight request, if any.
+    /// The partitions that still need the marker. If a request is in flight, the value is the leader epoch that it
+    /// names.
     left: BTreeMap<PartitionId, Option<LeaderEpoch>>,
 }
 
@@ -76,7 +77,7 @@ pub struct Markers {
     no: No,
     /// The leader of the partitions, which may be this node.
     pub node: NodeId,
-    /// The marker.
+    /// The transaction marker to append to each partition.
     pub ending: Ending,
     /// The partitions with their leader epochs.
     pub partitions: Vec<(PartitionId, LeaderEpoch)>,
@@ -106,11 +107,11 @@ pub struct TxnCoordinator {
     slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
     /// The slots that may have an operation to submit, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
-    /// The entries that each slot has to store with its next append.
+    /// By slot, the transactional ids whose changed state goes into the slot's next append.
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The last value of the counter that numbers both entries and verification stamps.
+    /// The last number issued. One counter supplies both the keys of `entries` and the serial numbers of each `Stamp`.
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,

@@ -17,7 +17,8 @@ const RETRY: Duration = Duration::from_millis(50);
 /// How long a transactional id without transactions is kept (Kafka's `transactional.id.expiration.ms`).
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Returns the timeout of `txn`'s current state, and the timeout's start in ms since the Unix epoch.
+/// Returns `(timeout, start)` for the current state of `txn`. The timeout runs from `start`, in ms since the Unix
+/// epoch.
 fn lifetime(txn: &Transaction) -> (Duration, i64) {
     match txn.state {
         TxnState::Ongoing => (Duration::from_millis(txn.timeout_ms.into()), txn.started_ms),
@@ -42,7 +43,8 @@ impl TxnCoordinator {
         Stamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
     }
 
-    /// Runs a transition. If it changes the state or the producer, stores the transaction and restarts its timer.
+    /// Runs the state transition `change`. If the state or the producer's id or epoch changed, queues the transaction
+    /// for storing and restarts its timer.
     fn change<T>(&mut self, no: No, change: impl FnOnce(&mut Rules<'_>, &mut Option<Transaction>) -> T) -> T {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let phase = |txn: &Transaction| (txn.state, txn.producer);
@@ -116,8 +118,8 @@ impl TxnCoordinator {
         self.send_markers(no);
     }
 
-    /// Sends the marker to each remaining partition, unless a request to its current leader is in flight. Deleted
-    /// partitions need no marker.
+    /// Sends the marker to each remaining partition, unless a request to that partition's current leader is in flight.
+    /// Deleted partitions need no marker.
     fn send_markers(&mut self, no: No) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let Some(Marking { ending, left }) = &mut entry.marking else { return };

@@ -12,10 +12,10 @@ use highwater_shards::transaction::{Outcome, Producer, Stamp};
 use super::stored::value_bytes_max;
 use crate::record::APPEND_BYTES_MAX;
 
-/// The highest producer epoch. It is reserved for markers, so that every producer can be fenced.
+/// The highest producer epoch. Only markers use it, so a higher epoch always remains with which to fence a producer.
 const EPOCH_MAX: ProducerEpoch = ProducerEpoch(i16::MAX as u16);
 
-/// The inputs of a transition.
+/// The context that the state transitions of a transactional id need.
 pub struct Rules<'a> {
     pub wall_ms: i64,
     pub image: &'a Image,
@@ -182,8 +182,8 @@ impl Rules<'_> {
         (txn.state, txn.updated_ms) = (state, self.wall_ms);
     }
 
-    /// Bumps the producer epoch to fence the current producer. Only a producer that presents the id and epoch in
-    /// `previous` may later ask for the new epoch.
+    /// Bumps the producer epoch to fence the current producer. To obtain the new epoch later, a producer must present
+    /// the id and epoch in `previous`.
     fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);
         if epoch == EPOCH_MAX {

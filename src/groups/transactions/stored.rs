@@ -18,7 +18,7 @@ use crate::subscription::get_many;
 
 const VERSION: [u8; 2] = [0, 0];
 
-/// The state of a transactional id, or `None` if the id does not exist.
+/// One record: a transactional id and its state. A state of `None` is a tombstone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stored(pub Arc<str>, pub Option<Transaction>);
 

@@ -1,4 +1,5 @@
-//! Applies [`AlterIsr`]: ISR changes that a leader proposes, each accepted or refused on its own (R9).
+//! Applies [`AlterIsr`]: ISR changes that a leader proposes, each accepted or refused on its own (rule R9 in
+//! `shards/README.md`).
 //!
 //! Control core, pure and deterministic.
 

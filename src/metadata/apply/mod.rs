@@ -192,12 +192,12 @@ impl Image {
         self.store.apply(op).map_err(Refusal::from)
     }
 
-    /// Checks whether a topic of this name can be created. With `automatic`,
-    /// returns an existing topic instead of refusing it.
+    /// Checks whether a topic of this name can be created. For an auto-creation (`automatic`), an existing topic of
+    /// this name is returned and is not an error.
     ///
     /// # Errors
-    /// When the name is invalid, or collides with an existing name if '.' and '_' are treated as equal. Without
-    /// `automatic`, also when the topic exists ([`Why::TopicExists`]).
+    /// When the name is invalid, or differs from an existing name only in '.' versus '_'. Without `automatic`, also
+    /// when the topic exists ([`Why::TopicExists`]).
     pub fn check_new_name(&self, name: &str, automatic: bool) -> Result<Option<CreatedTopic>, Refusal> {
         topic_name::check(name)?;
         let Some(known) = self.topic_like(name) else { return Ok(None) };
@@ -377,7 +377,7 @@ impl Image {
     }
 
     /// Returns the initial state of a partition. The first replica that can lead is the leader. There are no records
-    /// yet, so every active replica is in sync.
+    /// yet, so every replica is in sync unless its node is fenced or stopping.
     fn first_state(&self, replicas: &[NodeId], settings: Settings) -> PartitionState {
         let all =
             PartitionState { replicas: replicas.to_vec(), isr: replicas.to_vec(), ..Default::default() };

@@ -73,8 +73,9 @@ impl Image {
     }
 
     /// Removes a restarted node from every ISR and revokes its leaderships. After an unclean stop, the node also leaves
-    /// the ELR of topics that acknowledge records before they are flushed (`highwater.durability=replicated`, R27). It
-    /// stays in the ELR of topics that flush first, because it cannot have lost their acknowledged records.
+    /// the ELR of topics that acknowledge records before they are flushed (`highwater.durability=replicated`). It stays
+    /// in the ELR of topics that flush first, because it cannot have lost their acknowledged records (rule R27 in
+    /// `shards/README.md`).
     fn drop_life(&mut self, node: NodeId, is_clean: bool, delta: &mut Delta) {
         self.change_partitions(delta, |state, settings| {
             let lost = !is_clean && settings.durability == Durability::Replicated;
@@ -97,7 +98,7 @@ impl Image {
         }
     }
 
-    /// Fences the node, which removes it from every ISR and leadership (R32).
+    /// Fences the node: it leaves every ISR and loses its leaderships (rule R32 in `shards/README.md`).
     pub(super) fn fence_node(
         &mut self,
         node: NodeId,

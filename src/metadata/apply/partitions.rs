@@ -26,7 +26,8 @@ impl Image {
         topic_config::settings(&topic.config, self)
     }
 
-    /// Changes every partition for which `aim` returns a target, in all topics.
+    /// Calls `aim` for every partition of every topic, and moves the partition to the target state that `aim` returns,
+    /// if any.
     pub(super) fn change_partitions(
         &mut self,
         delta: &mut Delta,
@@ -76,8 +77,8 @@ impl Image {
 
     /// Updates the topic's partitions after its settings have changed from `before`.
     ///
-    /// - A new `min.insync.replicas` clears the ELR (R28). If the ISR is empty, the ELR stays: nothing was acknowledged
-    ///   after the ISR became empty, and only members of the ELR can still lead.
+    /// - A new `min.insync.replicas` clears the ELR (rule R28 in `shards/README.md`). If the ISR is empty, the ELR
+    ///   stays: nothing was acknowledged after the ISR became empty, and only members of the ELR can still lead.
     /// - If unclean elections become allowed, partitions without a leader elect one immediately.
     pub(super) fn on_settings_changed(&mut self, topic: TopicId, before: Settings, delta: &mut Delta) {
         let now = self.settings_of(self.topic_by_id(topic).expect("its settings changed"));

@@ -80,8 +80,8 @@ impl Image {
     }
 }
 
-/// Returns the most complete replicas: the ISR, or the ELR if the ISR is empty, or the last leader if both are empty
-/// (R25). Members of the ISR and the ELR have every acknowledged record.
+/// Returns the replicas with the most complete logs. These are the ISR, else the ELR, else the last leader. Members of
+/// the ISR and the ELR have every acknowledged record. Elections use the same order (rule R25 in `shards/README.md`).
 fn who_is_complete(state: &PartitionState) -> &[NodeId] {
     match (&state.isr[..], &state.elr[..]) {
         ([], []) => state.last_leader.as_slice(),

@@ -1,12 +1,13 @@
 //! Computes a partition's ISR, eligible leader replicas (ELR, KIP-966), leader and epochs after its replicas or their
-//! nodes change (kafka.md R1, R25 to R28; KIP-455). ELR members are outside the ISR but may still be elected.
+//! nodes change. ELR members are outside the ISR but may still be elected. See KIP-455, and rules R1 and R25 to R28 in
+//! `shards/README.md`.
 //!
 //! Control core, pure: a function of the old state, the target and the committed image. Every change of leader, ISR or
 //! replicas goes through [`settle`], so these invariants hold for every partition:
 //!
 //! - `isr` and `elr` are disjoint subsets of the replicas, without duplicates, and the leader is in `isr`
-//! - while fewer than `isr_min` replicas are in sync, nothing is acknowledged,
-//!   so replicas that leave the ISR stay eligible
+//! - while fewer than `isr_min` replicas are in sync, nothing is acknowledged; a replica that leaves the ISR then still
+//!   has every acknowledged record, so it joins the ELR
 //! - a new leader epoch begins when the leader changes or is lost, or when
 //!   a replica is removed; a new partition epoch begins at any change
 
@@ -28,7 +29,7 @@ pub struct Target {
     pub removing: Vec<NodeId>,
     /// The new in-sync replicas. Nodes that are not in `replicas` are ignored.
     pub isr: Vec<NodeId>,
-    /// A replica that may have lost acknowledged records, and so cannot stay eligible.
+    /// A replica that may have lost acknowledged records, and so must not be in the ELR.
     pub lost: Option<NodeId>,
     /// The last leader of a currently leaderless partition: see [`PartitionState::last_leader`].
     pub last_leader: Option<NodeId>,
@@ -65,8 +66,8 @@ pub enum Elect {
     IfNeeded,
     /// Replaces the leader by the first replica, if that is in sync and can lead.
     Preferred,
-    /// Replaces the leader if it can no longer lead, and falls back to any replica that can lead. Only an operator
-    /// requests this, so it applies even if the topic forbids unclean elections.
+    /// Replaces the leader if it can no longer lead. As a last resort, elects any replica that can lead. This is an
+    /// operator's explicit request, so it overrides a topic setting that forbids unclean elections.
     Unclean,
 }
 
@@ -172,7 +173,7 @@ fn complete_reassignment(new: &mut PartitionState) {
     }
 }
 
-/// Sets the ELR of `new` (R26), in the order of its replicas.
+/// Computes the ELR of `new`, ordered like `new.replicas` (rule R26 in `shards/README.md`).
 fn find_eligible(old: &PartitionState, new: &mut PartitionState, lost: Option<NodeId>, rules: &Rules<'_>) {
     if new.isr.len() >= rules.effective_min(new) {
         new.elr.clear();
@@ -190,7 +191,7 @@ enum Choice {
     Unclean(NodeId),
 }
 
-/// Elects the leader (R25). The ISR and the ELR of `new` must be final.
+/// Elects the leader. The ISR and the ELR of `new` must already be computed (rule R25 in `shards/README.md`).
 fn choose(old: &PartitionState, new: &PartitionState, elect: Elect, rules: &Rules<'_>) -> Option<Choice> {
     let can = |node: &NodeId| rules.fitness(*node) == Fitness::Fit;
     let in_sync = |node: &NodeId| new.isr.contains(node) && can(node);

@@ -2,7 +2,8 @@
 //!
 //! Every group has a *slot*: a partition of `__consumer_offsets`, chosen by the group's name. The leader of that
 //! partition coordinates the group. The metadata log holds the members and assignments of each group, and the partition
-//! holds its committed offsets. A newly elected leader therefore has both, and the members can continue.
+//! holds its committed offsets. Both are replicated, so a new coordinator has the whole state after a failover, and the
+//! members can continue.
 
 pub mod consumer;
 pub mod request;
@@ -19,7 +20,7 @@ pub const GROUP_BYTES_MAX: usize = 900 * 1024;
 /// The protocol type of Kafka's consumers.
 pub const CONSUMER: &str = "consumer";
 
-/// A group in the metadata, of either protocol.
+/// The state of a classic-protocol or consumer-protocol group, as stored in the metadata.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StoredGroup {
     /// A group that rebalances with JoinGroup and SyncGroup.

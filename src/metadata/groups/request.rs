@@ -1,4 +1,5 @@
-//! Requests to the coordinator of a group, and its replies. Plain types: the encoding stays with the client protocol.
+//! Requests to the coordinator of a group, and its replies. These are plain data types; the Kafka protocol layer does
+//! the wire encoding.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -115,7 +116,7 @@ pub struct Join {
     pub protocol_type: String,
     /// The assignment protocols that the member supports, the preferred one first, each with its subscription.
     pub protocols: Vec<(String, Bytes)>,
-    /// Whether a new member must first learn its id and then join with it (KIP-394).
+    /// Whether a new member is first given a member id, and must then repeat JoinGroup with that id (KIP-394).
     pub needs_id: bool,
     /// Whether the response may instruct the group leader to keep the current assignment (KIP-814).
     pub may_skip_assignment: bool,
@@ -130,7 +131,7 @@ pub struct Sync {
     pub protocol_type: Option<String>,
     /// The assignment protocol that the member expects (KIP-559); `None` skips the check.
     pub protocol: Option<String>,
-    /// The assignment of each member, from the leader.
+    /// The assignment of each member, by member id. Only the group leader sends these.
     pub assignments: Vec<(String, Bytes)>,
 }
 

@@ -91,7 +91,7 @@ impl Board {
         self.room[node] > 0
     }
 
-    /// Counts one more replica on the node.
+    /// Records that the node gains a replica.
     pub(super) fn take(&mut self, node: usize) {
         assert!(self.has_room(node), "a node is given no more than it has room for");
         if self.room[node] != u32::MAX {
@@ -101,7 +101,7 @@ impl Board {
         self.total += 1;
     }
 
-    /// Counts one replica less on the node.
+    /// Records that the node loses a replica.
     pub(super) fn give(&mut self, node: usize) {
         // `u32::MAX` means no bound, and must not change.
         self.room[node] = self.room[node].saturating_add(1);
@@ -136,8 +136,8 @@ impl Board {
     /// 0 below the band, 1 within it, and 2 or more above it.
     ///
     /// The upper bound is 110 % of the final mean load, when all `total` replicas are placed. The lower bound is 90 %
-    /// of the current mean load, minus one replica. It uses the current mean because all nodes start far below the
-    /// final one.
+    /// of the current mean load, minus one replica. The lower bound uses the current mean, because all nodes start far
+    /// below the final mean.
     pub(super) fn band(&self, node: usize, total: u64) -> u32 {
         let (load, nodes) = (u64::from(self.load[node]), self.len() as u64);
         if (load + 1) * 10 * nodes < 9 * self.total {

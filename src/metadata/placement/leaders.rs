@@ -65,7 +65,8 @@ impl Offers {
         }
     }
 
-    /// Returns the shortest chain from `source` to a node that leads at least two partitions fewer.
+    /// Returns the shortest chain of leadership handovers, as a list of nodes. The chain starts at `source` and ends at
+    /// a node that leads at least two partitions fewer than `source`.
     fn chain(&mut self, source: usize, sets: &[Vec<usize>], leads: &[u32]) -> Option<Vec<usize>> {
         let mut from = vec![usize::MAX; leads.len()];
         from[source] = source;

@@ -67,8 +67,8 @@ pub const VIRTUAL_NODES_MAX: u32 = 4096;
 /// Maximum number of nodes that placement accepts as input.
 pub const NODES_MAX: usize = 4096;
 /// With at least this many replicas per node, [`Strategy::ConsistentHash`] keeps every node within 15 % of the mean,
-/// where capacities and racks allow it. With fewer replicas, a difference of just one replica is too large a fraction
-/// of the mean.
+/// where capacities and racks allow it. With fewer replicas, the bound may not hold, because a single replica is a
+/// large fraction of the mean.
 pub const EVEN_FROM_REPLICAS_PER_NODE: usize = 40;
 
 /// How the nodes of new replicas are chosen.
@@ -156,7 +156,8 @@ impl Load {
         self.nodes.get(&node).copied().unwrap_or_default()
     }
 
-    /// Returns the number of partitions: each has one preferred leader.
+    /// Returns the number of partitions. Each partition has one preferred leader, so this is the sum of the leader
+    /// counts.
     fn partitions(&self) -> u64 {
         self.nodes.values().map(|load| u64::from(load.leaders)).sum()
     }
@@ -321,8 +322,8 @@ impl Placement {
     /// Plans the fewest replica moves for a membership change. `nodes` lists the nodes that can take replicas
     /// afterwards.
     ///
-    /// - `Join`: the new nodes get their share of the replicas from the fullest nodes; nothing else moves. No
-    ///   partition's spread over racks gets worse, and the ones with a bad spread move first.
+    /// - `Join`: the new nodes get their share of the replicas from the fullest nodes; nothing else moves. No move
+    ///   reduces a partition's rack diversity, and moves that improve it are preferred.
     /// - `Leave`: only the replicas of the leaving nodes move. Those for
     ///   which no node has room are counted in [`MovePlan::shortfall`].
     /// - `Replace`: the replicas of the dead node move to the new one. Those that it cannot take move to other nodes.
@@ -365,8 +366,8 @@ impl Placement {
         Board::new(nodes, load, self.rack_aware)
     }
 
-    /// Returns the order in which partitions prefer nodes. `turn` is the number of partitions placed earlier, so that
-    /// round-robin continues where it left off.
+    /// Returns the rule that breaks ties between equally good nodes. `turn` is the number of partitions placed earlier,
+    /// so that round-robin continues where it left off.
     fn order(&self, board: &Board, turn: u64) -> Order {
         match self.strategy {
             Strategy::ConsistentHash => Order::Ring(Ring::new(board.all_ids(), self.virtual_nodes)),

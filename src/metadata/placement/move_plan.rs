@@ -150,7 +150,7 @@ impl fmt::Display for List<'_> {
     }
 }
 
-/// A number before and after, with the difference.
+/// Shows a node's replica or leader count before and after a plan, as "3 -> 5 (+2)".
 struct Step(u32, u32);
 
 impl fmt::Display for Step {

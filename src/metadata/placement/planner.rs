@@ -91,10 +91,10 @@ struct Work<'a> {
     /// `outside`, which take no replicas.
     sets: Vec<Vec<usize>>,
     outside: Vec<NodeId>,
-    /// The topic of each partition, as a number.
+    /// The topic of each partition, as an index into `topic_replicas`.
     topics: Vec<usize>,
     topic_replicas: Vec<usize>,
-    /// Number of replicas of each topic on each node.
+    /// Number of replicas, by `(topic index, node index)`.
     topic_load: Map<(usize, usize), u32>,
 }
 
@@ -371,12 +371,13 @@ impl<'a> Work<'a> {
     }
 }
 
-/// The replicas that one node can give to a newcomer.
+/// The replicas that an existing node can give to a joining node.
 #[derive(Default)]
 struct Offers {
-    /// Candidate replicas as `(change in same-rack replicas if moved, strategy rank, partition)`. Lower is better. The
-    /// list is sorted in descending order, so the best candidate is last.
+    /// Candidate replicas as `(rack cost, strategy rank, partition)`; lower is better. The rack cost is the change in
+    /// how many of the partition's other replicas share a rack with the moved replica. The best candidate is last.
     first: Vec<(i64, i64, usize)>,
-    /// Fallback partitions, used once `first` is empty. The new node already has its fair share of their topics.
+    /// Partitions set aside because the joining node already has its fair share of their topic. They are used once
+    /// `first` is empty.
     later: Vec<usize>,
 }

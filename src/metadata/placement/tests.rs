@@ -83,7 +83,7 @@ fn carried_out(partitions: &[Placed], plan: &MovePlan) -> Vec<Placed> {
     after.into_iter().map(Placed::from).collect()
 }
 
-/// Returns the replica count of each non-empty rack, in descending order.
+/// Returns how many replicas of `set` are in each rack, in descending order. Racks without a replica are left out.
 fn spread(nodes: &[NodeView], set: &[NodeId]) -> Vec<usize> {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for id in set {

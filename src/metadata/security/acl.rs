@@ -80,7 +80,7 @@ numbered! {
 }
 
 impl Operation {
-    /// Returns the operation's bit in a set of operations (KIP-430).
+    /// Returns the operation's bit in Kafka's bit set of authorized operations (KIP-430).
     pub const fn bit(self) -> u16 {
         1 << self as u16
     }
@@ -110,7 +110,7 @@ impl<'a> Resource<'a> {
         }
     }
 
-    /// Returns the set of operations that apply to the resource.
+    /// Returns the bit set of the operations that apply to this type of resource.
     pub fn operations(self) -> u16 {
         use Operation::*;
         let all: &[Operation] = match self {

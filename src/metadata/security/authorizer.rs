@@ -1,8 +1,8 @@
 //! The ACLs of a cluster, and the authorization of clients against them. Pure.
 //!
-//! The rules are those of Kafka's StandardAuthorizer (KIP-801): a matching DENY refuses, otherwise a matching ALLOW
-//! permits, and the default applies only to a resource that no ACL covers. A decision walks the resource's name once,
-//! and allocates nothing.
+//! The rules are those of Kafka's StandardAuthorizer (KIP-801): a matching DENY refuses, and otherwise a matching ALLOW
+//! permits. The `allow_if_no_acl` setting applies only to a resource that no ACL covers. A check is one trie lookup of
+//! the resource's name, and allocates nothing.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -42,7 +42,7 @@ impl fmt::Display for Subject {
     }
 }
 
-/// Hashes a principal for searching. Two principals may have the same key.
+/// Hashes a principal to the key by which rules are sorted and searched. Two principals may have the same key.
 fn key_of(principal: &str) -> u64 {
     if principal == EVERYONE {
         return EVERYONE_KEY;
@@ -214,7 +214,7 @@ impl Acls {
         }
     }
 
-    /// Changes the list of rules to which `acl` belongs.
+    /// Calls `change` on the list of rules for the resource type, name and pattern type of `acl`.
     fn update(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<Rule>)) {
         let (name, pattern) =
             if acl.is_wildcard() { ("", Pattern::Prefixed) } else { (&*acl.name, acl.pattern) };

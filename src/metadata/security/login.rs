@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-/// A check that a session requests from the node.
+/// A login step that a client session delegates to the control core.
 #[derive(Clone, PartialEq, Eq)]
 pub enum LoginCheck {
     /// Waits until this node has applied all user changes that the cluster has acknowledged.

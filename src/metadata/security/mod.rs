@@ -35,8 +35,8 @@ pub struct Security {
 }
 
 impl Security {
-    /// Returns `true` if none of `superusers` has a password. If `superusers` is empty, returns `true` if there are no
-    /// users at all.
+    /// Whether the initial user must still be created: none of `superusers` has a password. If `superusers` is empty,
+    /// the condition is that no user exists at all.
     pub fn lacks_first_user(&self, superusers: &BTreeSet<String>) -> bool {
         if superusers.is_empty() {
             self.users.is_empty()

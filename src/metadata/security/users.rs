@@ -46,9 +46,9 @@ pub struct Credential {
     pub salt: Vec<u8>,
     /// The iterations of PBKDF2, within [`ITERATIONS`].
     pub iterations: u32,
-    /// Verifies the client's proof.
+    /// SCRAM's `StoredKey`, with which the server verifies the client's proof.
     pub stored_key: Vec<u8>,
-    /// Signs the server's proof.
+    /// SCRAM's `ServerKey`, with which the server proves its own identity to the client.
     pub server_key: Vec<u8>,
 }
 

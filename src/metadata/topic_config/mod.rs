@@ -345,7 +345,7 @@ pub fn settings(config: &BTreeMap<String, String>, image: &Image) -> Settings {
     }
 }
 
-/// Returns the durability set in `config`, which holds the settings of a topic or of the cluster.
+/// Returns the durability that is configured in `config`, which holds the settings of a topic or of the cluster.
 fn durability(config: &BTreeMap<String, String>) -> Option<Durability> {
     let number = |name| config.get(name).and_then(|value| value.parse::<i64>().ok());
     let (word, messages) = (config.get(DURABILITY), number(FLUSH_MESSAGES));

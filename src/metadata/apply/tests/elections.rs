@@ -1,4 +1,4 @@
-//! Tests of leader elections (R25, R27, R29), and of nodes that stop (R32).
+//! Tests of leader elections and of nodes that stop (rules R25, R27, R29 and R32 in `shards/README.md`).
 
 use super::*;
 

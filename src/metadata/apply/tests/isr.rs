@@ -1,4 +1,4 @@
-//! Tests of epochs and proposed ISRs (R1, R9, R26, R28).
+//! Tests of epochs and proposed ISRs (rules R1, R9, R26 and R28 in `shards/README.md`).
 
 use super::*;
 

@@ -40,7 +40,7 @@ fn set(name: &str, value: &str) -> ConfigChange {
     ConfigChange { key: name.into(), op: ConfigOp::Set(value.into()) }
 }
 
-/// An image with node 1 in it, and a way to apply one command.
+/// A metadata image to which tests apply commands one at a time. Node 1 is registered from the start.
 struct World(Image);
 
 impl World {
@@ -94,7 +94,7 @@ fn ids(nodes: &[u32]) -> Vec<NodeId> {
 const HELD: PartitionId = PartitionId { topic: TopicId(500), index: PartitionIndex(0) };
 
 impl World {
-    /// Returns a cluster in which nodes 1 to `nodes` serve.
+    /// Returns a cluster in which nodes 1 to `nodes` are registered and unfenced.
     fn of(nodes: u32) -> Self {
         let mut world = Self::new();
         (2..=nodes).for_each(|node| world.join(NodeId(node), 1));

@@ -1,4 +1,4 @@
-//! Tests of the registration, fencing and removal of nodes (R30, R31).
+//! Tests of the registration, fencing and removal of nodes (rules R30 and R31 in `shards/README.md`).
 
 use super::*;
 
