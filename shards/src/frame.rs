@@ -277,7 +277,7 @@ mod tests {
         a.feed(input, |f| out.push(f)).map(|()| out)
     }
 
-    /// A small random generator with a seed, so that a failure repeats.
+    /// A small seeded random generator, which makes failures reproducible.
     struct Lcg(u64);
 
     impl Lcg {

@@ -18,7 +18,7 @@ use crate::time::Instant;
 /// Replication throttles, keyed by partition and follower node. They apply to followers outside the ISR.
 pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
 
-/// The rate limits, in bytes per second, on a leader shard's sends to a throttled follower. Both limits apply.
+/// Limits how fast a leader shard sends to a throttled follower, in bytes per second. Both limits apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Throttle {
     /// The limit for all followers together.
@@ -238,7 +238,7 @@ pub enum Act<F: Front> {
 }
 
 impl<F: Front> Act<F> {
-    /// Converts the action for a protocol `G` that wraps `F`.
+    /// Converts this action to the same action of protocol `G`, which wraps protocol `F`.
     pub fn into_act_of<G: Front<Request = F::Request>>(self) -> Act<G> {
         match self {
             Self::Submit { shard, partition, token, op } => Act::Submit { shard, partition, token, op },

@@ -49,8 +49,8 @@ number! {
     PartitionIndex(u32)
 }
 number! {
-    /// A position in the replicated log of metadata changes. Each shard receives revisions in ascending order (the
-    /// simulator's invariant I7).
+    /// A position in the replicated log of metadata changes. Each shard receives revisions in ascending order, which
+    /// the simulator checks (invariant I7).
     Revision(u64)
 }
 number! {

@@ -66,7 +66,7 @@ pub enum Op {
         /// Followers that are nearer to the client than the leader (KIP-392). If one of them is known to hold `offset`,
         /// the leader returns no records and names that follower in [`ReadOut::nearer`].
         nearer: Vec<NodeId>,
-        /// The leader epoch that the client believes to be current (R4).
+        /// The leader epoch that the client believes to be current (rule R4).
         current_epoch: Option<LeaderEpoch>,
         /// The offset of the first record that the client wants.
         offset: Offset,
@@ -105,8 +105,8 @@ pub enum Op {
         /// [`PartitionError::TimedOut`].
         deadline: Instant,
     },
-    /// Runs a [`Self::Read`] or [`Self::Locate`] with `read_committed` isolation: the last stable offset takes the place
-    /// of the high watermark, and a read lists its aborted transactions.
+    /// Runs a [`Self::Read`] or [`Self::Locate`] with `read_committed` isolation: the last stable offset takes the
+    /// place of the high watermark, and a read also lists the aborted transactions among the returned records.
     Committed(Box<Op>),
     /// Runs an [`Self::Append`] of a transactional batch once the coordinator has verified the transaction (KIP-890).
     InTransaction(Claim, Box<Op>),
@@ -200,7 +200,7 @@ pub struct ReadOut {
     /// An in-sync follower that is nearer to the client and holds
     /// the offset. The client should read from it instead (KIP-392).
     pub nearer: Option<NodeId>,
-    /// The last stable offset, if an open transaction keeps it below the high watermark.
+    /// The last stable offset, or `None` if it equals the high watermark.
     pub first_unstable: Option<Offset>,
     /// The aborted transactions among `records`, ordered by first offset. Only [`Op::Committed`] lists them.
     pub aborted: Vec<Aborted>,
@@ -317,7 +317,7 @@ pub struct LogConfig {
     pub delete: bool,
     /// Whether only the last record of each key is kept.
     pub compact: bool,
-    /// Age at which a segment is deleted, measured by its newest record. `None` sets no limit.
+    /// A segment is deleted once its newest record reaches this age. `None` sets no limit.
     pub retention_ms: Option<i64>,
     /// The oldest segment is deleted if the remaining segments still total at least this size. `None` sets no limit.
     pub retention_bytes: Option<u64>,
@@ -356,7 +356,7 @@ pub struct PeerNode {
     pub node: NodeId,
     /// The peer's current registration, which fences its earlier incarnations.
     pub epoch: RegistrationEpoch,
-    /// Whether the node's replicas may join an ISR, because the node is neither fenced nor stopping (R7).
+    /// Whether the node's replicas may join an ISR, because the node is neither fenced nor stopping (rule R7).
     pub eligible: bool,
 }
 
@@ -373,8 +373,8 @@ pub struct IsrChange {
     pub isr: Vec<(NodeId, RegistrationEpoch)>,
 }
 
-/// Why an [`IsrChange`] was refused (R9, R10). Only definite refusals are reported. If the outcome is uncertain, the
-/// high watermark keeps waiting for the members of the proposed ISR until an [`Assignment`] arrives.
+/// Why an [`IsrChange`] was refused (rules R9, R10). Only definite refusals are reported. If the outcome is uncertain,
+/// the high watermark keeps waiting for the members of the proposed ISR until an [`Assignment`] arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IsrRefusal {
     /// A proposed member is fenced or stopping, or the proposal has an outdated registration epoch for it.
@@ -453,7 +453,7 @@ pub enum FromControl<V, R> {
         /// How long connections may stay open, counted from the arrival of this message.
         deadline: Duration,
     },
-    /// Replaces the limit on the bytes per second that the shard sends to followers outside the ISR.
+    /// Sets the shard's rate limit for sends to followers outside the ISR, in bytes per second.
     CatchUpLimit(Option<u64>),
 }
 

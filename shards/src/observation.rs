@@ -30,7 +30,7 @@ pub struct Observation {
     pub replicas: Vec<Replica>,
     /// The replication streams on which the shard is the leader.
     pub streams: Vec<Stream>,
-    /// The appends that were timed in the last seconds, oldest first.
+    /// Timelines of the appends sampled in the last few seconds, oldest first.
     pub traces: Vec<Trace>,
 }
 
@@ -78,11 +78,11 @@ pub struct Stream {
     pub window_bytes: u64,
     /// Records that the follower lacks, summed over its partitions.
     pub lag_records: u64,
-    /// Time since the follower was last caught up, as the maximum over its in-sync replicas.
+    /// Longest time since any of the follower's in-sync replicas was last caught up.
     pub lag_us: u64,
 }
 
-/// The timeline of one append until it is committed. Times count from its arrival at the partition's leader shard.
+/// The timeline of one append until its commit. Times are relative to the append's arrival at the leader's shard.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]

@@ -32,7 +32,8 @@ pub struct ShardStats {
     pub batches_appended: u64,
     /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
-    /// Appends refused because the disk was too slow to make room in the log in time; part of `appends_refused`.
+    /// The part of `appends_refused` that was due to overload, usually a disk that cannot keep up. Appends also count
+    /// if they exceed the limit on decompression work, or on the memory of batches that wait for verification.
     pub appends_overloaded: u64,
     /// Appends whose response throttled the producer.
     pub appends_throttled: u64,
@@ -128,8 +129,8 @@ pub struct ReplicationStats {
     pub isr_refused: u64,
     /// How often this shard, as follower, truncated a log that had diverged from the leader's.
     pub truncations: u64,
-    /// The part of `truncations` that went below the follower's high watermark. This happens
-    /// after an unclean election, or after a loss beyond what the durability setting promises.
+    /// The part of `truncations` that went below the follower's high watermark. This happens after an unclean election,
+    /// or after a failure that the durability setting does not protect against.
     pub truncations_below_high_watermark: u64,
     /// Batches from leaders that this shard refused, because they were damaged or did not continue the log.
     pub misfits: u64,
@@ -144,8 +145,8 @@ pub struct FollowerStats {
     pub out_of_sync: u64,
     /// Largest number of records that one of the node's replicas lacks.
     pub lag_records_max: u64,
-    /// Time since a replica was last caught up, as the maximum over the node's replicas. A replica that was never
-    /// caught up in its leader epoch counts as zero.
+    /// Longest time since any of the node's replicas was last caught up. A replica that was never caught up in its
+    /// leader epoch counts as zero.
     pub lag_max: Duration,
     /// Time from sending records to an in-sync replica until it
     /// acknowledges them. Each stream measures one send at a time.
@@ -180,7 +181,7 @@ impl Latencies {
 pub struct JournalStats {
     /// Current number of journal files.
     pub files: u64,
-    /// Completed journal writes, each of one chunk.
+    /// Completed journal writes. The data of one write is called a chunk.
     pub chunks_written: u64,
     /// Total size of the written chunks.
     pub bytes_written: u64,
@@ -205,7 +206,7 @@ pub struct StorageStats {
     pub unmoved_bytes: u64,
     /// Checkpoints completed since the start.
     pub checkpoints: u64,
-    /// Bytes of batches that reached a segment without a copy, by hard-linking their journal file.
+    /// Bytes of batches that were never copied, because their journal file was hard-linked as a segment.
     pub adopted_bytes: u64,
     /// Segments deleted by retention, or because a client deleted all their records.
     pub segments_deleted: u64,

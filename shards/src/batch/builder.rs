@@ -53,8 +53,8 @@ impl BatchBuilder {
         self
     }
 
-    /// Sets the batch's compressed records to `body` and its record count to `records`. Neither is checked, so that
-    /// invalid batches can be built as well.
+    /// Sets the batch's compressed records to `body` and its record count to `records`. Neither is validated, which
+    /// allows building invalid batches.
     #[must_use]
     pub fn compressed(mut self, codec: Compression, timestamp_ms: i64, records: u32, body: &[u8]) -> Self {
         self.set_codec(codec);

@@ -12,7 +12,7 @@ pub(super) const UNPACKED_PER_BYTE_MAX: usize = 256;
 pub(crate) struct Excess(usize);
 
 impl Excess {
-    /// Whether validating `records` would decompress a batch, and so could increase the total. `reads_records` is set
+    /// Whether validating `records` would decompress a batch, and so could add to an `Excess`. `reads_records` is set
     /// if the topic's settings require reading the records of every batch.
     pub(crate) fn may_grow_by(mut records: &[u8], reads_records: bool) -> bool {
         while let Ok(header) = parse_header(records) {

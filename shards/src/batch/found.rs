@@ -1,7 +1,7 @@
 //! Searches a stored batch for a timestamp, or for its largest timestamp. Pure.
 //!
-//! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. If that fails, or if no record has the timestamp
-//! given in the header, each function returns its documented fallback.
+//! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. Each function documents a fallback result. It
+//! applies if decompression fails, or if no record has the header's max timestamp.
 
 use super::{BatchHeader, Excess, UNPACKED_BYTES_MAX, plain_records, record};
 use crate::ids::Offset;
@@ -47,9 +47,9 @@ pub(super) fn max_timestamp_counted(header: &BatchHeader, batch: &[u8], excess: 
 /// Returns the first record of the stored `batch` that is at or after `from` and has a timestamp of at least
 /// `timestamp_ms`. `None` means that all timestamps in the batch are smaller, or that compaction left no record.
 ///
-/// If the header's max timestamp matches but no record does, the result falls back to the batch's first offset at or
-/// after `from`. A consumer that starts there misses nothing. The fallback carries the first record's timestamp, or the
-/// max timestamp if compaction has changed the batch.
+/// If the header's max timestamp is large enough but no record matches, the result falls back to the batch's first
+/// offset at or after `from`. A consumer that starts there misses nothing. The fallback carries the first record's
+/// timestamp, or the max timestamp if compaction has changed the batch.
 pub fn first_at_or_after(
     header: &BatchHeader,
     batch: &[u8],
@@ -88,8 +88,8 @@ pub fn largest_timestamp(header: &BatchHeader, batch: &[u8], from: Offset) -> Op
     Some(found.unwrap_or(last))
 }
 
-/// Returns the offsets and timestamps of the records at or after `from`, or `None` if the records
-/// cannot be decompressed.
+/// Returns the offsets and timestamps of the records at or after `from`. The iterator is empty if the records
+/// cannot be decompressed. `None` means that the batch's base offset is negative.
 fn timestamps<'a>(
     header: &'a BatchHeader,
     batch: &'a [u8],

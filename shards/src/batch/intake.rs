@@ -8,7 +8,7 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// A record set may always decompress to this many bytes, whatever its compression ratio.
+/// Decompressed size that is always allowed for one append's batches, whatever their compression ratio.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 

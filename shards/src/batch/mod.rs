@@ -5,7 +5,7 @@
 //!
 //! - to find records without a key in a compacted topic
 //! - to search for a timestamp
-//! - to follow the settings of a topic that names a codec or limits the age of records ([`Intake`])
+//! - to enforce a topic's codec or its maximum record age ([`Intake`])
 //! - to compact a log, which rewrites batches ([`Records`], [`codec`], [`put_rebuilt`])
 //! - to compute [`max_timestamp_ms`] if the producer has left that field out
 //!
@@ -368,8 +368,8 @@ pub struct Limits {
     pub keys_required: bool,
 }
 
-/// The valid batches of one produced record set, which is never
-/// empty. Memory is allocated only if there are several batches.
+/// The validated batches that a produce request carries for one partition. There is always at least one. A single batch
+/// needs no allocation.
 #[derive(Clone, Debug)]
 pub struct Batches<'a> {
     records: &'a [u8],
@@ -429,7 +429,7 @@ impl<'a> Batches<'a> {
 /// Compressed records are checked only if the topic requires keys. All batches
 /// together may then have at most [`UNPACKED_BYTES_MAX`] of decompressed records.
 ///
-/// If the producer left out a batch's max timestamp, it is computed for the returned header.
+/// If the producer left out a batch's max timestamp, the returned header holds the value computed from the records.
 ///
 /// Control batches are refused. A batch of an idempotent producer must come alone and with base offset 0.
 pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, BatchError> {

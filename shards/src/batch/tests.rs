@@ -412,7 +412,7 @@ fn record_with_another_timestamp_keeps_all_else() {
     }
 }
 
-/// Rewrites the batch with only the records in `stay`.
+/// Rewrites the batch, keeping only the records whose offset deltas are in `stay`.
 fn thinned(batch: &[u8], stay: &[u32], horizon_ms: Option<i64>) -> Vec<u8> {
     let header = parse_header(batch).unwrap();
     let mut body = Vec::new();

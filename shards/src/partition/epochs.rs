@@ -86,8 +86,8 @@ impl EpochCache {
     /// Returns the end of the leader epoch `asked` for a client, by the rules of Kafka's `LeaderEpochFileCache`:
     /// - If `asked` is larger than all known epochs, the result is `None`. This
     ///   log never had records of that epoch, and the client resets its position.
-    /// - If all known epochs are larger than `asked`, its records are deleted. The result
-    ///   is the first offset of the log, so that a client at that offset continues.
+    /// - If `asked` is smaller than all known epochs, the records of `asked` have been deleted. The result is the log's
+    ///   first offset, so that a client positioned there can keep reading.
     /// - Otherwise the result is that of [`Self::end_of`].
     pub fn end_for_client(&self, asked: LeaderEpoch, log_end: Offset) -> Option<EpochEnd> {
         let first = self.entries.first()?;

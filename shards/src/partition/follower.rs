@@ -22,7 +22,7 @@ pub struct Follower {
     pub in_sync: bool,
 }
 
-/// The reason why a batch from the leader does not continue the follower's log (R22).
+/// The reason why a batch from the leader does not continue the follower's log (rule R22).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Misfit {
@@ -69,7 +69,7 @@ pub enum Truncation {
 pub struct AppliedEnds {
     /// Whether the high watermark moved.
     pub moved: bool,
-    /// The log start to which the caller must advance the log, because the leader deleted records (R24).
+    /// The log start to which the caller must advance the log, because the leader deleted records (rule R24).
     pub start: Option<Offset>,
 }
 
@@ -89,7 +89,7 @@ impl Partition {
         (end, last.flatten())
     }
 
-    /// Returns where to truncate after the leader has reported a divergence (R20). `epoch` and `end` come from the
+    /// Returns where to truncate after the leader has reported a divergence (rule R20). `epoch` and `end` come from the
     /// leader: its largest epoch at or below the follower's last epoch, and that epoch's end offset.
     pub fn truncation_for_divergence(&self, epoch: LeaderEpoch, end: Offset) -> Truncation {
         let own = self.epochs.end_of(epoch, self.ends.log);
@@ -103,9 +103,9 @@ impl Partition {
         Truncation::Cut { end: end.clamp(self.log_start, self.ends.log) }
     }
 
-    /// Returns how to truncate after the leader has reported the follower's log end offset as out of
-    /// range (R24). Either that offset lies outside the leader's log, which spans `start` to `end`,
-    /// or the two logs share no leader epoch.
+    /// Returns how to truncate after the leader has reported the follower's log end offset as out of range (rule R24).
+    /// Either that offset lies outside the leader's log, which spans `start` to `end`, or the two logs share no leader
+    /// epoch.
     ///
     /// An empty log that begins after `end` is truncated to `end`. Any other log is emptied and restarts at `start` or
     /// at its current log start, whichever is later.
@@ -157,8 +157,8 @@ impl Partition {
         self.bytes_written += u64::from(header.len);
     }
 
-    /// Applies the leader's high watermark, capped at the local log end offset (R17). A new leader may send a lower
-    /// high watermark. That value is ignored, because records that an earlier leader committed stay committed.
+    /// Applies the leader's high watermark, capped at the local log end offset (rule R17). A new leader may send a
+    /// lower high watermark. That value is ignored, because records that an earlier leader committed stay committed.
     pub fn learn(&mut self, epoch: LeaderEpoch, ends: ReadEnds) -> AppliedEnds {
         if self.follower().is_none_or(|follower| follower.epoch != epoch) {
             return AppliedEnds::default();

@@ -15,8 +15,8 @@ use crate::transaction::Stamp;
 #[derive(Debug)]
 pub(super) struct Leader {
     pub epoch: LeaderEpoch,
-    /// The offset at which this epoch's records begin (R3). Until the high watermark has
-    /// reached it, the leader does not know which records earlier leaders committed (R16).
+    /// The offset at which this epoch's records begin (rule R3). Until the high watermark has reached it, the leader
+    /// does not know which records earlier leaders committed (rule R16).
     pub epoch_start: Offset,
     pub in_sync: InSync,
     /// The producers whose transactions were verified in this epoch, and have no marker yet.
@@ -35,7 +35,7 @@ pub enum Followed {
         /// The leader's current epoch.
         epoch: LeaderEpoch,
     },
-    /// The logs diverge at or before `end`, where `epoch` ends in the leader's log (R19).
+    /// The logs diverge at or before `end`, where `epoch` ends in the leader's log (rule R19).
     Diverging {
         /// The largest epoch in the leader's log that does not exceed the follower's last epoch.
         epoch: LeaderEpoch,
@@ -63,7 +63,7 @@ impl Partition {
     }
 
     /// Validates a follower's request to subscribe at its log end offset. On acceptance, that offset becomes the
-    /// follower's tracked progress. Otherwise the tracked progress is unchanged (R21).
+    /// follower's tracked progress. Otherwise the tracked progress is unchanged (rule R21).
     pub fn follow(&mut self, node: NodeId, registration: RegistrationEpoch, asked: &Subscribe) -> Followed {
         let Role::Leader(leader) = &mut self.role else { return Followed::Refused(Refusal::NotLeader) };
         if asked.leader_epoch < leader.epoch {
@@ -156,8 +156,8 @@ impl Partition {
         }
     }
 
-    /// Advances the high watermark to the smallest log end among the in-sync replicas (R11). It
-    /// never goes back, and it does not move while the ISR is smaller than the configured minimum.
+    /// Advances the high watermark to the smallest log end among the in-sync replicas (rule R11). It never goes back,
+    /// and it does not move while the ISR is smaller than the configured minimum.
     pub(super) fn advance_high_watermark(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if !leader.in_sync.has_quorum(self.config.isr_min) {
@@ -168,7 +168,7 @@ impl Partition {
         }
     }
 
-    /// Whether enough replicas hold the committed records to acknowledge them to producers (R13).
+    /// Whether enough replicas hold the committed records to acknowledge them to producers (rule R13).
     pub fn has_quorum(&self) -> bool {
         self.in_sync().is_some_and(|in_sync| in_sync.has_maximal_quorum(self.config.isr_min))
     }
@@ -212,19 +212,19 @@ impl Partition {
     /// Returns the offset at which the log ends for consumers, which is the high watermark.
     ///
     /// # Errors
-    /// [`PartitionError::OffsetNotAvailable`] until the high watermark has reached the start of
-    /// this leader epoch (R16); [`PartitionError::NotLeader`] if this replica does not lead.
+    /// [`PartitionError::OffsetNotAvailable`] until the high watermark has reached the start of this leader epoch
+    /// (rule R16); [`PartitionError::NotLeader`] if this replica does not lead.
     pub fn latest(&self) -> Result<Offset, PartitionError> {
         self.check_committed_before(self.high_watermark)?;
         Ok(self.high_watermark)
     }
 
-    /// Checks that every record committed by earlier leaders lies before `below`, the high watermark at the start of a
-    /// search. Only then does an empty search result prove that the partition has no matching record.
+    /// Checks that a timestamp search covered all records committed by earlier leaders. `below` is the high watermark
+    /// at the start of the search. If the check fails, an empty search result does not prove that no record matches.
     ///
     /// # Errors
-    /// [`PartitionError::OffsetNotAvailable`] if `below` lies before the start of this
-    /// leader epoch (R16); [`PartitionError::NotLeader`] if this replica does not lead.
+    /// [`PartitionError::OffsetNotAvailable`] if `below` lies before the start of this leader epoch (rule R16);
+    /// [`PartitionError::NotLeader`] if this replica does not lead.
     pub fn check_committed_before(&self, below: Offset) -> Result<(), PartitionError> {
         if below < self.leader()?.epoch_start { Err(PartitionError::OffsetNotAvailable) } else { Ok(()) }
     }

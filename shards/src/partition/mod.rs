@@ -86,17 +86,18 @@ pub struct Member {
 /// The effect of an [`Assignment`] on a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Assigned {
-    /// The assignment is older than the replica's partition epoch and changed nothing (R2).
+    /// The assignment is older than the replica's partition epoch and changed nothing (rule R2).
     Stale,
     /// This replica still leads, in the same leader epoch.
     Leading,
-    /// This replica leads in a new leader epoch. Pending requests from an earlier epoch must be answered (R15).
+    /// This replica leads in a new leader epoch. Pending requests from an earlier epoch must be answered (rule R15).
     LeadingAnew,
     /// This replica still follows, in the same leader epoch.
     Following,
-    /// This replica follows in a new leader epoch. Pending requests from its time as leader must be answered (R15).
+    /// This replica follows in a new leader epoch. Pending requests from its time as leader must be answered
+    /// (rule R15).
     FollowingAnew,
-    /// This replica neither leads nor follows. All pending requests must be answered (R15).
+    /// This replica neither leads nor follows. All pending requests must be answered (rule R15).
     NotLeading,
 }
 
@@ -315,7 +316,7 @@ impl Partition {
     ///
     /// # Errors
     /// - [`PartitionError::NotLeader`] if this replica does not lead
-    /// - [`PartitionError::NotEnoughReplicas`] if `needs_quorum` is set and the ISR is too small (R12)
+    /// - [`PartitionError::NotEnoughReplicas`] if `needs_quorum` is set and the ISR is too small (rule R12)
     /// - the errors of [`Self::check_transaction`] and [`Producers::check`] for batches of idempotent producers
     pub fn admit(
         &self,
@@ -385,15 +386,15 @@ impl Partition {
     ///
     /// A record that a follower has served stays readable. A follower truncates only where its log diverges from the
     /// leader's, and every leader has all previously committed records. So only an unclean election can truncate below
-    /// an announced high watermark. A reader may then be beyond the end of a follower's log. It must ask the leader,
-    /// because only the leader knows where the log ends.
+    /// an announced high watermark. After such an election, a consumer's offset may lie beyond the end of a follower's
+    /// log. The consumer must then ask the leader, which alone knows where the log ends.
     ///
     /// # Errors
     /// - [`PartitionError::OffsetOutOfRange`] if `from` lies outside the log
     /// - [`PartitionError::OffsetNotAvailable`] if `from` lies beyond the end of a follower's log
     /// - [`PartitionError::NotLeader`] if this replica may not answer
-    /// - [`PartitionError::FencedLeaderEpoch`] or [`PartitionError::UnknownLeaderEpoch`]
-    ///   if `current_epoch` is not the replica's leader epoch (R4)
+    /// - [`PartitionError::FencedLeaderEpoch`] or [`PartitionError::UnknownLeaderEpoch`] if `current_epoch` is not the
+    ///   replica's leader epoch (rule R4)
     pub fn readable(
         &self,
         current_epoch: Option<LeaderEpoch>,
@@ -436,7 +437,7 @@ impl Partition {
         self.leader().ok().map(|leader| leader.epoch)
     }
 
-    /// Checks that this replica leads, and that the client's leader epoch is the replica's (R4).
+    /// Checks that this replica leads, and that the client's leader epoch is the replica's (rule R4).
     pub fn check_epoch(&self, current: Option<LeaderEpoch>) -> Result<(), PartitionError> {
         compare_epochs(current, self.leader()?.epoch)
     }
@@ -458,7 +459,7 @@ impl Partition {
     }
 }
 
-/// Compares the leader epoch of a request with the replica's (R4).
+/// Compares the leader epoch of a request with the replica's (rule R4).
 fn compare_epochs(asked: Option<LeaderEpoch>, known: LeaderEpoch) -> Result<(), PartitionError> {
     match asked {
         Some(asked) if asked < known => Err(PartitionError::FencedLeaderEpoch),

@@ -24,8 +24,8 @@ pub const EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of producers tracked per partition, at about 200 bytes each. Beyond it, the longest-idle
 /// producer is evicted.
 pub const PRODUCERS_MAX: usize = 10_000;
-/// Number of recent batches that a truncation can undo exactly, at about 120 bytes each. After a deeper truncation, a
-/// producer's state may be reduced to its next expected sequence number.
+/// Capacity of the undo log, in batches. An entry takes about 120 bytes. If a truncation removes more batches than
+/// this, a producer may be left with only its next expected sequence number.
 pub const UNDO_MAX: usize = 1_024;
 
 /// The granularity of idle times. It is coarse so that a busy producer is not moved in `by_idleness` on every batch.
@@ -228,9 +228,9 @@ impl Producers {
     /// Undoes the batches at or after `end`, the new end of the log.
     /// Producers that have no batch before `end` are forgotten.
     ///
-    /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. The producer must
-    /// then resume with the oldest of its tracked batches that were truncated. The client cannot retry anything older,
-    /// and accepting a later batch first would lose the batches before it.
+    /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. The next expected
+    /// sequence number is then that of the producer's oldest truncated batch that was still tracked. The client cannot
+    /// retry an older batch, and accepting a newer one first would lose the batches in between.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {

@@ -1,8 +1,8 @@
 //! The transaction rules of a replica: its last stable offset, and which batches and markers a leader accepts. Pure.
 //!
-//! A batch opens a transaction only after the coordinator has verified it. So the coordinator knows
-//! every open transaction, and will end it with a marker. Verifications and markers are valid in one
-//! leader epoch, and [`Stamp`]s order them within it.
+//! A batch may open a transaction only after the coordinator has verified that transaction. So the coordinator knows
+//! every open transaction, and will end it with a marker. A verification or marker request is valid for one leader
+//! epoch only. Within that epoch, [`Stamp`]s define their order.
 
 use std::collections::BTreeMap;
 
@@ -79,10 +79,12 @@ impl Partition {
             && !self.is_fenced(producer)
     }
 
-    /// Registers a batch that waits for verification. An unknown producer may normally begin at any
-    /// sequence number, so if its first batch failed, a later batch could be accepted in its place. To
-    /// prevent that, once the leader has seen a new producer's sequence 0, it refuses to start that producer at
-    /// any other sequence. `begins_at_zero` applies this rule even if sequence 0 was never seen (KIP-890).
+    /// Registers a batch that waits for verification. If the batch is a new producer's sequence 0, the leader from now
+    /// on refuses to start that producer at any other sequence. `begins_at_zero` applies this rule whatever the batch's
+    /// sequence is (KIP-890).
+    ///
+    /// Without the rule, an unknown producer may begin at any sequence. If its first batch failed, a later batch could
+    /// then be accepted out of order.
     pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
         if let Role::Leader(leader) = &mut self.role
             && (begins_at_zero || batch.base_sequence.0 == 0)
@@ -131,8 +133,9 @@ impl Partition {
         own.or(stored).unwrap_or_default()
     }
 
-    /// Returns whether `stamp` is newer than the producer's last marker. If so, `producer` may now open a transaction.
-    /// The verification must have been requested in the current leader epoch.
+    /// Applies a successful verification: `producer` may now open a transaction, provided that `stamp` is newer than
+    /// the stamp of its last marker. Returns whether `stamp` is newer. The verification must have been requested in the
+    /// current leader epoch.
     pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
         if is_current && let Role::Leader(leader) = &mut self.role {

@@ -69,7 +69,7 @@ pub struct ShardSetup<M> {
     pub make: Box<dyn FnOnce() -> M + Send>,
 }
 
-/// What runs the shards of a process.
+/// Selects the executor, if any, on which each shard runs.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub enum Executors {

@@ -1,6 +1,6 @@
-//! The clocks of the drivers. Deadlines travel between cores, so all cores read the
-//! same monotonic clock. The age of a record is measured by the wall clock. The wall
-//! clock is read repeatedly, because people and NTP may set it while the node runs.
+//! The clocks of the drivers. All cores read the same monotonic clock, because deadlines are passed between cores.
+//! Record ages are measured by the wall clock. Drivers reread it regularly, because an operator or NTP may set it while
+//! the node runs.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Lets other threads of this process use a shard's partitions without a socket.
 //!
-//! A thread sends operations through a [`Visitor`]. The answers come back by a callback on the shard's
-//! thread, so the shard itself wakes a waiting thread. The shard treats these operations as messages from the
-//! reserved shard [`OUTSIDE`].
+//! A thread sends operations through a [`Visitor`]. Each answer is passed to a callback, which runs on the shard's
+//! thread and can wake the waiting thread directly. The shard treats the operations as messages from the reserved
+//! shard [`OUTSIDE`].
 
 #![expect(clippy::disallowed_types, reason = "driver: a lock for the start and the end of visitors")]
 
@@ -33,7 +33,7 @@ pub trait Answers: Send + Sync {
     fn on_end(&self);
 }
 
-/// Receives an observation on the shard's thread.
+/// The callback of `Gate::observe`. It runs on the shard's thread.
 pub(super) type OnObserved = Box<dyn FnOnce(Observation) + Send>;
 
 enum Message {

@@ -24,8 +24,8 @@ impl Default for ShardMemory {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationConfig {
     /// A follower leaves the ISR if it has not been caught up for longer than this. The default is below Kafka's 30 s,
-    /// so that a produce request blocked by an unresponsive follower completes well before the 30 s request timeout.
-    /// The lower value is possible because a stream reveals a stopped follower sooner than polling fetches do.
+    /// so that an unresponsive follower cannot block a produce request until the 30 s request timeout. The lower value
+    /// is possible because a leader notices a stopped follower sooner with streaming than with polled fetches.
     pub lag_max: Duration,
     /// The number of record bytes that a leader may have in flight to this shard on one stream.
     /// A batch that exceeds the remaining credit is still sent, as long as some credit is left.

@@ -4,8 +4,8 @@
 //! (client sessions), `replicas/` (partitions and their operations), and `replication/` (streams to other nodes). Each
 //! part has its own state, timers and outputs, and borrows what it needs from the others.
 //!
-//! A driver passes a batch of inputs one by one, and then drains the outputs. The disk operations
-//! of the log come last in the drain, so that one flush serves all appends of the batch.
+//! A driver passes a batch of inputs one by one, and then drains the outputs. Disk operations are the last outputs, so
+//! that one flush covers all appends among these inputs.
 
 mod clients;
 mod config;

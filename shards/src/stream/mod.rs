@@ -5,8 +5,8 @@
 //! holds one message after the other. A message consists of its kind (one byte) and
 //! its fields (big-endian). The first message of each side is its [`Hello`].
 //!
-//! The follower chooses a handle for each subscription, and never uses it again on the same stream.
-//! So messages of a subscription that has ended are recognised by their handle and dropped (R22).
+//! The follower chooses a handle for each subscription, and never uses it again on the same stream. So messages of a
+//! subscription that has ended are recognised by their handle and dropped (rule R22).
 //!
 //! ```text
 //! Hello        0   magic u32, version u16, batch_bytes_max u32
@@ -43,7 +43,7 @@ pub use encode::Encoder;
 /// send far smaller frames, unless a single batch is larger.
 pub const FRAME_BYTES_MAX: u32 = 128 * 1024 * 1024;
 
-/// Size at which a frame is complete and sent, in bytes. The next message begins another frame.
+/// Target frame size, in bytes. A frame is sent once it reaches this size, and the next message begins a new frame.
 pub const FRAME_BYTES_WANTED: usize = 1024 * 1024;
 
 /// The version of this protocol. A peer with another version is refused.
@@ -66,7 +66,7 @@ pub struct Hello {
     pub batch_bytes_max: u32,
 }
 
-/// A follower's request for the records from its log end offset onward. It corresponds to Kafka's fetch (R19).
+/// A follower's request for the records from its log end offset onward. It corresponds to Kafka's fetch (rule R19).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Subscribe {
     /// Identifies the subscription in later messages. The follower never reuses a handle on a stream.
@@ -158,7 +158,7 @@ pub enum FromLeader {
         /// The leader's high watermark and log start offset.
         ends: ReadEnds,
     },
-    /// The subscription is refused because the two logs diverge at or before `end` (R19-R21).
+    /// The subscription is refused because the two logs diverge at or before `end` (rules R19-R21).
     Diverging {
         /// The handle from the follower's [`Subscribe`].
         handle: Handle,

@@ -66,8 +66,8 @@ pub struct Ledger {
     pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
     /// Aborted transactions that ended before this offset are forgotten, because their records are deleted.
     pub(crate) forgotten: Offset,
-    /// The last marker of each producer, used for fencing. A truncation does not undo these entries, because the
-    /// coordinator persisted the epochs before sending the marker, so they stay valid without it.
+    /// The last marker of each producer, used for fencing. A truncation does not undo these entries. The coordinator
+    /// persists the epochs before it sends a marker, so they stay valid even if the marker is truncated.
     pub(crate) fences: BTreeMap<ProducerId, Fence>,
 }
 
@@ -138,8 +138,8 @@ impl Ledger {
 
     /// Undoes the batches at or after `end`, the new end of the log.
     ///
-    /// A commit marker is not undone if it lies below the `settled` offset that `record` was given. Its transaction's
-    /// records stay readable, which is safe because a coordinator never reverses a decision.
+    /// A commit marker below the `settled` offset passed to `record` is final, and is not undone. The records of that
+    /// transaction stay readable. This is safe because a coordinator never reverses a decision.
     pub fn cut(&mut self, end: Offset) {
         self.open.retain(|_, begun| begun.first < end);
         self.firsts.retain(|first| *first < end);

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerEpoch, ProducerId, Sequence};
 
-/// A producer in one of its epochs.
+/// A producer id with a producer epoch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Producer {
@@ -61,7 +61,7 @@ pub struct Claim {
 pub struct Verification {
     /// Identifies the request in its answer.
     pub number: u64,
-    /// The transaction.
+    /// The transaction that the produce request names.
     pub claim: Claim,
     /// The producer whose batch waits for the verification.
     pub producer: Producer,
@@ -74,7 +74,7 @@ pub struct Verification {
 pub enum Write {
     /// A record batch without sequence numbers, and the stamp with which the coordinator verified its transaction.
     Records(Stamp, Bytes),
-    /// A marker.
+    /// A transaction marker, which commits or aborts the transaction.
     End(Ending),
 }
 

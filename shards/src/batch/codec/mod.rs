@@ -11,9 +11,9 @@
 //! | lz4 | one frame, blocks of any size, linked or not | one frame, independent blocks of 64 KiB, no checksum of the content |
 //! | zstd | one or more frames | one frame that states its content's size, level 3 |
 //!
-//! The blocks of lz4 are independent because Java's reader refuses linked ones. Xerial's frame begins
-//! with 16 bytes: `\x82SNAPPY\0`, the version 1, and the oldest version that can read it, also 1. The
-//! blocks follow, each after its length. All these numbers are big-endian and have 32 bits.
+//! lz4 is written with independent blocks because Java's reader refuses linked blocks. Xerial's snappy framing has a
+//! 16-byte header: `\x82SNAPPY\0`, the version (1), and the oldest compatible version (1). Length-prefixed blocks
+//! follow. The versions and lengths are 32-bit big-endian integers.
 
 #[cfg(feature = "compression")]
 mod packing;

@@ -1,8 +1,8 @@
 //! The in-sync replicas (ISR) of one partition, as its leader tracks them: each replica's progress, and when the ISR
 //! expands or shrinks. Pure.
 //!
-//! The leader tracks its own replica like the others, so that the same
-//! rule moves the high watermark for one replica as for three (R11).
+//! The leader tracks its own replica like a follower, so the high watermark advances in the same way with or without
+//! followers (rule R11).
 //!
 //! The module works standalone. It takes replica progress, and yields the high watermark and ISR proposals:
 //!
@@ -44,8 +44,8 @@
 //! Only the cluster's metadata decides what the ISR is. While an ISR proposal is pending, the leader counts the members
 //! of the committed ISR and those of the proposed one. This larger, safe set is called the *maximal* ISR (KIP-497). So
 //! the high watermark waits for a joining replica as soon as the proposal is made, and for a leaving replica until the
-//! change is committed. At most one proposal is pending (R6). It stays pending until the partition's next committed
-//! change or a definite refusal (R10).
+//! change is committed. At most one proposal is pending (rule R6). It stays pending until the partition's next
+//! committed change or a definite refusal (rule R10).
 
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ pub struct EntryThreshold {
     pub epoch_start: Offset,
     /// The leader's log end offset, from which lag is measured.
     pub log_end: Offset,
-    /// Selects whether a replica's flushed end or its log end must reach the threshold.
+    /// Selects which offset of a replica must reach the threshold: its flushed end or its log end.
     pub durability: Durability,
 }
 
@@ -135,8 +135,8 @@ impl Replica {
         self.in_sync || self.proposed
     }
 
-    /// Whether this follower is at the leader's log end, or was there within the last `lag_max` (R5). Do not call this
-    /// for the leader's own replica.
+    /// Whether this follower is at the leader's log end, or was there within the last `lag_max` (rule R5). Do not call
+    /// this for the leader's own replica.
     fn is_caught_up(&self, now: Instant, log_end: Offset, lag_max: Duration) -> bool {
         self.ends.log == log_end || self.caught_up.is_some_and(|at| now - at <= lag_max)
     }
@@ -156,8 +156,8 @@ pub struct FollowerLag {
 }
 
 impl InSync {
-    /// Begins a leader epoch (R3). Members of the ISR count as caught
-    /// up at `now`, and all other replicas as never caught up.
+    /// Begins a leader epoch (rule R3). Members of the ISR count as caught up at `now`, and all other replicas as never
+    /// caught up.
     pub fn new(this: NodeId, now: Instant, replicas: &[NodeId], isr: &[NodeId]) -> Self {
         let replica = |&node: &NodeId| {
             let in_sync = isr.contains(&node);
@@ -258,8 +258,8 @@ impl InSync {
         }
     }
 
-    /// Applies the progress that a follower has acknowledged (R5). Its tracked end offsets never decrease
-    /// within a subscription.
+    /// Applies the progress that a follower has acknowledged (rule R5). Its tracked end offsets never decrease within a
+    /// subscription.
     pub fn on_progress(
         &mut self,
         now: Instant,
@@ -318,13 +318,13 @@ impl InSync {
         usize::try_from(configured).unwrap_or(usize::MAX).min(self.replicas.len()).max(1)
     }
 
-    /// Whether the committed ISR is large enough to accept records and to commit them (R11, R12).
+    /// Whether the committed ISR is large enough to accept records and to commit them (rules R11, R12).
     pub fn has_quorum(&self, configured: u32) -> bool {
         self.len() >= self.quorum(configured)
     }
 
     /// Whether the maximal ISR (committed plus proposed members) is large enough to acknowledge committed records
-    /// (R13). Every member holds those records.
+    /// (rule R13). Proposed members count because they too hold all committed records.
     pub fn has_maximal_quorum(&self, configured: u32) -> bool {
         self.replicas.iter().filter(|r| r.counts()).count() >= self.quorum(configured)
     }
@@ -349,7 +349,7 @@ impl InSync {
     }
 
     /// If the ISR should change, returns the new ISR and records it as the pending proposal. Replicas that have reached
-    /// `bar` enter the ISR (R7). Followers that lag leave it, but only if `lag_max` is given.
+    /// `bar` enter the ISR (rule R7). Followers that lag leave it, but only if `lag_max` is given.
     pub fn propose_isr(
         &mut self,
         now: Instant,
@@ -402,8 +402,8 @@ impl InSync {
         self.propose_isr(now, partition_epoch, lag_max, bar, standing)
     }
 
-    /// Drops the pending ISR proposal based on `partition_epoch`, after a definite refusal. The
-    /// committed ISR remains valid (R10).
+    /// Drops the pending ISR proposal based on `partition_epoch`, after a definite refusal. The committed ISR remains
+    /// valid (rule R10).
     pub fn on_refused(&mut self, now: Instant, partition_epoch: PartitionEpoch) {
         if self.isr_proposal == Some(partition_epoch) {
             self.isr_proposal = None;

@@ -37,8 +37,8 @@ pub struct ListenerTls {
 
 #[cfg(feature = "tls")]
 impl ListenerTls {
-    /// Creates the settings. `verifier` must be the client verifier of `config`; the shard uses it to verify open
-    /// connections again.
+    /// Creates the settings. `verifier` must be the client verifier of `config`; the shard uses it to recheck the
+    /// certificates of clients that are already connected.
     pub fn new(
         config: Arc<rustls::ServerConfig>,
         verifier: Arc<dyn rustls::server::danger::ClientCertVerifier>,
@@ -58,7 +58,7 @@ impl Tls {
     }
 }
 
-/// One end of a TLS connection, without I/O. Errors are returned as log messages.
+/// One end of a TLS connection, without I/O. Each error is a string that is ready to be logged.
 pub(super) trait Session {
     fn is_handshaking(&self) -> bool;
 
@@ -72,6 +72,6 @@ pub(super) trait Session {
     /// Returns the client's certificate and its expiry in ms since 1970, if the client has presented one.
     fn certificate(&self) -> Result<Option<(ClientCertificate, i64)>, String>;
 
-    /// Verifies the client's certificate again, now against `listener`.
+    /// Verifies the client's certificate again, with the new settings in `listener`.
     fn verify(&self, listener: &ListenerTls) -> Result<(), String>;
 }

@@ -2,11 +2,13 @@
 //!
 //! A connection belongs to one shard core, and is kept in a slot of [`super::links`]. A receive has one of three forms:
 //! - Usually it is a multishot operation, which picks buffers from the shard's ring of buffers.
-//! - If much of a large frame is missing, it is a single operation that writes directly into the frame's body.
-//! - If the kernel has no multishot receives, it is a single operation that writes into a plain buffer. This form is
-//!   also used between consecutive large frames, to avoid cancelling a multishot receive for every frame.
+//! - If much of a large frame is missing, it is a single-shot operation that writes directly into the frame's body.
+//! - If the kernel has no multishot receives, it is a single-shot operation that writes into a plain buffer, outside
+//!   the ring of buffers. This form is also used between consecutive large frames, to avoid cancelling a multishot
+//!   receive for every frame.
 //!
-//! With TLS, the handshake uses plain buffers, and a large frame arrives in large buffers instead of its body.
+//! With TLS, the handshake uses plain buffers. A large frame must be decrypted first, so it is received into large
+//! buffers and not directly into the frame's body.
 
 #![expect(unsafe_code, reason = "driver: the kernel writes into receive buffers")]
 
@@ -30,7 +32,7 @@ use crate::time::Instant;
 
 /// If at least this many bytes of a frame are missing, they are received directly into the frame's body.
 const BULK: usize = 64 * 1024;
-/// Maximum size of a buffer for the TLS records of a large frame, in bytes. It stays in the processor's cache.
+/// Maximum size in bytes of the buffer that receives a large frame's TLS records. It is small enough for the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
 
 /// An event of a connection, which is passed to the state machine.
@@ -101,7 +103,7 @@ pub(super) enum Recv {
     Multi,
     Single(Box<[u8]>),
     Bulk(Body),
-    /// The TLS records of a large frame.
+    /// The receive writes the TLS records of a large frame into this buffer.
     Records(Vec<u8>),
 }
 

@@ -38,9 +38,9 @@ use crate::time::Instant;
 /// When a shard ends, it waits at most this long for the operations in flight.
 const TEARDOWN_MAX: Duration = Duration::from_secs(5);
 
-/// Rounds per event loop iteration. Each round passes new events to the state machine. Most sends complete
-/// immediately, so a second round can report them and let the state machine send more. Without a limit, a client that
-/// reads as fast as the shard sends could occupy the core forever.
+/// How many times one event loop iteration may pass new events to the state machine. Most sends complete immediately,
+/// so a second round can report them and let the state machine send more. Without a limit, a client that reads as fast
+/// as the shard sends could occupy the core forever.
 const ROUNDS: usize = 2;
 
 #[derive(Clone, Copy, Default, Debug)]

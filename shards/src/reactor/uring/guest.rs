@@ -26,7 +26,7 @@ use crate::time::Instant;
 const SLICE: Duration = Duration::from_micros(200);
 
 pub(crate) struct Guest<M: Machine> {
-    /// `None` once the shard has ended.
+    /// The running shard, or `None` once it has ended.
     running: Option<Running<M>>,
     doorbell: Arc<Doorbell>,
     alarms: Alarms,

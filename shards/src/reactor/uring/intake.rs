@@ -1,10 +1,10 @@
-//! Limits the memory of large client requests, from their first bytes until the shard has released them.
+//! Limits the memory used by large client requests. A request counts from its first bytes until the shard drops it.
 //!
 //! The limit applies to one shard core. A connection reserves memory for a request before it receives the request's
-//! body. While the limit is reached, nothing is read from the connection. Its client waits, and the kernel holds at
-//! most one TCP window of its bytes. Below the limit, a request is admitted whatever its size, so that large
-//! requests do not starve. So the memory in use is at most the limit plus one request. Apache Kafka limits its
-//! requests in the same way (KIP-72).
+//! body. At the limit, the shard stops reading from that connection. The client waits, and the kernel buffers at most
+//! one TCP window for it. Below the limit, a request is admitted whatever its size, so that large requests do not
+//! starve. So the memory in use is at most the limit plus one request. Apache Kafka limits its requests in the same way
+//! (KIP-72).
 
 use std::collections::VecDeque;
 

@@ -1,8 +1,8 @@
 //! Messaging between one shard and the other cores: the rings in both directions,
 //! overflow queues for full rings, and wake-ups.
 //!
-//! This state belongs to one shard core. A batch of messages to another core costs at most one wake-up. If the kernel
-//! supports it, the wake-up is an operation of this core's io_uring, otherwise a write to the other core's eventfd.
+//! This state belongs to one shard core. A batch of messages to another core costs at most one wake-up. The wake-up is
+//! an `IORING_OP_MSG_RING` if the kernel supports that, and otherwise a write to the other core's eventfd.
 //!
 //! When a ring is full, messages are queued in order and retried in each event loop iteration. The queue is bounded,
 //! because each message belongs to an in-flight operation, and shards and the control core limit their in-flight

@@ -35,7 +35,7 @@ pub enum KernelUse {
     /// Uses all features that the kernel has.
     #[default]
     Newest,
-    /// Uses only the features of the oldest supported kernel. This is a way out if a newer feature misbehaves.
+    /// Uses only the features of the oldest supported kernel. This is a workaround in case a newer feature misbehaves.
     Oldest,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Kernel {
     pub accept_multi: bool,
     /// Whether the kernel supports multishot receives (Linux 6.0) with provided buffer rings (Linux 5.19).
     pub recv_multi: bool,
-    /// Whether an operation of this ring can wake another ring (Linux 6.1).
+    /// Whether this ring can wake another ring with `IORING_OP_MSG_RING` (Linux 6.1).
     pub msg_ring: bool,
 }
 

@@ -6,15 +6,14 @@
 //! two followers, the leader needs three iterations per record instead of five. This saves 4 % of its CPU time and
 //! about 3 % of the p50 latency. Three kinds of sends become io_uring operations instead:
 //! - large sends
-//! - the sends of an iteration in which many connections have something to send, because one later iteration handles
-//!   all their completions
+//! - all sends of an iteration in which many connections send; they share the cost of the extra iteration
 //! - bytes for which the socket had no room
 //!
-//! The queue belongs to one shard core. Parts are sent in place by vectored writes. Only runs of small parts
-//! are coalesced first, because the kernel copies them anyway and handles one part faster than many. For
-//! pipelined responses of 1 KiB, a message takes 0.32 us this way instead of 0.49 us with 512 parts (measured
-//! with `examples/echo.rs`). Zero-copy sends are not used: over loopback the kernel copies the bytes on
-//! delivery, and each send costs a second completion.
+//! The queue belongs to one shard core. Parts are sent in place by vectored writes. Only runs of small parts are
+//! coalesced first, because the kernel copies them anyway and handles one part faster than many. A pipelined response
+//! of 1 KiB takes 0.32 us with coalescing, and 0.49 us in a send of 512 separate parts (measured with
+//! `examples/echo.rs`). Zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each
+//! send costs a second completion.
 
 #![expect(unsafe_code, reason = "driver: message headers carry raw addresses")]
 

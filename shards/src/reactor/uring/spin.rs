@@ -10,8 +10,8 @@
 //! - A spin that finds nothing takes all credits and doubles the
 //!   price. A spin that finds work lowers the price by a quarter.
 //!
-//! So an idle shard never spins, and one that was busy stops after its first useless spin. A shard whose clients run
-//! on its own core almost never spins, because spinning would only keep them from answering. If the shard is
+//! So an idle shard never spins, and one that was busy stops after its first useless spin. A shard that shares its core
+//! with its clients almost never spins: they cannot run during a spin, so the spin finds no work. If the shard is
 //! preempted during a spin, the host is oversubscribed, so spinning pauses for [`PAUSE`].
 
 use std::time::Duration;
@@ -44,7 +44,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Spinner {
     spin: Spin,
-    /// Whether the process has more cores than shards, which `Auto` needs.
+    /// Whether the process has more cores than shards. If not, `Spin::Auto` never spins.
     spare_core: bool,
     /// The credits earned by short parks, capped at `price`.
     credit: u16,

@@ -24,16 +24,17 @@ pub(super) struct Layer {
     pub session: Box<dyn Session>,
     /// Bytes of the handshake that wait to be processed. Nothing is received while there are any.
     pub held: Vec<u8>,
-    /// Whether any bytes were processed.
+    /// Whether any handshake bytes from the other end have been processed.
     pub has_begun: bool,
-    /// The listener settings used for the client's latest verification; `None` on connections between nodes.
+    /// The listener settings against which the client's certificate was last verified; `None` on connections between
+    /// nodes.
     pub listener: Option<Arc<ListenerTls>>,
     /// The expiry of the client's certificate, in ms since 1970.
     pub expiry_ms: Option<i64>,
     pub plain: VecDeque<Bytes>,
     /// The plaintext size of the records in the connection's send queue.
     pub sending: usize,
-    /// Whether the keys are used up, so that the client has to connect again.
+    /// Whether the session keys have reached their limit of TLS records, so that the client must reconnect.
     pub is_spent: bool,
 }
 

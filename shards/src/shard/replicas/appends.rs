@@ -16,7 +16,7 @@ use crate::partition::Admission;
 use crate::partition::waiters::Waiter;
 use crate::time::Instant;
 
-/// An append's response address, `acks` setting and deadline.
+/// Where an append's response goes, with the append's `acks` setting and deadline.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub to: ReplyTo,
@@ -190,8 +190,8 @@ impl Replicas {
         }
     }
 
-    /// Sends the delayed responses whose records are durable. Waiting for the journal's backlog to clear could take
-    /// forever, because replication and other producers may keep refilling it.
+    /// Sends the delayed responses whose records are now durable, even if the journal still has a backlog. That backlog
+    /// may never clear, because replication and other producers can keep refilling it.
     pub(super) fn release_flushed(&mut self, upto: Marker) {
         while self.held.front().is_some_and(|held| held.marker <= upto)
             && let Some(held) = self.held.pop_front()

@@ -73,8 +73,9 @@ pub struct Replicas {
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     excess: Excess,
-    /// The time of the current event loop iteration, and a snapshot of `excess` from before the iteration's first
-    /// append. Once `excess` has grown too much within one iteration, appends that need decompression are refused.
+    /// The time of the current event loop iteration, and the value of `excess` before the iteration's first append.
+    /// `excess` counts bytes decompressed at extreme ratios. Once it has grown too much within one iteration, appends
+    /// that need decompression are refused.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,

@@ -25,9 +25,9 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
     pub is_committed: bool,
-    /// The transaction ledger's `forgotten` offset when the read began. Deletion or compaction may advance that offset
-    /// past the read's start during a disk read. A `read_committed` read is then repeated, because the ledger no longer
-    /// knows which of its records are aborted.
+    /// The offset below which aborted transactions were no longer tracked when the read began (`Ledger::forgotten`).
+    /// During a disk read, deletion or compaction may advance that offset past the read's start. A `read_committed`
+    /// read is then repeated, because the aborted records in its result can no longer be identified.
     pub forgotten: Offset,
 }
 
@@ -81,7 +81,7 @@ pub(super) fn visible_end(partition: &Partition, is_committed: bool) -> Offset {
     if is_committed { partition.last_stable() } else { partition.high_watermark() }
 }
 
-/// Returns the answer to a read without any records.
+/// Returns a read result that has the partition's current offsets but no records.
 fn ends_of(partition: &Partition) -> ReadOut {
     let ReadEnds { high_watermark, log_start } = partition.read_ends();
     let first_unstable = Some(partition.last_stable()).filter(|stable| *stable < high_watermark);

@@ -23,7 +23,7 @@ pub(super) struct Search {
     /// The high watermark when the search began. `below <= high_watermark`.
     pub high_watermark: Offset,
     goal: Goal,
-    /// The best batch found so far.
+    /// The best match so far: the last non-empty batch that a lookup returned.
     best: Option<Bytes>,
     questions: u32,
 }

@@ -1,7 +1,7 @@
 //! Times a sample of appends from arrival to commit, while an operator is watching.
 //!
-//! Only one append is traced at a time, and tracing needs no extra clock readings. Every other append costs one
-//! comparison per step.
+//! Only one append is traced at a time, and tracing needs no extra clock readings. An untraced append costs one
+//! comparison per stage.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::observation::{FollowerTrace, Trace, micros};
 use crate::partition::Partition;
 use crate::time::Instant;
 
-/// How long sampling continues after an observation, and how long a finished trace is reported.
+/// How long sampling continues after a call to `observe`, and how long a finished trace is reported.
 const WINDOW: Duration = Duration::from_secs(10);
 /// Minimum time between the starts of two traces.
 const INTERVAL: Duration = Duration::from_millis(100);

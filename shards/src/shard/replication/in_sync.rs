@@ -75,7 +75,7 @@ impl Replication {
         }
     }
 
-    /// Handles the definite refusal of an ISR proposal (R10).
+    /// Handles the definite refusal of an ISR proposal (rule R10).
     pub fn on_isr_refused(
         &mut self,
         replicas: &mut Replicas,
@@ -105,7 +105,7 @@ impl Replication {
         self.now + self.config.lag_max / 2
     }
 
-    /// Checks for lagging followers (R5), and retries refused ISR proposals. Runs every `lag_max / 2`.
+    /// Checks for lagging followers (rule R5). Also retries refused ISR proposals. Runs every `lag_max / 2`.
     pub fn check_lag(&mut self, replicas: &mut Replicas) {
         let mut any = false;
         for slot in replicas.partitions.taken() {

@@ -34,7 +34,7 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, Subscribe};
 use crate::time::Instant;
 
-/// Interval after which a follower outside the ISR is served again even if its in-flight limit is exceeded.
+/// A follower outside the ISR is sent records again after this interval, even if it is over its in-flight limit.
 const CATCH_UP_TURN: Duration = Duration::from_millis(50);
 
 /// The leader's side of one stream: the remote shard's subscriptions and the flow-control state.

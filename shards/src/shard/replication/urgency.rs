@@ -25,8 +25,7 @@ pub(super) struct CatchUpUrgency {
 }
 
 impl CatchUpUrgency {
-    /// Adjusts the urgency, at most once in [`LOOK_EVERY`]. The follower
-    /// still has to be sent the records from `next` to `end`.
+    /// Adjusts the urgency, at most once per [`LOOK_EVERY`]. `next..end` are the offsets not yet sent to the follower.
     pub fn look(&mut self, now: Instant, next: Offset, end: Offset) {
         let Some((at, next_before, end_before)) = self.seen else {
             self.seen = Some((now, next, end));

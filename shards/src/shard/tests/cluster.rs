@@ -382,7 +382,7 @@ impl Cluster {
         token
     }
 
-    /// Appends one record for each number, one after the other.
+    /// Appends a record with the value `value(n)` for each `n` in `numbers`, in order.
     pub fn append_each(
         &mut self,
         node: NodeId,

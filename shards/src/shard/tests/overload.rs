@@ -1,4 +1,4 @@
-//! Producers that outrun the disk.
+//! Tests of producers that write faster than the disk.
 
 use super::*;
 

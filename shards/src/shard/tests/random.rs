@@ -1,5 +1,5 @@
-//! Tests three shards under random faults. Acknowledged records stay and high watermarks only grow. When the faults are
-//! over, all replicas end up with the same log.
+//! Tests three shards under random faults. Acknowledged records must survive, and high watermarks must never decrease.
+//! Once the faults end, all replicas must converge on the same log.
 //!
 //! The test's controller behaves like the real one. It elects leaders from the ISR, and commits or refuses ISR
 //! proposals that are still current. When a node restarts, the controller removes it from the ISR.

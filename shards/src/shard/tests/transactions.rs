@@ -38,7 +38,7 @@ impl Rig {
         self.op(0, Op::InTransaction(Claim { id: "t".into(), adds: false }, append))
     }
 
-    /// Answers all verifications, and returns their number.
+    /// Answers all pending verification requests with `verdict`, and returns how many there were.
     fn verify(&mut self, verdict: Result<Stamp, PartitionError>) -> usize {
         let mut numbers = Vec::new();
         self.outputs.retain(|output| {

@@ -22,7 +22,7 @@ use super::{FILE_MODE, c_string, checked};
 use crate::ids::PartitionId;
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, FolderName, OpNo, SegmentName};
 
-/// A job's task and its current step. Each kind of task runs its steps in order.
+/// The operation that a job performs, and the step that it has reached.
 pub(super) enum Task {
     SyncFolder { partition: PartitionId, stage: FolderStage, dir: Option<OwnedFd>, removals: u64 },
     Replace { content: Gather, stage: ReplaceStage, fd: Option<OwnedFd>, temporary: CString },

@@ -1,15 +1,15 @@
-//! The journal's directory, and the writes into its files, which are direct I/O of whole sectors.
+//! The journal's directory, and writes to journal files. Writes use direct I/O and cover whole sectors.
 //!
-//! A write with `sync` is a plain write followed by an fdatasync, and not one write with RWF_DSYNC. On a
-//! pre-written file of ext4, this is a little slower if the core is idle, and far faster if it is busy:
+//! A write with `sync` is a plain write followed by an fdatasync, and not one write with RWF_DSYNC. On a pre-written
+//! ext4 file, the two steps are a little slower on an idle core, and far faster on a busy one:
 //! - Idle core, p50 for 4 KiB, 64 KiB and 1 MiB: 106, 123 and 280 us, against 96, 114 and 271 us with RWF_DSYNC.
 //! - Loaded host with a thread that keeps the core busy, 4 KiB: 0.3-2.7 ms, against 3.9-7.3 ms with RWF_DSYNC.
 //!
 //! The kernel completes RWF_DSYNC on a worker of the core that took the disk's interrupt. This worker has
 //! to wait until the shard's own thread leaves that core. The fdatasync of io_uring runs on any free core.
 //!
-//! The write and the fdatasync are not linked. If a link were split
-//! between two submissions, the flush would come before the write.
+//! The write and the fdatasync are not chained with `IOSQE_IO_LINK`. A chain that is split between two submissions
+//! loses its ordering, so the flush could precede the write.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};

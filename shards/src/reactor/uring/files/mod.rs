@@ -1,9 +1,9 @@
 //! The files of one shard: runs [`DiskOp`]s as io_uring operations and reports their completions as [`DiskEvent`]s.
 //!
-//! The files belong to one shard core. Journal files are opened when they are first needed, for direct I/O if the
-//! file system supports it, and stay open. Segments and indexes go through the page cache, and a limited number of
-//! them stays open. An operation owns its memory and its file until it has completed. Short writes and reads continue
-//! where they stopped. Errors are reported once, and a failed operation is not tried again, least of all a flush.
+//! The files belong to one shard core. Journal files are opened when they are first needed, for direct I/O if the file
+//! system supports it, and stay open. Segments and indexes go through the page cache, and a limited number of them
+//! stays open. An operation owns its memory and its file until it has completed. Short writes and reads continue where
+//! they stopped. Errors are reported once, and failed operations, including flushes, are never retried.
 //!
 //! For each ring, the kernel runs blocking operations on a limited number of threads. An operation is submitted
 //! without delay if the journal or a reader waits for it. Background work, such as copying batches into segments,

@@ -25,9 +25,9 @@ use crate::ids::{Map, PartitionId};
 use crate::log::disk::{DiskError, FileName, FolderName, SegmentName};
 use crate::reactor::lifecycle::StartError;
 
-/// Kernel writeback starts after this many bytes were written to one file. This shortens the slowest journal flushes.
-/// On a shared host at 286 MiB/s of writes, they took 22 and 32 ms with early writeback, and 218 and 249 ms without.
-/// The p50 and p99 did not change. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
+/// Kernel writeback starts after this many bytes were written to one file. This cuts the tail latency of journal
+/// flushes. On a shared host writing 286 MiB/s, the slowest flushes took 22 and 32 ms with early writeback, and 218 and
+/// 249 ms without. The p50 and p99 did not change. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
 const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
 pub(in crate::reactor::uring) struct Partitions {
@@ -43,7 +43,8 @@ pub(in crate::reactor::uring) struct Partitions {
     leaving: usize,
     uses: u64,
     open_max: usize,
-    /// Counts the removals of files and folders. Each removal is counted at its beginning and at its end.
+    /// Incremented at the start and at the end of each file or folder removal, so that a job can detect a concurrent
+    /// removal.
     pub removals: u64,
     /// Folders whose entries in the parent directory were made durable since this process started.
     pub lasting: BTreeSet<PartitionId>,
@@ -65,7 +66,7 @@ struct Open {
     unwritten: Option<(u64, u64)>,
 }
 
-/// A flush of an open file, which covers its first `changes` changes.
+/// A flush of an open file. `changes` is the file's modification count when the flush began.
 pub(super) struct Flush {
     pub file: FileName,
     pub fd: Fd,

@@ -1,8 +1,8 @@
 //! All connections of one shard, to clients and to shards of other nodes. This module splits received bytes into frames
 //! for the state machine, sends the state machine's output, and closes connections.
 //!
-//! The connections belong to one shard core. Each has at most one receive and one send in flight. It is freed only when
-//! both have completed, so an operation never outlives the memory that it uses.
+//! The connections belong to one shard core. A connection has at most one receive and one send in flight, and is freed
+//! only when both have completed. So an operation never outlives the memory that it uses.
 //!
 //! Client connections come from the listeners. Connections to shards of other nodes come from the control
 //! core, which has dialed or accepted them and authenticated both ends ([`crate::reactor::handover`]).
@@ -82,7 +82,7 @@ const SPARE_MAX: usize = 64;
 /// one io_uring submission. Batching makes it 5 to 10 % cheaper to serve 64 clients that each wait for a response.
 const AT_ONCE_CONNECTIONS: usize = 4;
 
-/// The address of a client inside this process.
+/// Placeholder address for an in-process client, which has no socket.
 const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The listener on which a client arrived.
@@ -613,7 +613,7 @@ impl Links {
     }
 }
 
-/// Prepares a socket that the control core has handed over.
+/// Sets blocking mode on a socket that the control core has handed over. Returns a new TLS session if `tls` is set.
 fn prepare(socket: &OwnedFd, tls: Option<&Tls>) -> Result<Option<Box<Layer>>, String> {
     // On a non-blocking socket, the ring's operations would fail instead of waiting for bytes.
     rustix::io::ioctl_fionbio(socket, false).map_err(|_| "its socket cannot be set to blocking mode")?;

@@ -8,11 +8,11 @@
 //! If that shard is not the owner, it redirects the follower to the right one.
 //!
 //! Each subscription has a handle that is never reused, and the leader's messages carry it. So the follower can
-//! recognise and drop late messages for an earlier leader epoch or log position (R22).
+//! recognise and drop late messages for an earlier leader epoch or log position (rule R22).
 //!
-//! While the log cannot accept records, the stream stalls and the leader gets no new flow-control
-//! credit. While the log is merely busy, the follower withholds part of the credit. Leaders then send
-//! less to replicas outside the ISR. That delays no producer.
+//! While the log cannot accept records, the stream stalls and the leader gets no new flow-control credit. While the log
+//! is merely busy, the follower withholds part of the credit. The leader then sends less to replicas outside the ISR.
+//! This delays no producer, because producers wait only for in-sync replicas.
 
 mod taking;
 

@@ -100,9 +100,9 @@ impl Replication {
         }
     }
 
-    /// Grants the leader new credit once enough bytes were received to justify a message. While the log
-    /// is busy, the shard withholds the catch-up share of the credit (see [`CATCH_UP_SHARE`]). This
-    /// throttles only the followers outside the ISR.
+    /// Grants the leader new credit once enough bytes were received to justify a message. While the log is busy, the
+    /// shard withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. The leader slows its catch-up sends once that
+    /// much credit is outstanding, so only replicas outside the ISR are throttled.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
@@ -327,7 +327,7 @@ impl Replication {
         start > log_start || end < start
     }
 
-    /// Applies the high watermark and the log start of a leader (R17, R24).
+    /// Applies the high watermark and the log start of a leader (rules R17, R24).
     fn learn(&mut self, replicas: &mut Replicas, slot: Slot, epoch: LeaderEpoch, ends: ReadEnds) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
         let learnt = partition.learn(epoch, ends);
