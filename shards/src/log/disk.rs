@@ -194,8 +194,8 @@ pub enum DiskOp {
         segment: SegmentName,
     },
     /// Renames a segment that was once a journal file back into the journal's folder, for reuse. Fails with
-    /// [`DiskError::NotReusable`] if the file has another hard link or the wrong size. When [`DiskEvent::Done`]
-    /// arrives, a crash may still leave either name, or both.
+    /// [`DiskError::NotReusable`] if the file has another hard link or the wrong size. The rename is not yet durable
+    /// when [`DiskEvent::Done`] arrives: a crash may leave the old name, the new name, or both.
     Return {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -217,8 +217,8 @@ pub enum DiskOp {
         /// The file's new number.
         to: FileNo,
     },
-    /// Writes `parts` one after the other into a journal file, beginning at `position`. The parts are also contiguous
-    /// in memory. Their first address and their total length are multiples of [`SECTOR`].
+    /// Writes `parts` one after the other into a journal file, beginning at `position`. The parts are contiguous in
+    /// memory. Their start address and their total length are multiples of [`SECTOR`].
     ///
     /// With `sync`, the bytes of this write are durable when [`DiskEvent::Written`] arrives, but those of earlier
     /// writes may not be. On a copy-on-write file system, even overwriting needs free space. If there is none, the
@@ -236,7 +236,7 @@ pub enum DiskOp {
         sync: bool,
     },
     /// Writes `parts` one after the other into a segment or an index, beginning at `position`, through the page cache.
-    /// There are at most [`PUT_PARTS_MAX`] parts, of any address and length. A missing file is created, and so is its
+    /// There are at most [`PUT_PARTS_MAX`] parts, and they need no alignment. A missing file is created, and so is its
     /// folder. When [`DiskEvent::Written`] arrives, neither the bytes nor the file's name are durable yet. If
     /// `position` lies past the end of the file, zeros fill the gap.
     Put {
@@ -348,7 +348,7 @@ pub enum DiskEvent {
         /// Each journal file with its size in bytes, in any order.
         result: Result<Vec<(FileNo, u64)>, DiskError>,
     },
-    /// The result of [`DiskOp::List`] if some journal files have another hard link.
+    /// The result of [`DiskOp::List`] if at least one journal file has more than one hard link.
     ListedWithLinks {
         /// The number of the completed operation.
         op: OpNo,

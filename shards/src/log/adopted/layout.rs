@@ -1,8 +1,8 @@
-//! Locates the batches of an adopted segment, which is a journal file reused as a segment. Pure.
+//! Locates the batches of an adopted segment (a journal file that is reused as a segment). Pure.
 //!
-//! The layout is stored as the segment's `.index` file. Like any index it is never synced: if it is missing or
-//! damaged, a scan of the segment rebuilds it. The *view* is the virtual segment file that readers see. All
-//! numbers are big-endian.
+//! The layout is stored as the segment's `.index` file. Like any index it is never synced: if it is missing or damaged,
+//! a scan of the segment rebuilds it. The *view* is the virtual segment file that readers see. An *extent* is a run of
+//! journal chunks that one disk read fetches. All numbers are big-endian.
 //!
 //! | bytes | field |
 //! |---:|---|
@@ -54,7 +54,8 @@ impl Layout {
     }
 
     /// Adds the next batch: `len` is its size in bytes, `next` its end offset, and `chunk` the byte range of its
-    /// journal chunk. An extent of several chunks spans at most `extent_bytes` of the file.
+    /// journal chunk. The chunk starts a new extent if the last extent would otherwise grow beyond `extent_bytes` of
+    /// the file.
     pub(in crate::log) fn push(
         &mut self,
         chunk: Range<u64>,

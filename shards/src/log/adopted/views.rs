@@ -236,7 +236,7 @@ impl Views {
         self.go_on(read, layout)
     }
 
-    /// Continues a read as far as the bytes in memory allow.
+    /// Serves as much of `read` as possible from memory, and requests a disk read if an extent is not cached.
     fn go_on(&mut self, mut read: ViewRead, layout: Arc<Layout>) -> Progress {
         if read.is_index {
             read.take(0, &layout.index());

@@ -129,7 +129,7 @@ impl Encoder {
         }
     }
 
-    /// Sets the format version and recomputes the CRC chain.
+    /// Writes `version` into the encoded header, then recomputes the CRCs of the header and of all records so far.
     fn raise_version(&mut self, version: u32) {
         self.version = version;
         self.full.push(self.part.split().freeze());
@@ -180,7 +180,8 @@ fn version_for(log: &LogState) -> u32 {
     }
 }
 
-/// Computes the CRC that [`check`] verifies, stores it at `at` and returns it.
+/// Computes the CRC of `bytes`, stores it at index `at` and returns it. `before` is the previous CRC in the chain; see
+/// [`check`].
 fn seal(bytes: &mut [u8], at: usize, before: u32) -> u32 {
     bytes[at..at + 4].copy_from_slice(&before.to_be_bytes());
     let crc = crc_fast::crc32_iscsi(bytes);
@@ -357,8 +358,8 @@ impl Checkpoint {
     }
 }
 
-/// Verifies the CRC stored at `at` in `bytes`, and returns it if it is correct. The CRC is computed with its field set
-/// to `before`, the previous CRC in the chain.
+/// Verifies the CRC stored at index `at` of `bytes`, and returns it if it is correct. The CRC is computed with its
+/// field set to `before`, the previous CRC in the chain.
 fn check(bytes: &[u8], at: usize, before: u32) -> Option<u32> {
     let digest_of = |parts: [&[u8]; 3]| {
         let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);

@@ -1,4 +1,4 @@
-//! Decides whether a log is due for compaction, and which part of it. Pure.
+//! Decides whether a log is due for compaction, and which part of the log to compact. Pure.
 
 use super::super::segment::SegmentMeta;
 use crate::ids::Offset;
@@ -32,8 +32,8 @@ pub struct Due {
     pub dirty_from: Offset,
     /// End offset of the last segment to compact.
     pub upto: Offset,
-    /// Dirty ratio of the segments to compact, in thousandths of their bytes. The log with the highest ratio is
-    /// compacted first.
+    /// Share of not yet compacted bytes in the segments to compact (the dirty ratio), in thousandths. The log with the
+    /// highest ratio is compacted first.
     pub dirty_permille: u32,
 }
 

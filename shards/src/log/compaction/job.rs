@@ -26,7 +26,7 @@ use crate::transaction::ledger::Ledger;
 /// - The job has ended, and [`Self::outcome`] returns its result.
 /// - [`Self::wants_credit`] is true. The job is paused until the owner grants credit, a byte budget that sets its rate.
 ///
-/// Work on the CPU is done within [`Self::poll_op`], one window at a time, and costs credit, too.
+/// CPU work runs inside [`Self::poll_op`], one read buffer at a time, and also consumes credit.
 #[derive(Debug)]
 pub struct Cleaning {
     partition: PartitionId,
@@ -83,7 +83,7 @@ struct Source {
     window: Bytes,
     /// Position in the file at which `window` begins.
     window_at: u64,
-    /// Minimum size of later reads, in bytes. It grows whenever a frame does not fit into one read.
+    /// Minimum size of the following disk reads, in bytes. It grows whenever a frame does not fit into one read.
     need: usize,
     /// End offset of the last batch that was read.
     end: Offset,
@@ -181,7 +181,8 @@ impl Cleaning {
         }
     }
 
-    /// Makes the job remove the records that `ledger` lists as aborted and, if `removes_markers`, obsolete markers.
+    /// Makes the job remove the records of the transactions that `ledger` lists as aborted. If `removes_markers` is
+    /// set, the job also removes obsolete transaction markers.
     #[must_use]
     pub fn with_transactions(mut self, ledger: Ledger, removes_markers: bool) -> Self {
         (self.rule.ledger, self.rule.removes_markers) = (ledger, removes_markers);
@@ -217,7 +218,7 @@ impl Cleaning {
     /// does nothing.
     ///
     /// # Panics
-    /// If the event is of another kind than the operation, which is a bug of the driver.
+    /// If the event's kind does not match the operation. This indicates a bug in the driver.
     pub fn handle(&mut self, event: &DiskEvent) -> bool {
         let Some(under_way) = self.under_way.take_if(|u| u.op == event.op()) else { return false };
         self.turn = self.window_bytes;
@@ -405,7 +406,7 @@ impl Cleaning {
         }
     }
 
-    /// Adds the keys of a batch to the map, in the first pass.
+    /// First pass: adds the keys of a batch to the key-to-offset map.
     fn map(&mut self, frame: &Frame, batch: &[u8], has_batch: bool) {
         self.scratch.clear();
         let is_aborted = self.rule.ledger.aborted_of(&frame.header).is_some();
@@ -467,7 +468,7 @@ impl Cleaning {
         }
     }
 
-    /// Writes the retained part of a batch, in the second pass.
+    /// Second pass: writes the part of a batch that survives compaction to the new segment.
     fn copy(&mut self, frame: &Frame, batch: &[u8]) {
         let group = self.groups.front().expect("a segment that is read belongs to a group").clone();
         let is_last = self.source.segment + 1 == group.end

@@ -10,8 +10,8 @@
 //! - The second pass reads all segments up to the end of the dirty part, and writes what is kept
 //!   to new segments of the next generation. Small segments that follow each other are merged.
 //!
-//! The log's existing files are only read. A crash leaves the log unchanged until the owner has swapped in the new
-//! segments and a checkpoint references them.
+//! A job never modifies the log's existing files. Its result survives a crash only once the owner has swapped in the
+//! new segments and a checkpoint references them. An earlier crash leaves the log unchanged.
 //!
 //! The following is kept:
 //!
@@ -21,17 +21,18 @@
 //!   key. When a job keeps a tombstone and removes all older values of the key, it sets the batch's horizon to now +
 //!   `tombstone_ms`. A batch's horizon is set only once. Attribute bit 6 marks such a batch. Its base timestamp field
 //!   then holds the horizon, and its timestamp deltas are relative to the horizon (KIP-534).
-//! - Transaction markers, while records of their transaction are left or a replica is out of sync. After that, a marker
-//!   gets a delete horizon like a tombstone.
+//! - Transaction markers, as long as records of their transaction remain or a replica is out of sync. After that, a
+//!   marker gets a delete horizon like a tombstone.
 //! - Intact batches whose records cannot be read (see [`Done::kept_whole`]). Since an unreadable
 //!   batch may hold values of any key, no horizon is set for later tombstones.
-//! - The header of an emptied batch, in two cases: the batch is a tracked producer's newest, or it is the last in a new
-//!   segment. A scan of the log can thus still recover the producer state and the end offset. The timestamps of such a
-//!   header are -1, so that no search for a timestamp finds it. (Kafka keeps the largest timestamp.)
+//! - The header of a batch that loses all its records, in two cases: it is the newest batch of a tracked producer, or
+//!   the last batch of a new segment. A scan of the log can thus still recover the producer state and the end offset.
+//!   The timestamps of such a header are -1, so that no search for a timestamp finds it. (Kafka keeps the largest
+//!   timestamp.)
 //!
-//! A batch keeps its base offset, last offset delta, leader epoch, producer and
-//! sequence. A batch in which nothing changes is copied as it is. So the offsets
-//! of records never change, and there may be gaps between batches and within them.
+//! A batch keeps its base offset, last offset delta, leader epoch, producer and sequence. Record offsets therefore
+//! never change, and removed records leave offset gaps between and within batches. A batch in which nothing changes is
+//! copied as it is.
 //!
 //! The header of a new segment is written when everything else in it is durable. So a file with a valid
 //! header is complete. A file with zeros in place of the header is unfinished, and belongs to no log.

@@ -12,7 +12,7 @@ use crate::batch::{
 use crate::ids::{Offset, ProducerId};
 use crate::transaction::ledger::Ledger;
 
-/// Decides which records are kept. Holds the state that this decision needs.
+/// The state and settings that decide which records compaction keeps.
 #[derive(Debug)]
 pub(super) struct Rule {
     pub keys: KeyMap,
@@ -52,8 +52,8 @@ pub(super) struct Scratch {
     pub batch: Vec<u8>,
 }
 
-/// Size to which buffers shrink between batches, in bytes. Otherwise
-/// a job would hold the memory of one huge batch to its end.
+/// Size to which buffers shrink between batches, in bytes. Without shrinking, the memory for one huge batch would stay
+/// allocated until the job ends.
 const SCRATCH_BYTES_KEPT: usize = 2 * 1024 * 1024;
 
 impl Scratch {
@@ -142,7 +142,7 @@ impl Rule {
         self.try_fate(frame, batch, header_stays, is_behind_whole, scratch).unwrap_or(Fate::Whole)
     }
 
-    /// Registers that the second pass has kept a batch. `records` is the number of records left in it.
+    /// Updates `unmarked` after the second pass has kept a batch. `records` is the number of records left in the batch.
     pub fn on_kept(&mut self, header: &BatchHeader, records: u32) {
         let Some(producer) = header.transactional() else { return };
         if header.attributes.is_control() {

@@ -12,12 +12,13 @@ use crate::log::disk::SECTOR;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// Minimum free space in a block for a new chunk to start there, in bytes. It avoids undersized chunks.
+/// A new chunk starts in a fresh block if the current block has fewer free bytes than this and the chunk may need more.
+/// This avoids undersized chunks.
 const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of used-up blocks kept for reuse. Mapping the pages of a new block costs more than filling it with
 /// batches, and reuse avoids that cost.
 const USED_MAX: usize = 1024;
-/// While the pool holds more blocks than this, each switch to a new block frees one unreferenced block.
+/// Size above which the reuse pool shrinks, in blocks. Each switch to a new block then frees one unreferenced block.
 const FREE_MAX: usize = 32;
 /// Maximum number of used-up blocks to check for reuse, oldest first. If only the oldest were checked, one slow reader
 /// that holds it would prevent all reuse.

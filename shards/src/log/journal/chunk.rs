@@ -55,8 +55,9 @@
 //! A note is an entry that changes a log without adding a batch. Its body has 8 bytes, and the entry's CRC covers all
 //! of them. They hold the log's new end offset (truncated), its new start offset (started) or zero (dropped).
 //!
-//! Each entry's CRC starts from the CRC of the entry before, and the chunk's header holds the last one. So a chunk is
-//! rejected if its header reached the disk but its entries are still those of an earlier incarnation.
+//! Each entry's CRC starts from the CRC of the entry before, and the chunk's header holds the last one. This chain
+//! detects a torn write in which the chunk's header reached the disk, but the entries after it are left over from an
+//! earlier incarnation.
 //!
 //! A file that is no longer needed is recycled: it gets a higher number, and new chunks overwrite the old ones. Every
 //! file header and chunk header stores the file number. A header whose number differs from the file's current number is
@@ -378,7 +379,8 @@ mod tests {
         chunk_of(0)
     }
 
-    /// Returns a chunk of three batches and three `Note` entries. `value` affects only the records and the CRCs.
+    /// Returns a chunk of three batches and three `Note` entries. Chunks built with a different `value` differ only in
+    /// their record values and CRCs.
     fn chunk_of(value: u8) -> (ChunkHeader, Vec<u8>) {
         let mut out = BytesMut::new();
         let mut crc = ChunkHeader::seed(3, 9);

@@ -27,9 +27,10 @@ pub struct JournalConfig {
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,
-    /// Size of the largest batch that may be appended, in bytes. Such a batch must fit into one journal file.
+    /// Maximum size of an appended batch, in bytes. A batch of this size must fit into one journal file.
     pub batch_bytes_max: usize,
-    /// Maximum size of a chunk in bytes, a multiple of [`SECTOR`]. Only a batch that is larger gets a larger chunk.
+    /// Maximum size of a chunk in bytes, a multiple of [`SECTOR`]. A chunk exceeds this size only to hold a batch that
+    /// would not fit otherwise.
     pub chunk_bytes_max: usize,
     /// Maximum delay between an append with [`Urgency::Lazy`](super::Urgency::Lazy) and the start of its flush.
     pub flush_interval: Duration,

@@ -11,8 +11,9 @@
 //! restart are not known here, so the driver also refuses to recycle a file with another hard link.
 //!
 //! Each file header records the oldest file that was needed when the header was written. Recovery without a checkpoint
-//! starts at that oldest file. So a spare is recycled or removed only once a durable header points past it. Otherwise
-//! recovery after a crash would report the spare as lost. A removed file that reappears after a crash is a spare again.
+//! starts at that oldest file. So a spare is recycled or removed only once a durable header records a later file as the
+//! oldest. Otherwise recovery after a crash would report the spare as lost. A removed file that reappears after a crash
+//! is a spare again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -73,8 +74,8 @@ pub(super) struct Files {
     spares: BTreeMap<FileNo, u64>,
     /// Files that hold chunks but whose headers may not be durable yet, ordered by number.
     announced: VecDeque<Begun>,
-    /// Released files below this number may be reused or removed, because even recovery without a checkpoint starts at
-    /// this file or a later one.
+    /// Released files below this number may be reused or removed. Recovery never starts before this file, even without
+    /// a checkpoint.
     free_below: FileNo,
     /// File numbers that an unusable file may occupy. Only [`DiskOp::Prepare`] can replace such a file, because
     /// recycling is a rename that must not overwrite an existing file.
@@ -154,8 +155,8 @@ impl Files {
         (self.ready.len() + self.spares.len()) as u64
     }
 
-    /// Returns how many files to preallocate after the current file. Heavy traffic can fill a file faster than a busy
-    /// disk creates the next.
+    /// Returns how many files to preallocate after the current file. One is not always enough, because heavy traffic
+    /// can fill a file faster than a busy disk creates the next.
     pub fn ahead(&self) -> u64 {
         // A failed attempt is repeated even if adoption has ended since.
         if self.is_adopting || self.cannot_be_made() { 2 } else { 1 }
@@ -239,7 +240,7 @@ impl Files {
         }
     }
 
-    /// Returns the next disk operation: one that provides the `wanted` file, or one that removes a surplus spare.
+    /// Returns the next disk operation, which either creates the file `wanted` or removes a surplus spare file.
     pub fn next_op(&mut self, now: Instant, wanted: Option<FileNo>, ops: &mut OpCounter) -> Option<DiskOp> {
         if let Some(file) = wanted
             && self.making.is_none()
@@ -297,8 +298,8 @@ impl Files {
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 
-    /// Whether a spare is only waiting for a pending file header to become durable before it can be recycled. Only
-    /// headers of files before `wanted` count, since later headers cannot be written until `wanted` exists.
+    /// Whether a spare file will become recyclable as soon as a pending file header is durable. Only headers of files
+    /// before `wanted` count, since later headers cannot be written until `wanted` exists.
     fn frees_soon(&self, wanted: FileNo) -> bool {
         let on_its_way = self.announced.iter().rev().find(|begun| begun.file < wanted);
         on_its_way

@@ -27,9 +27,9 @@ pub enum JournalStart {
 /// How soon an appended entry must be durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Urgency {
-    /// The entry becomes durable with the next group commit, because someone waits for it.
+    /// A caller is waiting for the entry, so the next group commit makes it durable.
     Sync,
-    /// The flush of the entry begins at most [`flush_interval`](super::JournalConfig::flush_interval) later.
+    /// The entry's flush begins within [`flush_interval`](super::JournalConfig::flush_interval) of the append.
     Lazy,
 }
 
@@ -160,7 +160,7 @@ pub enum CutReason {
     Misplaced,
     /// The chunk's sequence does not follow that of the chunk before.
     Sequence,
-    /// The chunk is stale: a previous recovery truncated it, so its incarnation is lower than the preceding chunk's.
+    /// The chunk has a lower incarnation than the preceding chunk. It is stale data that an earlier recovery discarded.
     EarlierLife,
     /// An entry of the chunk is damaged.
     Entry,

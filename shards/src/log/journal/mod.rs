@@ -289,12 +289,13 @@ impl Journal {
         self.writer.as_ref().is_some_and(|writer| writer.is_overloaded(chunk::ENTRY_HEADER_BYTES + len))
     }
 
-    /// Whether the last file creation failed. If so, the journal is refusing entries or soon will.
+    /// Whether the last attempt to create a journal file failed. If so, the journal is refusing entries or soon will.
     pub fn cannot_grow(&self) -> bool {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())
     }
 
-    /// Returns the next file that has become full, skipping files first written before the last restart.
+    /// Returns the next journal file that has become full. Files that were begun before the last restart are never
+    /// returned.
     pub(super) fn poll_full_file(&mut self) -> Option<FilledFile> {
         self.running()?.take_full_file()
     }
@@ -320,7 +321,7 @@ impl Journal {
         (header.journal == writer.journal_id() && writer.files.wants_back(header.file)).then_some(header.file)
     }
 
-    /// Adds a journal file that had served as a segment to the pool of recyclable files.
+    /// Puts a deleted segment's file back into the journal's pool of recyclable files.
     pub(super) fn take_back(&mut self, file: FileNo) {
         if let Some(writer) = self.running() {
             writer.files.take_back(file);

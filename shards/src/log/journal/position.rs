@@ -11,7 +11,7 @@ pub struct LogPosition {
     pub position: u64,
 }
 
-/// A chunk's sequence number, used to mark that chunk's end in the journal.
+/// A flush position in the journal: the end of the chunk with this sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Marker(pub u64);
 

@@ -7,9 +7,9 @@
 //! that fails these checks. This chunk is dropped as a whole, since it had not been reported flushed.
 //!
 //! Where the log begins depends on the checkpoint:
-//! - Without a checkpoint: each file header records `oldest`, the oldest file that was needed when it was written. The
-//!   log begins at the first chunk of the highest `oldest` file. That file must exist, since a file is recycled or
-//!   removed only once a durable header points past it.
+//! - Without a checkpoint: each file header records `oldest`, the oldest file that was needed when it was written.
+//!   Recovery takes the highest `oldest` of all headers, and the log begins at the first chunk of that file. The file
+//!   must exist, since a file is recycled or removed only once a durable header records a later file as `oldest`.
 //! - With [`Resume::From`]: the log begins with the first chunk of the file that the checkpoint references. This chunk
 //!   was durable when the checkpoint was made.
 //! - With [`Resume::Clean`]: the log begins where it ended when the checkpoint was made. If no later incarnation has
@@ -23,7 +23,8 @@
 //! damaged chunk. Recovery assumes a torn or damaged chunk and reports it.
 //!
 //! Chunks after the end of the log may also carry their file's current number. They stay on disk but must never be
-//! replayed. Three rules ensure this, whether zeros, leftovers or chunks of earlier incarnations precede them:
+//! replayed. Three rules ensure this, even if zeros, leftovers or chunks of earlier incarnations lie between the end
+//! and such a chunk:
 //! - Recovery searches everything after the end for the headers of such chunks. The new incarnation is higher than all
 //!   incarnations in these headers, in the file headers and in the checkpoint.
 //! - The new incarnation first writes an empty chunk at the end, the *barrier*, and writes nothing else until the
@@ -49,7 +50,7 @@
 //! - It carries its file's current number.
 //! - It has the incarnation of the last good chunk or a later one. A chunk of an earlier incarnation proves nothing. It
 //!   refers to chunks that a previous recovery truncated before the last good chunk was written.
-//! - It records that the missing chunk was durable.
+//! - Its header says that the missing chunk was already durable.
 //!
 //! Flushed bytes were also lost if the starting file or chunk that the checkpoint references is missing.
 //!
@@ -91,7 +92,7 @@ pub(super) struct Recovered {
     pub end: LogPosition,
     /// Whether the last non-empty chunk is unconfirmed: no later chunk header says that it is durable.
     pub unconfirmed: bool,
-    /// Whether an empty chunk must be durable before anything else is written.
+    /// Whether the new incarnation must write an empty chunk (the barrier) and make it durable before any other write.
     pub needs_barrier: bool,
     pub report: RecoveryReport,
 }
@@ -129,11 +130,12 @@ pub(super) struct Recovery {
     entries: Vec<Entry>,
     journal: Option<u64>,
     last: Last,
-    /// Where the log stopped in the previous file, while recovery checks whether it continues in the current one.
+    /// The end of the valid chunks in the previous file. It is set while recovery checks whether the log continues in
+    /// the current file.
     tail: Option<End>,
     /// Highest incarnation seen, in the log or after its end.
     incarnation_seen: u64,
-    /// Highest durable sequence stated in any chunk header of the log.
+    /// Highest chunk sequence that any chunk header of the log reports as durable.
     confirmed: u64,
     /// Sequence of the last chunk with entries.
     filled: u64,
@@ -152,8 +154,8 @@ pub(super) struct Recovery {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Listing,
-    /// Without a checkpoint, recovery reads all file headers, last file first. Headers from this index on have been
-    /// read.
+    /// Without a checkpoint, recovery reads all file headers, last file first. The number is an index into `files`: the
+    /// headers of that file and all later files have been read.
     Headers(usize),
     /// After a clean stop, recovery reads the start of the first file, then skips to the given end of the log.
     Front(LogPosition),
@@ -210,7 +212,8 @@ impl Recovery {
         Lsn { chunk: self.last.sequence, entry: u32::MAX }
     }
 
-    /// Returns the highest durable sequence stated in any chunk header so far. All chunks up to it are durable.
+    /// Returns the highest chunk sequence that the chunk headers read so far report as durable. All earlier chunks are
+    /// durable too.
     pub fn confirmed(&self) -> u64 {
         self.confirmed
     }
@@ -630,7 +633,7 @@ impl Recovery {
     }
 
     /// Called when `place` holds no valid chunk. Recovery then checks whether the log continues in the next file. If
-    /// that check is what failed, the log ends in the previous file.
+    /// `place` is already in that next file and no chunk was valid there, the log ends in the previous file.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0

@@ -1,5 +1,4 @@
-//! The writer of a running journal: packs entries into chunks, commits chunks in groups, and keeps
-//! files ready ahead.
+//! The writer of a running journal: packs entries into chunks, commits chunks in groups, and preallocates files.
 //!
 //! A chunk goes open -> sealed -> writing -> written -> syncing -> durable; a write with sync goes from writing
 //! straight to durable. Chunks become durable in any order, but are reported in the order of their sequence.
@@ -50,8 +49,8 @@ use crate::time::Instant;
 
 /// Once the entries with [`Urgency::Lazy`] add up to this many bytes, they are written without waiting for their flush.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
-/// Approximate maximum number of full chunks per group commit. The next group is written while this one is flushed. A
-/// flush takes longer the more it covers, so larger groups would add no throughput, only longer stalls for producers.
+/// Approximate maximum number of full chunks per group commit. The next group is written while this one is flushed.
+/// Flush time grows with the amount of data, so larger groups would stall producers longer without adding throughput.
 const GROUP_CHUNKS: usize = 8;
 /// Bytes reserved at the end of the last journal file while no new file can be created. Topic deletion and retention
 /// use the reserve, because they must write a journal entry before they can free disk space.
@@ -66,8 +65,7 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// Fallback start for recovery, as `(position, chunk sequence)`. It applies until an unreleased file has a durable
-    /// chunk.
+    /// The `(position, chunk sequence)` at which recovery must start while no unreleased file has a durable chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
     /// into the file. At position 0, the file's header has to be written first.
@@ -363,8 +361,8 @@ impl Writer {
         GROUP_CHUNKS * self.config.chunk_bytes_max
     }
 
-    /// Returns the sequence of the sealed chunk at which the unflushed bytes add up to `bytes`, or `u64::MAX` if they
-    /// never do.
+    /// Sums the sizes of the sealed, unflushed chunks, oldest first. Returns the sequence of the chunk at which the sum
+    /// reaches `bytes`, or `u64::MAX` if the total is smaller.
     fn last_within(&self, bytes: usize) -> u64 {
         let mut sum = 0;
         let last = self.chunks.iter().find(|chunk| {
@@ -465,8 +463,8 @@ impl Writer {
         Some(DiskOp::Sync { op, file: FileName::Journal(file) })
     }
 
-    /// Returns the first needed file that is not ready. The writer needs the files of unwritten chunks, the current
-    /// file and the preallocated files after it.
+    /// Returns the first file that the writer needs but that has not been created yet. The writer needs the files of
+    /// unwritten chunks, the current file, and the files to preallocate after it.
     fn missing_file(&self) -> Option<FileNo> {
         let waiting = self.chunks.get(self.issued).map(|c| c.file);
         let first = waiting.unwrap_or(self.next.file).0;

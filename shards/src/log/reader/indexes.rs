@@ -1,7 +1,8 @@
 //! Keeps the indexes of segments in memory, within a budget. Pure.
 //!
 //! A cached index can gain entries that its file lacks: `note_moved` adds entries for newly written frames, and reads
-//! add the frames that they scan. So a missing or wrong index is rebuilt on demand, without scanning any frame twice.
+//! add the frames that they scan. Ordinary reads thus rebuild a missing or wrong index, and no frame is scanned twice
+//! for that purpose.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -79,7 +80,7 @@ impl Indexes {
         }
     }
 
-    /// Whether the index is still loading, and `wanted` is the serial number of its disk read.
+    /// Whether the index of `name` is still waiting for the disk read with the serial number `wanted`.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }
@@ -123,8 +124,9 @@ impl Indexes {
         });
     }
 
-    /// Adds a frame that a read has scanned. `max_timestamp_ms` is an upper bound for the timestamps of its records.
-    /// Returns `true` if the index did not cover the frame yet.
+    /// Extends the cached index with a frame that a read has scanned. `max_timestamp_ms` is an upper bound for the
+    /// frame's record timestamps. Returns `true` if the frame was added, which requires that it directly follows the
+    /// indexed part.
     pub fn note_frame(&mut self, name: SegmentName, frame: &Frame, max_timestamp_ms: i64) -> bool {
         let Some(State::Ready(known)) = self.all.get_mut(&name) else { return false };
         if known.covered != frame.position {

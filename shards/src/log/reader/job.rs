@@ -27,7 +27,7 @@ use crate::log::Slot;
 
 /// Maximum number of segments that one read goes through.
 pub(super) const SEGMENTS_MAX: usize = 4;
-/// Segments up to this size are scanned instead of loading their index.
+/// A segment up to this size is scanned from its start, and its index is not loaded.
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
 /// Minimum number of bytes to prefetch. If less is left at the end of a segment, nothing is prefetched, since the
 /// segment may still grow.
@@ -36,9 +36,9 @@ const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 /// State that all jobs of a reader share: cached knowledge about the files, window sizes and counters.
 #[derive(Debug)]
 pub(super) struct Known {
-    /// Current disk read size for non-urgent sequential reads, in bytes.
+    /// Number of bytes that a non-urgent sequential job currently fetches per disk read.
     pub read_bytes: u32,
-    /// Disk read size for urgent sequential reads, in bytes.
+    /// Number of bytes that an urgent sequential job fetches per disk read.
     pub urgent_read_bytes: u32,
     pub windows: Windows,
     pub indexes: Indexes,
@@ -64,7 +64,7 @@ pub(super) struct Job {
     pub segments: Vec<SegmentMeta>,
     /// Whether `segments` has all segments that may hold a match.
     has_all: bool,
-    /// Whether the job is being served and may cause disk reads. Otherwise it waits.
+    /// Whether the job is running and may issue disk reads. If `false`, the job is still queued.
     pub is_active: bool,
     /// Index of the current segment in `segments`.
     at: usize,
@@ -83,7 +83,8 @@ pub(super) struct Job {
     end_before: Option<Offset>,
     /// Whether the job continues where an earlier read ended.
     is_sequential: bool,
-    /// Whether the job has scanned all bytes of one disk read and needs more.
+    /// Whether one disk read was not enough for the job. If so, its further disk reads are as large as a sequential
+    /// job's.
     is_long: bool,
     /// The read buffer that was scanned last.
     held: Option<Held>,
@@ -96,7 +97,7 @@ pub(super) struct Job {
 struct Held {
     place: Place,
     bytes: Bytes,
-    /// Whether the file ended before all requested bytes.
+    /// Whether the disk read hit the end of the file and returned fewer bytes than requested.
     is_short: bool,
 }
 
@@ -332,8 +333,9 @@ impl Job {
         Some(self.hint.map_or(FIRST_FRAME, |entry| entry.position))
     }
 
-    /// Whether the job has reached the offset `below`. Nothing after this offset is checked, because it may be missing:
-    /// the file may have been truncated before a restart, and recovery may not have replayed that truncation yet.
+    /// Whether the job has reached the offset `below`. Frames after this offset are not checked, because they may be
+    /// missing: the file may have been truncated before a restart, and recovery may not have replayed that truncation
+    /// yet.
     fn is_through(&mut self) -> bool {
         let is_through = self.end_before.is_some_and(|end| end >= self.below);
         if is_through && self.batches.is_empty() {
@@ -372,7 +374,7 @@ impl Job {
         }
     }
 
-    /// Returns the disk read size of a sequential read, in bytes.
+    /// Returns how many bytes this job fetches per disk read when it scans sequentially.
     fn read_bytes(&self, known: &Known) -> u32 {
         if self.is_urgent() { known.urgent_read_bytes } else { known.read_bytes }
     }

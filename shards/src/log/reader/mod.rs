@@ -5,8 +5,8 @@
 //! a MiB and checks their frames one by one. The returned batches share the memory of the windows.
 //!
 //! For a sequential reader, the next window is fetched before it is requested. Reads of windows yield to writes
-//! (`pace.rs`) unless they are urgent. Small reads do not wait for windows, and windows are read in the order in which
-//! they were requested.
+//! (`pace.rs`) unless they are urgent. Small disk reads do not queue behind these large ones. Windows are read in the
+//! order in which they were requested.
 //!
 //! The reader never writes. It never returns a batch with a bad checksum, from a removed file, or from the truncated
 //! part of a file. Windows and indexes never exceed their memory budgets.
@@ -54,9 +54,9 @@ pub struct ReaderConfig {
     /// Disk read size in bytes while the shard is writing. It should be below `read_bytes`, since a write may queue
     /// behind one such read. Urgent reads still use `read_bytes`.
     pub read_bytes_beside_writes: u32,
-    /// Reads of at least this many bytes yield to writes.
+    /// A non-urgent disk read of at least this many bytes is a *bulk read*, which yields to writes.
     pub bulk_bytes_min: u32,
-    /// Maximum pause between two bulk reads, which are the reads that yield to writes.
+    /// Maximum pause between two bulk reads (large disk reads that yield to writes).
     pub bulk_pause_max: Duration,
     /// Memory budget for cached and prefetched segment data, in bytes. One log gets up to an eighth of it. 0 disables
     /// caching and prefetching.

@@ -19,8 +19,8 @@ const WRITES_GO_ON: Duration = Duration::from_millis(5);
 /// Ratio of the pause after a bulk read to the read's duration. A read slower than the fastest recent read gets a
 /// longer pause.
 const PAUSE_FACTOR: u32 = 2;
-/// Each bulk read raises the recorded fastest read time by up to 1 / `FASTEST_FADES` of its value. An old minimum thus
-/// ages out after a few hundred reads.
+/// Decay of the minimum read duration: each bulk read raises the recorded minimum by up to 1 / `FASTEST_FADES` of its
+/// value. An old minimum thus ages out after a few hundred reads.
 const FASTEST_FADES: u32 = 64;
 
 #[derive(Debug)]

@@ -77,7 +77,7 @@ pub(super) enum Found {
 pub(super) struct Windows {
     all: BTreeMap<Place, Window>,
     by_age: BTreeMap<Age, Place>,
-    /// Bytes charged to the budget for each log.
+    /// The bytes that each log's windows count against the memory budget.
     per_log: BTreeMap<PartitionId, usize>,
     uses: u64,
     bytes: usize,
@@ -128,8 +128,8 @@ impl Windows {
         }
     }
 
-    /// Whether a window contains `position`. The window `through`, which the reader has just finished, is ignored
-    /// unless it starts exactly at `position`.
+    /// Whether a cached or pending window contains `position`. `through` is the window that the reader has just
+    /// finished; it counts only if it starts exactly at `position`.
     pub fn has(&self, (name, position): Place, through: Option<Place>) -> bool {
         let before = self.all.range((name, 0)..=(name, position)).next_back();
         before.is_some_and(|(place, window)| {
@@ -278,8 +278,7 @@ impl Windows {
         true
     }
 
-    /// Tries to evict `window`. Returns `false` if there is none, or if it is an unread prefetch that is still
-    /// protected.
+    /// Tries to evict `window`. Returns `false` if `window` is `None` or is an unread prefetch that is still protected.
     fn give_up(&mut self, window: Option<(Age, Place)>) -> bool {
         let Some((age, place)) = window else { return false };
         let Some(Window::Here(here)) = self.all.get(&place) else {
@@ -306,7 +305,8 @@ impl Windows {
         }
     }
 
-    /// Checks the counted bytes against the windows. Returns the number of windows.
+    /// Asserts that the bytes charged to the budgets match the sizes of the windows, and that no budget is exceeded.
+    /// Returns the number of windows.
     #[cfg(test)]
     pub fn check(&self) -> usize {
         let mut per_log: BTreeMap<PartitionId, usize> = BTreeMap::new();

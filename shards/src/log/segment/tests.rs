@@ -73,7 +73,7 @@ impl File {
 }
 
 /// Reads a whole segment file and checks every frame. Returns the valid frames and the reason why the scan ended. The
-/// frames' batch ranges are file positions.
+/// `batch` range of each frame is relative to the start of the file.
 fn read_all(name: &SegmentName, bytes: &[u8], end: u64) -> (Vec<Frame>, Result<Scanned, BadHeader>) {
     let mut frames = Vec::new();
     if let Err(bad) = SegmentHeader::parse_of(name, bytes) {

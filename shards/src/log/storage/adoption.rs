@@ -27,7 +27,7 @@ use crate::log::{Lsn, Slot};
 use crate::time::Instant;
 
 /// Maximum number of logs that share one journal file as a segment. Each must own at least 1 / `SHARES_MAX` of the
-/// file, because an uncached read also reads the other logs' batches.
+/// file. This limits read amplification, since reading one log from disk also fetches the other logs' batches.
 const SHARES_MAX: u64 = 16;
 /// Maximum time that logs wait for the next journal file to fill, counted from when the previous file filled. If it
 /// takes longer, traffic is low enough that copying the batches to segments is cheap.
@@ -35,13 +35,13 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Adoptions {
-    /// Full journal files that may still hold batches not yet in a segment, oldest first.
+    /// The full journal files, oldest first, whose batches may not all be in segments yet.
     offers: VecDeque<Offer>,
     /// The logs that were allowed to hard-link the last full journal file. They wait for the next file to fill.
     hot: Vec<Slot>,
     /// When the logs in `hot` stop waiting for the next journal file.
     hot_until: Instant,
-    /// Sequence of the last chunk of the last full file.
+    /// Sequence number of the chunk that ends the most recently filled journal file.
     full: u64,
     /// `(chunk sequence, log, bytes appended)` for the chunks after `full`. Consecutive appends to one log in one chunk
     /// share an entry.
@@ -62,7 +62,7 @@ struct Offer {
 /// How a log's next batch gets from the journal into a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
-    /// The batch is copied, together with later batches up to this journal chunk.
+    /// The batch is copied, together with the log's later batches up to the journal chunk with this sequence number.
     Copy(u64),
     /// The batch waits until its journal file is full, or until the high watermark advances.
     Wait,
@@ -93,7 +93,7 @@ impl Adoptions {
     }
 }
 
-/// Returns the log's batches that are not yet in a segment, up to the end of `file`.
+/// Returns the log's batches that are in `file` or an earlier journal file, but not yet in a segment.
 fn unmoved_in<'a>(log: &'a Log, file: &FilledFile) -> impl DoubleEndedIterator<Item = &'a TailBatch> {
     let end = log.tail.partition_point(|batch| batch.lsn.chunk <= *file.chunks().end());
     log.tail.range(log.tail_moved..end.max(log.tail_moved))

@@ -23,7 +23,7 @@ pub struct StorageConfig {
     /// it is exceeded, the oldest batches leave memory as soon as they are written to a segment.
     pub tail_bytes_max: u64,
     /// Soft limit on the batch bytes not yet written to a segment. Above it, the oldest batches are written without
-    /// delay. Producer throttling starts a quarter of the way from this limit to `unmoved_bytes_max`.
+    /// delay. Producers are throttled once a quarter of the gap between this limit and `unmoved_bytes_max` is used.
     pub unmoved_bytes_soft: u64,
     /// Limit on the size of the batches that are not yet written to a segment, in bytes. At
     /// this limit, appends are refused, and recovery pauses until enough batches are written.
@@ -112,7 +112,8 @@ pub trait Noted {
         self.high_watermark(slot)
     }
 
-    /// Whether all replicas are in sync. Otherwise compaction keeps transaction markers, which a replica may still need.
+    /// Whether all replicas are in sync. If not, compaction keeps transaction markers, since a replica may still need
+    /// them.
     fn is_fully_replicated(&self, _: Slot) -> bool {
         false
     }

@@ -25,17 +25,18 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// A log with many segments costs more to encode. Each group of this many counts as one more log in `LOGS_PER_TURN`.
+/// Number of segments that cost as much to encode as one log. A log with many segments therefore counts as several logs
+/// against `LOGS_PER_TURN`.
 const SEGMENTS_AS_LOG: usize = 16;
-/// While journal files are being hard-linked as segments, checkpoints are cheap and run twice as often. This applies
-/// only if the shard has at most this many segments.
+/// Maximum number of segments in a shard for its checkpoints to count as cheap. Cheap checkpoints run twice as often
+/// while journal files are being hard-linked as segments.
 const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on concurrent syncs while the journal has enough room. It is low so that journal writes do not queue behind
 /// the syncs. With 10,000 files, a journal flush took 5 times as long with 32 concurrent syncs as with none, but only
 /// 1.5 times as long with 2.
 const SYNCS_AT_EASE: usize = 2;
-/// Interval between checkpoints while the journal stays above `checkpoint_bytes` but hardly grows. Each checkpoint
-/// releases the entries appended during the previous checkpoint.
+/// Interval between checkpoints while the journal stays above `checkpoint_bytes` but hardly grows. Another checkpoint
+/// is needed to release the entries that were appended while the previous one ran.
 const REST_MAX: Duration = Duration::from_secs(5);
 /// Files that compaction has replaced can be removed only after a checkpoint. Once they have waited this long, a
 /// checkpoint is forced.
@@ -61,8 +62,8 @@ pub(super) struct Checkpoints {
     is_needed: bool,
     /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
-    /// Partitions that the running checkpoint has already encoded and that were dropped since. If such a partition is
-    /// recreated, this checkpoint skips the new log.
+    /// Partitions that were dropped after the running checkpoint had encoded them. If such a partition is recreated,
+    /// this checkpoint skips the new log.
     replaced: BTreeSet<PartitionId>,
     /// Segments that compaction has replaced, but that the last checkpoint still references.
     doomed: Vec<Doomed>,
@@ -447,8 +448,8 @@ impl Storage {
         syncing.encoder.log(&state);
     }
 
-    /// Encodes the dropped partitions that may still have journal entries. Each becomes an empty log with a journal
-    /// position. Recovery skips the partition's entries up to that position.
+    /// Encodes the dropped partitions that may still have journal entries. Each is encoded as an empty log that records
+    /// the journal position of its last entry. Recovery skips the partition's entries up to that position.
     fn encode_tombs(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
         let number = self.checkpoints.number;
         let unnoted = self.undropped.iter().filter_map(|&slot| self.log(slot));

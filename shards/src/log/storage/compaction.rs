@@ -25,7 +25,7 @@ use crate::time::Instant;
 /// Bytes that a job may read, decompress and write in one slice, before it yields the core. Any overrun is deducted
 /// from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// The token bucket holds 1 / `BURST_PER_SECOND` seconds of bandwidth, but at least `SLICE_BYTES`.
+/// The token bucket's capacity is the bytes allowed per second divided by this number, but at least `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
 /// Delay before a log is examined again when the last stable offset has blocked its compaction.
 const AGAIN_MS: i64 = 10_000;
@@ -41,9 +41,10 @@ pub(super) struct Compactions {
     later: BTreeSet<(i64, Slot)>,
     /// Logs that are due for compaction. Those with the largest share of uncompacted bytes come first.
     ready: BTreeSet<(Reverse<u32>, Slot)>,
-    /// The key of each log in `later` or `ready`.
+    /// Maps each scheduled log to its key in `later` or `ready`.
     places: BTreeMap<Slot, Place>,
-    /// The damaged segment of each affected log. A log is not compacted while it contains that segment.
+    /// For each log in which compaction found damage, the damaged segment. A log is not compacted while it contains
+    /// that segment.
     damaged: BTreeMap<Slot, SegmentName>,
     /// Logs whose file updates are suspended until a compaction ends or its replaced files are removed.
     held: Vec<Slot>,
@@ -97,7 +98,7 @@ impl Bandwidth {
         self.refilled = self.refilled + self.time_for(gained, false);
     }
 
-    /// Returns how long it takes to gain tokens for this many bytes.
+    /// Returns how long the bucket takes to accumulate tokens for `bytes` bytes.
     fn time_for(&self, bytes: u64, is_rounded_up: bool) -> Duration {
         let nanos = u128::from(bytes) * SECOND;
         let per_second = u128::from(self.per_second);
@@ -184,8 +185,8 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Returns an offset below which compaction has removed all aborted records. No checkpoint that is encoded from now
-    /// on includes such records either.
+    /// Returns an offset below which compaction has removed all aborted records. Checkpoints encoded from now on do not
+    /// reference any aborted record below this offset either.
     pub fn compacted_before(&self, slot: Slot) -> Offset {
         // A pending truncation may lower `cleaned`.
         let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());

@@ -69,11 +69,11 @@ pub(super) struct Log {
     /// The log's key in `Storage::waiting` or `Storage::busy`:
     /// the value of [`Self::first_unmoved`] when it was inserted.
     pub key: Option<Lsn>,
-    /// Whether the log is queued for a segment update in `Storage::ripe`.
+    /// Whether the log is in `Storage::ripe`, the queue of logs whose segments are updated next.
     pub is_ripe: bool,
     /// The log's key in `Storage::expiries`: the time at which its first segment expires, in ms since the epoch.
     pub expiry_ms: Option<i64>,
-    /// Journal position of the log's [`Note::Dropped`], if any. Once it is set, lookups no longer return the log.
+    /// Journal position of the entry that dropped the log ([`Note::Dropped`]), if any. Lookups skip a dropped log.
     pub dropped: Option<Lsn>,
     /// Whether the log was dropped at a time when the journal could not accept its [`Note::Dropped`] entry.
     pub is_hidden: bool,
@@ -124,8 +124,9 @@ pub(super) enum Tidy {
     AsLeft,
     /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
-    /// Like `Unknown`, after a rebuild. If a compaction was killed before it synced its output, the stray files may be
-    /// the only durable copy of the rewritten records.
+    /// Like `Unknown`, but the log was rebuilt without a checkpoint. Its compacted segments must be synced before stray
+    /// files are removed. If a compaction was killed before it synced them, the stray files may be the only durable
+    /// copy of those records.
     Rebuilt,
     /// The folder has no stray files.
     Tidied,
@@ -182,8 +183,8 @@ impl Log {
             && self.cleaned == Offset::ZERO
     }
 
-    /// Whether the batches that await a segment write total `move_bytes`, or would fill a segment. The second case lets
-    /// small segments roll promptly, which matters because only closed segments can be compacted or deleted.
+    /// Whether the batches not yet in a segment add up to at least `move_bytes`, or would fill a segment. The second
+    /// case lets small segments roll promptly, which matters because only closed segments can be compacted or deleted.
     pub fn is_worth_a_move(&self, move_bytes: u64) -> bool {
         self.unmoved_bytes >= move_bytes.min(u64::from(self.config.segment_bytes))
     }

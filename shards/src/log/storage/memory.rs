@@ -19,7 +19,7 @@ pub(super) struct Memory {
     end: u64,
     /// Sequence number of the journal chunk that holds the newest batch.
     chunk: u64,
-    /// Start position of the journal chunk `chunk`, counted like `end`.
+    /// Start position of the newest batch's journal chunk, in journal bytes since the shard started.
     chunk_at: u64,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Memory {
 pub(super) struct Held {
     pub slot: Slot,
     pub lsn: Lsn,
-    /// Start position of the batch, counted like `Memory::end`.
+    /// Start position of the batch, in journal bytes since the shard started.
     at: u64,
 }
 

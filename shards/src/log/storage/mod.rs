@@ -130,7 +130,7 @@ pub struct Storage {
     /// operation in flight.
     returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
-    /// Queued follow-up disk reads for segments that are hard-linked journal files.
+    /// Queued disk reads that `views` needs in order to finish reading a segment that is a hard-linked journal file.
     view_reads: VecDeque<DiskOp>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
     expiries: BTreeSet<(i64, Slot)>,
@@ -156,7 +156,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// The journal is writing the log deletions that it had no room for earlier.
+    /// The journal is appending the `Note::Dropped` entries that it refused earlier for lack of space.
     Dropping,
     /// The journal is being flushed.
     Flushing,
@@ -202,7 +202,7 @@ enum UnderWay {
 
 /// Pause between attempts to write to segments while the disk is full.
 const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
-/// Longest time by which producers are throttled.
+/// Maximum throttle time for producers.
 const THROTTLE_MAX: Duration = Duration::from_secs(1);
 /// Maximum sleep while waiting for a wall-clock deadline, since the clock may be set forward meanwhile.
 const WALL_CLOCK_TRUSTED: Duration = Duration::from_secs(60);
@@ -389,8 +389,8 @@ impl Storage {
         self.evict();
     }
 
-    /// Whether an append of `len` bytes must wait for the disk to catch up. As a side effect, segment writes speed up
-    /// if they are the cause.
+    /// Whether an append of `len` bytes must wait for the disk to catch up. If lagging segment writes are the cause,
+    /// this call also speeds them up.
     pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
         // The last of the room is left to followers, offset commits and retention.
         let reserved = self.config.journal.backlog_bytes_max.min(self.config.unmoved_bytes_max as usize) / 16;
@@ -578,7 +578,7 @@ impl Storage {
         }
     }
 
-    /// Returns the size of a log's batches, in segments or only in the journal.
+    /// Returns the size of a log in bytes: its segments, plus the batches that are still only in the journal.
     pub fn size_bytes(&self, slot: Slot) -> u64 {
         self.log(slot).map_or(0, |log| log.segment_bytes + log.unmoved_bytes)
     }

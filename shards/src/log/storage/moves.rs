@@ -51,7 +51,7 @@ impl Storage {
         [self.waiting.first(), self.busy.first()].into_iter().flatten().map(|&(lsn, _)| lsn).min()
     }
 
-    /// Whether segments may be changed in the current phase.
+    /// Whether segment files may be changed now. This is `false` after a stop or failure, and during part of recovery.
     pub(super) fn can_move(&self) -> bool {
         match &self.phase {
             Phase::Recovering(recovery) => recovery.may_move(),
@@ -200,9 +200,9 @@ impl Storage {
         false
     }
 
-    /// Whether segment writes must leave free disk space to the journal, which has failed to create its next file. The
-    /// journal cannot recycle a released file until it has started writing that next file. If segment writes took the
-    /// space that a topic deletion frees, the journal would stay stuck and refuse appends forever.
+    /// Whether segment writes must wait because the journal has failed to create its next file and needs any free disk
+    /// space. The journal cannot recycle a released file until it has started writing that next file. If segment writes
+    /// took the space that a topic deletion frees, the journal would stay stuck and refuse appends forever.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
             && self.stop == Stop::No
@@ -228,7 +228,8 @@ impl Storage {
         }
     }
 
-    /// Begins to read the index file of the active segment. Returns `true` if its content is known without reading it.
+    /// Begins to read the index file of the active segment. Returns `true` without a read if the index is known to be
+    /// empty.
     fn begin_load_index(&mut self, slot: Slot) -> bool {
         let is_clean = self.is_clean_start;
         let log = self.log_mut(slot).expect("the caller found it");

@@ -153,8 +153,8 @@ impl Storage {
         }
     }
 
-    /// Returns the largest timestamp of the batches that end at or before `below`, without reading from
-    /// the disk. If a segment reaches beyond `below`, the largest timestamp of the whole segment counts.
+    /// Returns the largest timestamp of the batches that end at or before `below`, without reading from the disk. For a
+    /// segment that extends past `below`, the largest timestamp of the whole segment is used.
     pub fn largest_timestamp(&self, slot: Slot, below: Offset) -> Option<i64> {
         let log = self.live(slot)?;
         let tail_base = log.tail_base();

@@ -33,9 +33,9 @@ pub(super) struct Hole {
     pub next: Offset,
 }
 
-/// Maximum number of producers that are remembered for each log. Partitions have the same limit.
+/// Maximum number of idempotent producers that a rebuild restores per log. A running partition has the same limit.
 const PRODUCERS_MAX: usize = 10_000;
-/// Maximum number of batches that are remembered for each producer.
+/// Maximum number of recent batches that a rebuild restores per producer.
 const BATCHES_MAX: usize = 5;
 
 #[derive(Debug, Default)]

@@ -1,15 +1,16 @@
 //! Recovers the logs at startup, from the checkpoint and the journal entries after it.
 //!
 //! Each log is restored as its segments were at the checkpoint, without reading them. Then the journal is replayed.
-//! Each log takes the entries that its segments do not hold yet. These entries must follow without a gap.
+//! Each log applies the entries that its segments do not hold yet. These entries must continue the log without an
+//! offset gap.
 //!
 //! If the checkpoint is missing or damaged, logs are rebuilt from their segments (`rebuild.rs`). A rebuilt log may end
 //! before or after the point where the journal begins. Segment data that no checkpoint had synced may be missing. The
 //! journal, however, is complete from its beginning. So each rebuilt log is truncated to the offset of its first batch
-//! in the journal, and takes everything from this batch on.
+//! in the journal, and the journal supplies that batch and everything after it.
 //!
-//! A gap in a log is not damage if a later journal entry truncates the log, advances its start or drops it. So gaps are
-//! judged only after the replay.
+//! A gap in a log is not damage if a later journal entry removes the gap, by truncating the log, advancing its start or
+//! dropping it. So gaps are judged only after the replay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::vec;
@@ -80,7 +81,7 @@ impl Recovery {
         matches!(self.stage, Stage::Journal)
     }
 
-    /// Whether logs are being rebuilt from their segments. They may still turn out to be damaged.
+    /// Whether logs are being rebuilt from their segments. Such logs may still turn out to be damaged.
     pub fn is_rebuilding(&self) -> bool {
         self.start == Start::Rebuilt
     }
@@ -396,7 +397,8 @@ impl Storage {
         self.events.push_back(StorageEvent::Recovered(Box::new(report)));
     }
 
-    /// Whether the partition was dropped in an earlier run, which may have left the folder behind.
+    /// Whether a dropped partition may have a folder left over from an earlier run: it has no new log, and no removal
+    /// of its folder is pending.
     fn is_ghost(&self, partition: &PartitionId) -> bool {
         self.slot(*partition).is_none() && !self.removing.contains_key(partition)
     }
@@ -464,7 +466,8 @@ impl Storage {
     }
 }
 
-/// Whether `state` is the checkpoint's record of a dropped partition, whose entries up to `moved` are obsolete.
+/// Whether `state` is the checkpoint's record of a dropped partition. Recovery skips that partition's journal entries
+/// up to `state.moved`.
 fn is_tomb(state: &LogState) -> bool {
     state.segments.is_empty()
         && state.end == Offset::ZERO

@@ -83,7 +83,8 @@ impl Storage {
         self.slots().filter_map(|slot| Some((self.live(slot)?.partition, self.size_bytes(slot)))).collect()
     }
 
-    /// Schedules a retention check for when the log's first segment expires, or its first batch if it has no segment.
+    /// Schedules a retention check for the expiry time of the log's first segment. If the log has no segment, the
+    /// expiry time of its first batch is used.
     pub(super) fn note_expiry(&mut self, slot: Slot) {
         self.forget_expiry(slot);
         let clocks = self.clocks();

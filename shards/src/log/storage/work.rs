@@ -40,7 +40,7 @@ pub(super) enum Work {
 /// Batches that are being written to a segment.
 #[derive(Debug)]
 pub(super) struct Move {
-    /// Position in the journal of the last batch that is written.
+    /// Journal position of the last batch in this write.
     pub upto: Lsn,
     pub end: Offset,
     /// The segment's metadata as it will be after the write.
@@ -90,11 +90,11 @@ pub(super) enum Amendment {
     /// Creates an [`end_mark`], an empty file that records where a hard-linked journal file logically ends.
     MarkEnd(SegmentName),
     Sync(SegmentName),
-    /// Syncs the folder of this segment.
+    /// Syncs the partition folder that contains this segment.
     SyncFolder(SegmentName),
 }
 
-/// Returns the segment name in `file` if that file is an *end mark*. `bytes` is the file's size.
+/// If `file` is an *end mark*, returns the `SegmentName` in its file name. `bytes` is the file's size.
 ///
 /// A segment that is a hard-linked journal file cannot be truncated. An end mark records the truncation for rebuilds
 /// instead: it is an empty index file, named after the segment's generation and new end offset. A mark is needed only
@@ -107,7 +107,7 @@ pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
     }
 }
 
-/// The effect that a set of file changes has in memory. It is applied when all of them are done.
+/// The update to a log's in-memory state that is applied once a set of file changes is complete.
 #[derive(Debug)]
 pub(super) enum Then {
     Tidied,

@@ -30,7 +30,7 @@ pub(super) struct Puts {
 /// The state that decides which batches may be written, and when a new segment begins.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Batches up to this journal chunk may be written. The chunk is durable.
+    /// Sequence number of a durable journal chunk. Only batches in this chunk or an earlier one may be written.
     pub flushed: u64,
     /// The current time on the wall clock, in ms since the epoch.
     pub wall_ms: i64,
@@ -55,7 +55,7 @@ impl Gather {
         }
     }
 
-    /// Whether another frame and the final copy buffer still fit within the limit on parts per vectored write.
+    /// Whether another frame fits within the limit on parts per vectored write. One part is reserved for `buffer`.
     fn has_room(&self) -> bool {
         self.parts.len() + 3 <= PUT_PARTS_MAX
     }

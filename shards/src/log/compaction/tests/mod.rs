@@ -228,7 +228,7 @@ impl Log {
         }
     }
 
-    /// Replaces the segments with those of a finished job, as the storage does.
+    /// Swaps in the new segments of a finished job, as the storage does.
     fn take(&mut self, done: &Done) {
         let old: Vec<_> = self.segments.iter().take(done.replaced.len()).map(name_of).collect();
         assert_eq!(old, done.replaced);
@@ -293,7 +293,7 @@ enum Mishap {
     Crash(u64),
 }
 
-/// Runs a job. Returns its outcome, if there is one, and the number of operations.
+/// Runs a job. Returns its outcome (`None` after a crash) and the number of disk operations.
 fn run(job: Job, disk: &mut Disk, mishap: Mishap) -> (Option<Outcome>, u64) {
     let window_bytes = job.limits.window_bytes as u64;
     let mut cleaning = Cleaning::new(job);

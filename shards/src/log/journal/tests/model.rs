@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, SECTOR};
 use crate::log::random::Random;
 
-/// The bytes of one write to a simulated file, which may be durable already. Later layers cover earlier ones.
+/// One write to a simulated file, either durable or not. Where layers overlap, the later layer wins.
 #[derive(Clone, Debug)]
 struct Layer {
     no: u64,
@@ -18,7 +18,7 @@ struct Layer {
 
 #[derive(Clone, Default, Debug)]
 pub struct File {
-    /// Durable content of the file, which the layers cover.
+    /// Durable content of the file. The writes in `layers` are applied on top of it.
     base: Vec<u8>,
     layers: Vec<Layer>,
 }
@@ -110,7 +110,7 @@ impl Disk {
         self.files.get_mut(&file).expect("written files exist").layers.push(layer);
     }
 
-    /// Completes one operation. It succeeds, unless a file is to be prepared on a full disk.
+    /// Completes the operation at `index`. It succeeds unless it creates a file on a full disk.
     pub fn complete(&mut self, index: usize) -> DiskEvent {
         let InFlight { op, covers } = self.in_flight.swap_remove(index);
         match op {

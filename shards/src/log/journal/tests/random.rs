@@ -5,7 +5,8 @@ use super::super::*;
 use super::rig::*;
 use crate::log::random::Random;
 
-/// Runs incarnations with random appends, completions, stops and crashes; [`Rig::settle_life`] checks each recovery.
+/// Restarts a journal repeatedly, with random appends, disk completions, clean stops and crashes; [`Rig::settle_life`]
+/// checks each recovery.
 fn random_lives(seed: u64) -> Tally {
     let mut random = Random(seed);
     let len_fixed = random.one_in(2).then(|| 20 + random.below(6000));
@@ -133,7 +134,7 @@ struct Tally {
     lost: usize,
     cuts: usize,
     total: usize,
-    /// Incarnations that ended with a clean stop.
+    /// Number of journal runs that ended with a clean stop.
     clean: usize,
     recycled: usize,
 }

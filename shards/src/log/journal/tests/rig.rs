@@ -1,4 +1,4 @@
-//! A journal on the simulated disk, with the entries that it must hold.
+//! A test rig: a journal on the simulated disk, and a list of the entries that the journal is expected to hold.
 
 use std::collections::BTreeMap;
 
@@ -79,7 +79,8 @@ pub struct Rig {
     pub released: u64,
     /// Bytes that this incarnation has read.
     pub read_bytes: u64,
-    /// One pair per chunk that this incarnation appended: its marker, and the length of `log` at its end.
+    /// For each chunk appended since the last restart: its marker, and the length of `log` after the chunk's last
+    /// entry.
     pub markers: Vec<(Marker, usize)>,
     /// Number of entries of `log` that were reported flushed, or replayed.
     pub flushed: usize,
@@ -315,7 +316,7 @@ impl Rig {
         self.poll();
     }
 
-    /// Returns the kinds of the operations in flight; `write+` is a write with sync.
+    /// Returns a string that names the kind of each operation in flight; `write+` is a write with sync.
     pub fn doing(&self) -> String {
         let mut kinds: Vec<_> = self
             .disk

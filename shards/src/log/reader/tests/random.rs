@@ -1,4 +1,5 @@
-//! Random logs, reads and changes, checked against a plain list. `READER_SEEDS` sets the number of seeds.
+//! Tests with random logs, reads and file changes. Results are checked against a plain list of the batches.
+//! `READER_SEEDS` sets the number of seeds.
 
 use super::*;
 

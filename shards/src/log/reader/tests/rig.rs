@@ -1,4 +1,4 @@
-//! A reader over a few files in memory, with a plain list of their batches.
+//! A test rig: a reader on in-memory files, and a plain list of the files' batches to check the results against.
 
 use std::collections::BTreeMap;
 

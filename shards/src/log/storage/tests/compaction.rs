@@ -96,8 +96,8 @@ fn newest(records: &[Read]) -> BTreeMap<Bytes, Read> {
     records.iter().filter_map(|read| Some((read.1.clone()?, read.clone()))).collect()
 }
 
-/// Checks that all records in the log were appended. Unless the log was
-/// truncated (`is_cut`), also checks that it has the newest record of each key.
+/// Checks that the log holds only records that the test appended. Unless the log was truncated (`is_cut`), also checks
+/// that it has the newest record of each key.
 fn check_log(rig: &mut Rig, index: u32, is_cut: bool) {
     let content = rig.content(index);
     let Some(slot) = rig.storage.slot(partition(index)) else {
@@ -145,8 +145,8 @@ fn step(rig: &mut Rig, count: usize, done_max: u64) -> bool {
     true
 }
 
-/// Runs a short, fixed history until the disk has completed
-/// `done_max` operations. Returns whether the history is complete.
+/// Runs a short, fixed history until the disk has completed `done_max` operations. Returns `true` if the history ran to
+/// its end.
 fn script(rig: &mut Rig, done_max: u64, after: &dyn Fn(&mut Rig)) -> bool {
     for i in 0..60 {
         put(rig, u32::from(i % 5 == 0), 150);
@@ -233,7 +233,7 @@ fn job_is_running(rig: &Rig) -> bool {
     rig.storage.compactions.is_busy()
 }
 
-/// Returns a log with closed segments, and with a job that has begun to write.
+/// Returns a log that has closed segments and is being compacted. The job has begun to write its output.
 fn with_running_job(seed: u64) -> (Rig, Slot) {
     let mut rig = started(seed);
     rig.log_config.compact = false;
@@ -650,7 +650,7 @@ fn what_was_compacted_away_is_not_read_from_memory() {
     check_log(&mut rig, 0, false);
 }
 
-/// Performs random steps in one incarnation.
+/// Performs `steps` random actions on the log, without a restart.
 fn live(rig: &mut Rig, cut: &mut BTreeSet<PartitionId>, steps: usize) {
     for _ in 0..steps {
         let index = rig.random.below(3) as u32;

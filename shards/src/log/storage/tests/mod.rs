@@ -1,4 +1,4 @@
-//! Tests of the log with a disk that loses what is not synced, and with a model of what was appended.
+//! Tests of the log on a simulated disk that loses unsynced data. Results are checked against a model of the appends.
 
 mod adoption;
 mod compaction;

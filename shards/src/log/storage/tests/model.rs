@@ -1,4 +1,4 @@
-//! A disk in memory. Its files and folders lose what was not synced.
+//! A simulated in-memory disk. A power loss may discard any unsynced change to its files and folders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ pub struct File {
     /// Disk-wide sequence number of the last change to this file. A sync covers only the changes made before it was
     /// issued.
     version: u64,
-    /// The contents of the file since the last sync, each with its version.
+    /// A `(version, content)` snapshot of the file for each change since the last sync.
     since: Vec<(u64, Vec<u8>)>,
     /// Whether the name of the file survives a power loss.
     is_named: bool,
@@ -79,7 +79,7 @@ pub struct Disk {
     pub in_flight: Vec<(DiskOp, u64)>,
     version: u64,
     pub is_full: bool,
-    /// Size of the disk. Writes that would make its files larger than this fail.
+    /// Capacity of the disk in bytes. A write fails if it would make the total size of all files exceed the capacity.
     pub size: Option<usize>,
     /// Number of operations that the disk has completed.
     pub done: u64,

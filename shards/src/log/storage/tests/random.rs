@@ -5,7 +5,7 @@ use crate::ids::Offset;
 use crate::log::journal::Urgency;
 use crate::log::storage::Start;
 
-/// Performs about `steps` random steps in one incarnation.
+/// Performs about `steps` random actions on the log, without a restart.
 fn live(rig: &mut Rig, steps: usize) {
     for _ in 0..steps {
         let index = rig.random.below(4) as u32;
