@@ -204,8 +204,9 @@ pub enum Output {
     },
     /// Clients can be served: this node is unfenced, and every shard has its partitions. Sent once.
     Ready,
-    /// All shards have stopped, except those in `late`. Sent once. If everything that this incarnation wrote is
-    /// flushed, `clean` is its registration epoch: store it, so that the next incarnation can register with it.
+    /// All shards have stopped, except those in `late`. Sent once. If all writes were flushed, `clean` holds this
+    /// incarnation's registration epoch. Store that epoch: the next incarnation presents it at registration to show
+    /// that the shutdown was clean.
     Stopped {
         /// The shards that did not stop within the deadline.
         late: Vec<ShardId>,

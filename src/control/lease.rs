@@ -9,9 +9,10 @@
 //! immediately, before its lease expires.
 //!
 //! The leader epoch makes this safe. The new leader is one of the old leader's in-sync replicas, and has moved to a
-//! newer epoch. So the old leader can neither acknowledge `acks=all` nor advance its high watermark. It serves
-//! consumers only records below that high watermark, and the new leader has all of those. `acks=1` never promises that
-//! a record survives a leader change. If the old leader was the only in-sync replica, no other leader is elected.
+//! newer epoch. It no longer fetches from the old leader, which therefore can neither acknowledge `acks=all` nor
+//! advance its high watermark. The old leader serves consumers only records below that high watermark, and the new
+//! leader has all of those. `acks=1` never promises that a record survives a leader change. If the old leader was the
+//! only in-sync replica, no other leader is elected.
 //!
 //! The time for which a stale leader can act is limited:
 //!
@@ -36,8 +37,8 @@ use serde::{Deserialize, Serialize};
 use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::Image;
 
-/// Lease duration, in minimum election timeouts. It leaves time to elect a new Raft leader and
-/// renew leases before they expire.
+/// Lease duration, as a multiple of the minimum election timeout. It leaves time to elect a new Raft leader and renew
+/// leases before they expire.
 const LEASE_FACTOR: u32 = 5;
 
 /// Durations of leases. They derive from the election timeout of the metadata log, which is the same on all nodes.

@@ -7,8 +7,8 @@ use std::time::Duration;
 pub const REQUESTS_MAX: usize = 4096;
 /// Maximum number of topics, partitions or resources in one request. Further ones are refused.
 pub const ITEMS_MAX: usize = 10_000;
-/// Maximum number of partitions that one request creates in all
-/// of its topics together. Topics that exceed it are refused.
+/// Maximum number of partitions that one request may create, summed over its topics. A topic that would exceed the
+/// limit is refused.
 pub const PARTITIONS_PER_REQUEST_MAX: usize = 10_000;
 /// Maximum length of an entry of the metadata log, in bytes. A
 /// longer one would hold up the heartbeats of the Raft group.
@@ -25,7 +25,7 @@ pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed write of the partition-to-shard mapping.
 pub const KEEP_RETRY: Duration = Duration::from_secs(1);
-/// A shard that has not stopped this long after its deadline counts as late.
+/// Grace period after the shutdown deadline. A shard that is still running after this period is reported as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
 /// How long requests wait for a leader of the metadata log; about two elections. After that, they are
 /// refused until a leader is elected.

@@ -6,8 +6,8 @@
 //!
 //! 1. A node that is silent for [`SILENCE_MAX`] is fenced, regardless of gossip.
 //! 2. A node that gossip reports dead is fenced once it has also been silent for a minimum election timeout. A node in
-//!    contact with the leader is alive regardless of gossip, whose path may be blocked. The fenced node's lease may not
-//!    have expired yet; [`super::lease`] explains why this is safe.
+//!    contact with the leader counts as alive, because the network may be blocking only gossip. The fenced node's lease
+//!    may not have expired yet; [`super::lease`] explains why this is safe.
 //! 3. A node that announces that it is leaving is fenced without delay.
 //! 4. A hint concerns one incarnation of a node. It is ignored once a later incarnation has registered.
 //! 5. If a fenced node returns in the same incarnation, the fence was a false positive. Each false positive doubles the
@@ -99,7 +99,8 @@ impl std::fmt::Display for Reason {
     }
 }
 
-/// State of the failure detector. Every node keeps the hints that it gets, so that a new controller already knows them.
+/// State of the failure detector. Every node records gossip hints, so that it already has them if it becomes the
+/// controller.
 #[derive(Debug, Default)]
 pub struct Liveness {
     nodes: BTreeMap<NodeId, Known>,
@@ -183,7 +184,8 @@ impl Liveness {
         self.decided.iter().any(|(decided, _)| *decided == node)
     }
 
-    /// Lets all nodes be fenced again immediately after a fencing proposal has failed.
+    /// Handles a failed fencing proposal: lifts the minimum time between fences for all nodes, to allow an immediate
+    /// retry.
     pub fn on_failed(&mut self) {
         self.nodes.values_mut().for_each(|known| known.not_before = None);
     }
@@ -236,7 +238,7 @@ mod tests {
     const OTHER: NodeId = NodeId(2);
     const PATIENCE: Duration = Duration::from_millis(300);
 
-    /// The log's leader and one other node, which serves in incarnation 4.
+    /// A cluster of the Raft leader and one other node. The other node is unfenced, with incarnation 4.
     struct World {
         liveness: Liveness,
         image: Image,

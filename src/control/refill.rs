@@ -1,5 +1,5 @@
-//! Reassigns the replicas of nodes that were dead when they were removed from the cluster, and adds replicas of
-//! the internal topics as nodes join.
+//! Reassigns the replicas of dead nodes that were removed from the cluster. Also adds replicas to the internal topics
+//! as nodes join.
 //!
 //! Control core of the node that leads the metadata log; pure. A removed dead node stays in the image as a fenced node
 //! and keeps its replicas. Its partitions therefore keep their replication factor and count as under-replicated. Each
@@ -61,7 +61,7 @@ impl Refill {
         }
     }
 
-    /// Schedules another pass over all partitions, if any node is gone.
+    /// Schedules another pass over all partitions, unless `gone` is empty.
     pub fn restart(&mut self) {
         self.next = (!self.gone.is_empty()).then(TopicId::default);
     }

@@ -1,5 +1,5 @@
 //! Moves leadership back to preferred replicas that are in sync and able to lead (rule R29 in `shards/README.md`). Also
-//! cancels a reassignment if all of its target replicas were removed from the cluster, because it can never complete.
+//! cancels any reassignment that can never complete because all of its target nodes have left the cluster.
 //!
 //! Control core of the node that leads the metadata log; pure. This module handles only changes that can wait; urgent
 //! elections happen when entries are applied. It decides from the image alone, so it may be interrupted at any time: a
@@ -67,7 +67,7 @@ impl Review {
     }
 }
 
-/// Whether the preferred replica could lead the partition and does not.
+/// Whether the partition's preferred replica is eligible to lead while another replica is the leader.
 fn is_wanted(state: &PartitionState, image: &Image) -> bool {
     let preferred = state.replicas.first().copied();
     preferred.is_some_and(|node| {

@@ -101,7 +101,7 @@ pub struct Status {
     /// Age of the newest message that each member acknowledged, measured from when the leader sent it. Omits members
     /// that never responded; empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
-    /// The last remote leader that contacted this node, and the time since its last message.
+    /// The last other node that contacted this node as the leader, and the time since that node's last message.
     pub predecessor: Option<(NodeId, Duration)>,
     /// Age of the newest message acknowledged by a quorum, measured from when it was sent. Set only on the leader.
     pub quorum_age: Option<Duration>,
@@ -150,7 +150,7 @@ impl Raft {
         self.0.group.is_initialized().await.map_err(|error| AdminError::Ended(error.to_string()))
     }
 
-    /// Adds a node as a learner. Does nothing if the group already has the same member.
+    /// Adds a node as a learner. Does nothing if it is already a member with the same disk id and address.
     pub async fn add_learner(&self, node: NodeId, member: Member) -> Result<(), AdminError> {
         self.check_disk(node, member.disk)?;
         let id = raft_id(node);

@@ -77,7 +77,7 @@ impl Machine {
     }
 
     /// Whether this proposal, or a newer one from the same node, was applied. A node has one proposal in flight at a
-    /// time, so any proposal up to its last applied one is a duplicate.
+    /// time, so its proposals are applied in order. Any tag up to the node's last applied tag is therefore a duplicate.
     pub fn has_applied(&self, tag: Tag) -> bool {
         self.sessions
             .get(&tag.node)

@@ -88,7 +88,7 @@ const EVENTS_MAX: usize = 1024;
 const PROPOSALS_MAX: usize = 64;
 /// Maximum size of a log entry in bytes. A larger entry would hold up votes and heartbeats.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// Number of maximum election timeouts without contact after which the leader is considered lost.
+/// The leader is considered lost after this many times the maximum election timeout without contact.
 const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
@@ -168,7 +168,8 @@ pub enum Event {
     /// An input for the control core's state machine: [`Input::Committed`],
     /// [`Input::ProposalFailed`], [`Input::Image`] or [`Input::Leadership`].
     Input(Input),
-    /// Requests a copy of the metadata for a snapshot. The metadata is at `revision` when this event is handled.
+    /// Requests a copy of the metadata for a snapshot. Events are handled in order, so the metadata will be at
+    /// `revision`.
     WantImage {
         /// The expected metadata revision.
         revision: Revision,
@@ -249,7 +250,7 @@ impl Storage {
     }
 }
 
-/// Opens the Raft folder, or creates it for `disk`. An existing one keeps the disk id that it was created for.
+/// Opens the Raft folder, or creates it with the disk id `disk`. An existing folder keeps its original disk id.
 ///
 /// # Errors
 /// When the folder is damaged, in use or of another version.
@@ -523,7 +524,7 @@ impl Raft {
         self.0.group.client_write(Payload::Probe(bytes)).await.map(drop).map_err(AdminError::of_write)
     }
 
-    /// Handles a call of a kind 0x01xx or [`PROPOSE`], and refuses any other call.
+    /// Handles a Raft call (kinds 0x01xx) or a forwarded proposal ([`PROPOSE`]). Refuses any other call.
     pub fn on_call(&self, call: Incoming) {
         self.0.server.on_call(call);
     }

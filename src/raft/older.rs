@@ -5,8 +5,9 @@
 //! data, so the node must not rejoin. Either of two signs reveals an older copy:
 //!
 //! - The node lacks a log entry that it has acknowledged to the leader.
-//! - The log has proposals under this node's id, in its current or a later incarnation, that this process did not make.
-//!   The incarnation counter is stored in the data directory, so an older copy reuses an incarnation number.
+//! - The log has a proposal that this process did not make, yet the proposal carries this node's id and its current or
+//!   a later incarnation. This happens because the incarnation counter is stored in the data directory, so an older
+//!   copy reuses an incarnation number.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ const TELL_EVERY: Duration = Duration::from_secs(60);
 /// Identifies a member by node id and disk id, because a replaced disk starts with an empty log.
 pub(super) type Disk = (NodeId, DiskId);
 
-/// Each member's last acknowledged entry, with this leader's vote at the time of the acknowledgement.
+/// The last entry that each member acknowledged to this leader, and the vote (term) under which it did so.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged(RefCell<BTreeMap<Disk, Stored>>);
 

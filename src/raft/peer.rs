@@ -29,7 +29,7 @@ use crate::net::{CallError, Class, Network};
 const APPENDS_IN_FLIGHT: usize = 4;
 /// Timeout of an append request. The follower responds once the entries are durable.
 const APPEND_DEADLINE: Duration = Duration::from_secs(1);
-/// Timeout after which a snapshot chunk is resent. The receiver gets no log entries meanwhile.
+/// Timeout after which a snapshot chunk is resent. While the sender waits, the receiver gets no log entries.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(5);
 /// After this many failed attempts to send a chunk, the whole snapshot
 /// transfer starts anew. The attempts are [`CHUNK_PAUSE`] apart.

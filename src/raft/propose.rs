@@ -29,7 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
 /// How long to wait for the leader's answer, which comes once the leader has applied the proposal.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(5);
-/// A proposal is retried if this node has still not applied it this long after the leader reported it applied.
+/// How long to wait for this node to apply a proposal that the leader has reported as applied. After that, the proposal
+/// is retried.
 const APPLY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A proposal queued behind the proposal in flight.
@@ -113,8 +114,8 @@ impl<N: Network> Proposer<N> {
         let _ = self.shared.owner.tell(failed).await;
     }
 
-    /// Waits until this node learns of a leader other than `leader`. A deposed leader may never respond, so a pending
-    /// call to it can then be abandoned.
+    /// Waits until this node learns of a leader other than `leader`. Used to abandon a pending call to a deposed
+    /// leader, which may never respond.
     async fn another_leads(&self, leader: NodeId) {
         let mut metrics = self.group.server_metrics();
         loop {

@@ -1,8 +1,8 @@
 //! Answers the calls that other nodes make to the Raft group.
 //!
-//! This code runs on the control core. It refuses a call unless the caller is the node that the message names, and
-//! refuses a message that violates the protocol before openraft sees it. The caller need not be a known member, because
-//! a node that lags may not know the current membership.
+//! This code runs on the control core. It refuses a call unless the caller is the sender named in the message. It also
+//! refuses messages that violate the protocol, so that openraft never sees them. The caller need not be a known member,
+//! because a node that lags may not know the current membership.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -30,8 +30,8 @@ use crate::net::Incoming;
 
 /// Maximum number of calls in progress. Further calls are refused, and their callers retry.
 const CALLS_MAX: usize = 1024;
-/// Number of consecutive log conflicts after which responses are delayed by [`CONFLICT_PAUSE`]. A leader needs fewer to
-/// find the last common entry, even in the longest log.
+/// Number of consecutive log conflicts after which responses are delayed by [`CONFLICT_PAUSE`]. A correct leader finds
+/// the last common entry with fewer conflicts, even in the longest log.
 const CONFLICTS_MAX: u32 = 100;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
 /// The leader refuses proposals from a node that lags by more than this many log entries. Such a node might catch up by
@@ -164,8 +164,8 @@ impl Server {
         }
     }
 
-    /// Delays the answer after many conflicts in a row. A leader normally finds the last common entry in a few
-    /// steps, but leaders of releases up to 4281d30 search without end when this node's log has lost entries.
+    /// Delays the answer after many conflicts in a row. A leader normally finds the last common entry in a few steps,
+    /// but a leader built from commit 4281d30 or earlier searches forever if this node's log has lost entries.
     async fn slow_conflicts_down(&self, answer: &AppendEntriesResponse<TypeConfig>) {
         match answer {
             AppendEntriesResponse::Conflict => self.conflicts.set(self.conflicts.get().saturating_add(1)),

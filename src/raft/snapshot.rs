@@ -62,7 +62,7 @@ impl SnapshotFile {
         Ok(bytes.into())
     }
 
-    /// Copies the snapshot into `folder` in the same way as a snapshot that comes from another node.
+    /// Copies the snapshot into `folder` chunk by chunk, as if it were received from another node.
     pub(super) fn receive_in(&self, folder: &dyn Folder) -> io::Result<Self> {
         let mut receiving = Receiving::begin(folder, self.len, self.crc)?;
         while !receiving.is_whole() {
@@ -142,7 +142,8 @@ pub(super) fn build(folder: &dyn Folder, machine: &Machine, state: &State) -> io
     Ok(SnapshotFile { file, len: at, crc: sum.get(), content: None })
 }
 
-/// Durably installs the received snapshot if `received` is set, and otherwise the locally built snapshot.
+/// Durably makes a finished snapshot the current one. `received` selects the snapshot from the leader instead of the
+/// locally built one.
 pub(super) fn put_in_place(folder: &dyn Folder, received: bool) -> io::Result<()> {
     folder.rename(if received { RECEIVING } else { BUILDING }, CURRENT)?;
     folder.sync()

@@ -25,7 +25,7 @@ use super::snapshot::{self, Content, SnapshotFile};
 use super::types::{LogId, SnapshotMeta, StoredMembership, Tag, TypeConfig};
 use crate::control::ProposalId;
 
-/// Number of bytes of applied entries after which a snapshot is due, however few the entries are.
+/// A snapshot is due once this many bytes of entries have been applied, regardless of the entry count.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
 /// The failure reason for a proposal that reached this node inside a snapshot. The proposal was applied, but its
@@ -51,7 +51,7 @@ pub(super) struct Shared {
     pub snapshot_due: Notify,
     /// Locked during a leadership transfer, to block new log entries.
     pub transfer: Mutex<()>,
-    /// The current snapshot. It is locked while another snapshot replaces it.
+    /// The current snapshot. The lock is held while the snapshot is being replaced.
     current: Mutex<Option<WholeSnapshot>>,
 }
 

@@ -66,7 +66,7 @@ pub enum Payload {
         /// The encoded change, which Raft does not interpret.
         body: Bytes,
     },
-    /// Bytes that are replicated for a measurement. Applying them has no effect.
+    /// Filler bytes that are replicated to benchmark the log. Applying them has no effect.
     Probe(Bytes),
 }
 

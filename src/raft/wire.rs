@@ -62,7 +62,8 @@ impl Body for Chunk {
     type Answer = ChunkAnswer;
 }
 
-/// Notifies a member that its log lacks entries it had acknowledged. Releases up to 4281d30 refuse this call.
+/// Notifies a member that its log lacks entries it had acknowledged. Nodes built from commit 4281d30 or earlier refuse
+/// this call.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct OlderCopy {
     /// The vote that made the caller the leader.
@@ -86,7 +87,7 @@ impl Body for Propose {
 pub struct Chunk {
     /// The vote that made the sender the leader.
     pub vote: Vote,
-    /// Identifies the transfer among the sender's transfers.
+    /// Id of the snapshot transfer. The sender derives it from the snapshot's checksum and length.
     pub transfer: u64,
     /// Size of the whole snapshot in bytes.
     pub len: u64,

@@ -26,8 +26,8 @@ const PLACEMENT: TableDefinition<'_, [u8; 20], u16> = TableDefinition::new("plac
 
 const IDENTITY_KEY: &str = "identity";
 
-/// Size of the database's cache in bytes. The content is small and read
-/// once, so the cache only has to hold the pages that are written again.
+/// Size of the database's cache in bytes. The data is small and is read only at startup, so the cache only needs to
+/// hold the pages that get updated.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Opens the store's database. Tests open it on a simulated disk instead of a file.

@@ -25,7 +25,7 @@ pub const ROUND_BYTES: u64 = 16 * 1024 * 1024;
 /// blocks the database for a few milliseconds.
 const JOURNAL_BYTES: u64 = 512 * 1024;
 
-/// A folder with files. Created, renamed and removed names are durable once the folder was synced.
+/// A folder with files. Creating, renaming or removing a file becomes durable when the folder is synced.
 pub trait Folder: Debug + Send + Sync + 'static {
     /// Returns the folder's path, for messages.
     fn path(&self) -> &Path;
@@ -72,7 +72,7 @@ pub trait File: Debug + Send + Sync + 'static {
 #[derive(Debug)]
 pub struct Backend {
     inner: Box<dyn StorageBackend>,
-    /// A handle to the same file for allocating its blocks. `None` where that is not possible.
+    /// A second handle to the file, used to preallocate its blocks. `None` if the backend cannot preallocate.
     file: Option<fs::File>,
 }
 

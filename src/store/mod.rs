@@ -57,8 +57,8 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// The configured node id. A store that belongs to another node is refused.
     pub node: NodeId,
-    /// The configured id of the cluster. `None` accepts the id in the
-    /// store. A new store then gets a random id, unless `forms` is set.
+    /// The configured id of the cluster. With `None`, an existing store keeps its stored id, and a new store gets a
+    /// random id unless `forms` is set.
     pub cluster_id: Option<String>,
     /// Random bytes for the cluster id, if the node forms its cluster alone.
     pub entropy: [u8; 16],

@@ -64,7 +64,7 @@ impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
         is_ours.then(|| integer(&head[Self::ROUND_AT..][..8]))
     }
 
-    /// Returns the valid records in all blocks from the offset `from` on.
+    /// Looks for a record at each block boundary from offset `from` onwards, and returns the valid ones.
     pub fn scan(self, file: &[u8], from: usize) -> impl Iterator<Item = Record<'_>> {
         (from..file.len()).step_by(BLOCK).filter_map(move |at| self.read(file, at))
     }

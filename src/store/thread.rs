@@ -159,9 +159,9 @@ impl Store {
         self.send(Work::Placements { id, changes });
     }
 
-    /// Queues a write of the identity. [`StoreEvent::ClusterKept`] reports when the write is durable. This is called
-    /// once when the node has become part of its cluster, and again when the node has stopped cleanly. Dropping the
-    /// store also waits for this write, unless the disk is full.
+    /// Queues a write of the identity. [`StoreEvent::ClusterKept`] reports when the write is durable. The node calls
+    /// this after it has formed or joined its cluster, and again after a clean shutdown. Dropping the store also waits
+    /// for this write, unless the disk is full.
     pub fn keep_cluster(&mut self, identity: Identity) {
         self.send(Work::Cluster(Box::new(identity)));
     }

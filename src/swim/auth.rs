@@ -47,7 +47,8 @@ pub enum Reject {
     Version,
     /// The datagram is sealed with a key that is not installed.
     Key,
-    /// The tag is wrong: the datagram is not authentic, or it is for another cluster, member or process start.
+    /// The tag is wrong: the datagram is not authentic, or it is meant for another cluster, another member, or another
+    /// run of this member's process.
     Tag,
     /// The datagram is a replay, or is older than the replay window.
     Replay,
@@ -57,7 +58,8 @@ pub enum Reject {
     Malformed,
     /// The datagram is an unexpected handshake message: a challenge, its echo, or a join request.
     Unasked,
-    /// The datagram requests an indirect probe, but exceeds a limit, or its sender or target is not a live member.
+    /// The datagram is a request for an indirect probe that was refused: either a relay limit is reached, or the sender
+    /// or the target is not a live member.
     Relay,
 }
 
@@ -105,7 +107,7 @@ pub(super) struct Opened<'a> {
     pub body: &'a [u8],
 }
 
-/// Returns the key id in a datagram's header, which is not authenticated yet.
+/// Returns the key id from a datagram's header, without authenticating the datagram.
 pub(super) fn key_of(datagram: &[u8]) -> Option<u8> {
     datagram.get(1).copied()
 }

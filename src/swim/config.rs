@@ -37,7 +37,7 @@ pub struct SwimConfig {
     pub gossip_interval: Duration,
     /// Number of members to which each round of gossip goes.
     pub gossip_fanout: usize,
-    /// Each update is sent this many times per decimal digit of the member count.
+    /// Sets how often each update is gossiped: `retransmit_multiplier * (floor(log10(live members)) + 1)` times.
     pub retransmit_multiplier: u32,
     /// How long a member that was declared dead still receives gossip, so that it can refute the claim if it is alive.
     pub gossip_to_dead: Duration,
@@ -67,8 +67,8 @@ pub struct Extensions {
     pub buddy: bool,
     /// When a suspect is suspected again under a later incarnation, the timer of the suspicion restarts.
     pub fresh_timer: bool,
-    /// A claim that a member is suspect or dead is answered with the member's current state if the claim's incarnation
-    /// is outdated.
+    /// If a claim that a member is suspect or dead names an outdated incarnation, the receiver responds by gossiping
+    /// that member's current state.
     pub reassert: bool,
     /// A datagram from a suspect restarts the timer of the suspicion, because it shows that the suspect is alive.
     pub evidence_veto: bool,
@@ -142,7 +142,8 @@ impl SwimConfig {
         }
     }
 
-    /// Sets the times of the Lifeguard paper, which probes once per second, for comparisons with its results.
+    /// Uses the timings from the Lifeguard paper (one probe per second), so that results are comparable with the
+    /// paper's.
     #[must_use]
     pub fn with_paper_times(mut self) -> Self {
         self.ping_interval = Duration::from_secs(1);

@@ -4,13 +4,14 @@
 //! start); the other 40 bits are random. Members of every release gossip boot ids unchanged. A sender needs the
 //! receiver's boot id to compute the tag, so it always knows the receiver's setting. Thus even the first datagram to a
 //! member is encrypted, and an attacker without the key cannot force a downgrade. A member without encryption support
-//! has a fully random boot id, which looks like a setting once in eight million starts.
+//! has a fully random boot id. Once in eight million starts, that id encodes a valid setting by accident.
 
 const RANDOM_BITS: u32 = 40;
 const MARK_ACCEPTS: u64 = 0xe7_c35a;
 const MARK_WANTS: u64 = 0xe7_c35b;
 
-/// When a node encrypts its traffic with another node. Traffic is always authenticated, whatever the setting.
+/// The policy for encrypting traffic between this node and another node. Traffic is always authenticated, whatever the
+/// setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Encryption {
     /// Encrypts only if the other node requests it.

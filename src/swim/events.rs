@@ -50,7 +50,7 @@ pub enum Output<'a> {
     Gone,
 }
 
-/// A member's state changed, as far as this member knows.
+/// A change in a member's state, as seen by the local member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {

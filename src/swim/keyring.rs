@@ -1,5 +1,5 @@
-//! The keys of a cluster, and their rotation at run time. All
-//! keys are accepted, but only the key in use seals datagrams.
+//! The keys of a cluster, and their rotation at run time. Incoming datagrams may use any installed key. Outgoing
+//! datagrams are sealed with the primary key.
 //!
 //! Control core, pure. To rotate keys, install the new secret on every member, then use it on every
 //! member. Remove the old one when [`Keyring::received`] shows that no more datagrams arrive under it.
@@ -31,7 +31,7 @@ pub struct Keyring {
     cluster: Box<[u8]>,
     /// The installed keys. The first is the primary key, used for sending.
     keys: Vec<Key>,
-    /// `None` if the member does not offer encryption to others.
+    /// The member's encryption policy; `None` if it does not support encryption.
     pub(super) encryption: Option<Encryption>,
 }
 

@@ -38,9 +38,9 @@ pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether the peer has sent a datagram, which shows that it knows this member. Until then, outgoing datagrams are
-    /// padded to the length of a challenge: the peer may need to reply with one, and never replies to a stranger with
-    /// more bytes than it received.
+    /// Whether the peer has sent a datagram, which shows that it knows this member. Until then, the peer may have to
+    /// reply with a challenge, but it never sends an unknown sender more bytes than it received. Outgoing datagrams are
+    /// therefore padded to the length of a challenge.
     pub heard: bool,
     /// Whether this peer process was once removed from the member table, and so must prove that its
     /// datagrams are not replays.
@@ -61,7 +61,8 @@ impl Member {
     }
 }
 
-/// Writes a record of the member with this status, which must not be [`Status::Dead`]: deaths are not sent as records.
+/// Encodes the member's full record with the given `status`. The status must not be [`Status::Dead`], because a death
+/// is sent as a short update without a record.
 pub(super) fn put_record(out: &mut Vec<u8>, member: &Member, status: Status) {
     out.push(match status {
         Status::Alive => 1,

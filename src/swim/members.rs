@@ -26,7 +26,8 @@ pub(super) struct Members {
     next: usize,
     /// For each anti-entropy bucket, the sum of its live members' digests.
     hashes: [u32; BUCKETS],
-    /// Members that died or left, the earliest first. An entry is stale if its member is live again or was forgotten.
+    /// `(time, table index, id)` of each member that died or left, oldest first. An entry is stale if its member is
+    /// live again or was removed from the table.
     tombstones: VecDeque<(Instant, Slot, Id)>,
     /// Number of members that are dead or have left.
     gone: usize,
@@ -213,8 +214,8 @@ impl Members {
         }
     }
 
-    /// Returns the time of the oldest tombstone (a member that died or left). The time may be too early, because
-    /// that member may be live again.
+    /// Returns the time of the oldest tombstone (a member that died or left). The tombstone may be stale, because that
+    /// member may be live again.
     pub(super) fn oldest_tombstone(&self) -> Option<Instant> {
         self.tombstones.front().map(|(since, _, _)| *since)
     }

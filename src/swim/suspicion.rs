@@ -111,8 +111,9 @@ impl Limits {
         Self { least, most: least.saturating_mul(factor), confirmations }
     }
 
-    /// Returns the suspicion timeout after `confirmations` (C) of at most `self.confirmations` (K) confirmations, as in
-    /// the Lifeguard paper: `max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1))`.
+    /// Returns the suspicion timeout by the Lifeguard paper's formula:
+    /// `max(Min, Max - (Max - Min) * log(C + 1) / log(K + 1))`. C is `confirmations`, the number received so far. K is
+    /// `self.confirmations`, the number needed to reach the minimum.
     pub(super) fn timeout(&self, confirmations: usize) -> Duration {
         if self.confirmations == 0 {
             return self.least;

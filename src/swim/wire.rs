@@ -65,7 +65,7 @@ pub(super) enum Message<'a> {
     Records,
 }
 
-/// A list of values of `N` bytes each, in the encoding of the datagram.
+/// A list of `N`-byte values, still in their wire encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Numbers<'a, const N: usize>(&'a [u8]);
 

@@ -5,7 +5,7 @@
 //! requests of the other clients. The clients then form two groups that take turns, and need two entries where one
 //! would do.
 //!
-//! Control core, pure. The expected number of requests is estimated from the requests just answered and those already
+//! Control core, pure. The number of requests to wait for is estimated from those just answered and those already
 //! queued. After a delay times out, the next entry is proposed immediately. Each further consecutive timeout doubles
 //! the number of entries proposed without a delay.
 

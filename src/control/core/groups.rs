@@ -34,7 +34,7 @@ impl Control {
         self.groups.offsets()
     }
 
-    /// Updates the coordinators' clock and lease.
+    /// Passes the current time to the group and transaction coordinators, and the lease to the group coordinator.
     pub(super) fn wind(&mut self) {
         let (at, wall_ms) = self.wall;
         let since_ms = i64::try_from(self.now.since(at).as_millis()).unwrap_or(0);
@@ -62,7 +62,8 @@ impl Control {
         self.groups.handle(&mut Entropy(&mut self.entropy), ask, request, leads);
     }
 
-    /// Passes the committed metadata to the coordinators. `has_deleted` is true if topics may have been deleted.
+    /// Passes the committed metadata to the group and transaction coordinators. `has_deleted` is true if topics may
+    /// have been deleted.
     pub(super) fn look_at_groups(&mut self, has_deleted: bool) {
         let takes_part = match self.phase {
             Phase::Assigning { .. } | Phase::Joining { .. } | Phase::Serving | Phase::Leaving { .. } => true,
@@ -80,7 +81,7 @@ impl Control {
         }
     }
 
-    /// Runs the coordinator's expired timers, and forwards its replies and shard operations.
+    /// Runs the group coordinator's expired timers, and forwards its replies and shard operations.
     pub(super) fn work_groups(&mut self) {
         self.wind();
         if self.groups.poll_timeout().is_some_and(|at| at <= self.now) {

@@ -37,8 +37,8 @@ impl IsrProposals {
         self.waiting.is_empty()
     }
 
-    /// Returns a command with as many pending proposals as fit into `bytes_max`. Proposals based on a stale partition
-    /// state are dropped, because their shards get the newer state with the metadata update.
+    /// Returns a command with as many pending proposals as fit into `bytes_max`. Drops proposals that are based on a
+    /// stale partition state. Their shards need no reply, because the metadata update gives them the newer state.
     pub(super) fn command(
         &mut self,
         node: NodeId,

@@ -6,8 +6,8 @@
 //! resolved when entries are applied.
 //!
 //! The node durably stores which shard owns a partition before it assigns the partition to that shard. A request is
-//! answered once every shard has applied the change. The shard that forwarded the request need not have applied it yet:
-//! it receives the change before the reply, and handles messages in order.
+//! answered once the shards have applied its change. The exception is the shard that forwarded the request: that shard
+//! receives the change before the reply and handles messages in order, so the node need not wait for it.
 
 mod gather;
 mod groups;
@@ -114,7 +114,8 @@ pub struct Control {
     /// All committed metadata, and the placement of this node's
     /// partitions on its shards. The placement may not be durable yet.
     image: Image,
-    /// Whether this incarnation has registered. A registered node that is missing from the metadata was removed.
+    /// Whether this incarnation has registered. If it has, and the metadata no longer lists this node, then the node
+    /// was removed from the cluster.
     is_registered: bool,
     /// Leader of the metadata log; nothing is proposed while there is none.
     leader: Option<NodeId>,
@@ -148,8 +149,8 @@ pub struct Control {
     stop: Option<Duration>,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// Read barrier. If a request's number is lower, the image includes everything committed before that request
-    /// arrived.
+    /// Requests with a number below this one have passed their read barrier: the image includes everything that was
+    /// committed before they arrived.
     barrier: RequestNo,
     /// Requests queued for the next entry.
     queue: VecDeque<RequestNo>,
@@ -395,7 +396,7 @@ impl Control {
         self.config.register.node
     }
 
-    /// Returns this node's committed registration, which may belong to another incarnation.
+    /// Returns the committed registration for this node's id. Another incarnation of the node may have made it.
     fn this(&self) -> Option<&NodeInfo> {
         self.image.nodes.get(&self.node()).map(AsRef::as_ref)
     }

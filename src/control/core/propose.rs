@@ -38,7 +38,7 @@ pub(super) struct Proposed {
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
-    /// The entry serves as the read barrier for all requests with a lower number.
+    /// The next unused request number when the entry was built. The entry is the read barrier for all earlier requests.
     request_next: RequestNo,
 }
 
@@ -547,8 +547,8 @@ impl Control {
     }
 }
 
-/// Whether the sender keeps retrying this request while it is refused. Such requests get no read barrier, because one
-/// barrier entry per retry would flood the log.
+/// Whether senders retry this kind of request for as long as it is refused. Such requests get no read barrier, because
+/// one barrier entry per retry would flood the log.
 fn is_repeated(request: &Request) -> bool {
     match request {
         Request::CreateTopics { topics, .. } => topics.iter().all(|topic| topic.automatic),

@@ -1,4 +1,4 @@
-//! Sends the shards their partitions: all of them at the start, then what each committed entry changes.
+//! Sends partition assignments to the shards: the full set at startup, then the changes from each committed entry.
 //!
 //! Control core, pure. The node durably stores a partition's placement (which shard owns it) before it assigns the
 //! partition to that shard. New changes are merged while that write is in flight, or while shards are still applying
@@ -219,7 +219,8 @@ impl Control {
         }
     }
 
-    /// Sends the shards all of their partitions, because it is unknown what a snapshot changed.
+    /// Resends all assignments to the shards after a snapshot is installed, because a snapshot does not say what
+    /// changed.
     pub(super) fn publish_all(&mut self, old: &Image) {
         let mut moved = Moved::default();
         for (partition, _) in old.local_shards() {

@@ -5,9 +5,9 @@
 //! 3. It stops its shards, which flush.
 //! 4. It fences itself, so that the other nodes need not detect its absence.
 //!
-//! Without the second step, clients would learn of the new leaders from other nodes, in a response that no longer lists
-//! this node. librdkafka 2 then forgets the node and the partitions that it led, and waits a second before it looks up
-//! their new leaders.
+//! Without step 2, clients would learn of the new leaders from other nodes, in a response that no longer lists this
+//! node. librdkafka 2 then forgets the node and the partitions that it led, and waits a second before it looks up their
+//! new leaders.
 //!
 //! Control core, pure. Each step has a timeout. If a step is not committed in time, the other nodes complete the work
 //! by fencing the unresponsive node.

@@ -18,9 +18,9 @@ use highwater_shards::transaction::{Claim, Ending, Producer, Verification, Write
 use super::{Asker, Control};
 use crate::io::{Output, TxnCallId};
 
-/// Flag in a shard operation's number: the operation comes from the transaction coordinator.
+/// Bit that is set in the id of a shard operation if the transaction coordinator submitted the operation.
 const OF_COORDINATOR: u64 = 1 << 62;
-/// Flag in a shard operation's number: the operation appends a marker.
+/// Bit that is set in the id of a shard operation if the operation appends a transaction marker.
 const OF_MARKER: u64 = 1 << 61;
 /// Timeout for replicating a transaction marker.
 const MARKER_WAIT: Duration = Duration::from_secs(5);
@@ -43,7 +43,8 @@ pub(super) struct Relay {
 #[derive(Debug)]
 pub(super) enum Then {
     Reply(Asker),
-    /// Send the result to the shard. The fields are the coordinator, the shard and its verification numbers.
+    /// Send the result to the shard that requested verification. The fields are
+    /// `(coordinator, shard, ids of the shard's verification requests)`.
     Verified(NodeId, ShardId, Vec<u64>),
     /// Commit the transaction's offsets, if the group's `__consumer_offsets` partition still has this leader epoch.
     Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
@@ -188,8 +189,7 @@ impl Control {
         }
     }
 
-    /// Handles the result of a transaction marker that the group coordinator was asked to append to
-    /// `__consumer_offsets`.
+    /// Handles the group coordinator's reply to a request to append a transaction marker to `__consumer_offsets`.
     pub(super) fn on_offsets_marked(&mut self, ask: AskId, reply: &GroupReply) {
         let result = match reply {
             GroupReply::CommitOffsets(Ok(())) => Ok(()),
@@ -239,8 +239,8 @@ impl Control {
         }
     }
 
-    /// Runs the coordinator's expired timers, and forwards its outputs. Returns whether there were any, because they
-    /// may give the group coordinator new work.
+    /// Runs the transaction coordinator's expired timers, and forwards its outputs. Returns `true` if there were
+    /// outputs, in which case the group coordinator may have new work.
     pub(super) fn work_transactions(&mut self) -> bool {
         self.transactions.refill_ids(std::iter::from_fn(|| self.ids.take()));
         self.transactions.on_timeout();

@@ -5,10 +5,10 @@
 //!
 //! - A seed is in a cluster: join it. If this node's current disk is among that cluster's founders, take part in
 //!   founding it, with the same members.
-//! - All seeds answered, are in no cluster, and *propose exactly the same founders as this node did before sending
-//!   its requests*: found the cluster with them. A single discovery round is not enough. If a seed's disk is wiped
-//!   between its answers to two other seeds, one of them knows the old disk and the other the new one, and each
-//!   would found a cluster of its own.
+//! - All seeds answered, are in no cluster, and *propose exactly the same founders as this node did before sending its
+//!   requests*: create the cluster with them. A single discovery round is not enough. If a seed's disk is wiped between
+//!   its answers to two other seeds, one of them knows the old disk and the other the new one, and each would create a
+//!   cluster of its own.
 //! - No further round can help: the result is [`Fatal`].
 //!
 //! Why at most one cluster is founded: a node proposes one set of founders at a time. It counts a response only if it
@@ -83,7 +83,8 @@ pub enum Standing {
         /// Hash of the founders that the node proposes; `None` until it has a proposal.
         proposes: Option<Digest>,
     },
-    /// The node is in this cluster for good. A node that joined later got the founders with [`JoinAnswer::Welcome`].
+    /// The node permanently belongs to `cluster`. If it is not a founder itself, it learned the founders from
+    /// [`JoinAnswer::Welcome`].
     Formed {
         /// The cluster that the node is in.
         cluster: ClusterId,
@@ -340,7 +341,7 @@ impl Forming {
         }
     }
 
-    /// Makes this node join a cluster but never found one; used for nodes that may not vote.
+    /// Restricts this node to joining an existing cluster; it never creates one. Used for nodes that may not vote.
     #[must_use]
     pub fn joins_only(self) -> Self {
         Self { may_found: false, ..self }

@@ -1,9 +1,9 @@
 //! Simulates nodes that form a cluster, in virtual time: with
 //! random starts, lost and late messages, crashes and wiped disks.
 //!
-//! The checker requires that no two disks that still exist are ever in different clusters, that all nodes know the same
-//! founders, and that no node founds a cluster before every seed has started. Once the faults stop, every node must get
-//! into the cluster, except those whose disks were replaced. [`Planted`] bugs show that the checker catches errors.
+//! The checker enforces three invariants. Surviving disks never belong to different clusters. All nodes know the same
+//! founders. No node founds a cluster before every seed has started. Once the faults stop, every node must get into the
+//! cluster, except those whose disks were replaced. [`Planted`] bugs show that the checker catches errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ pub(super) enum Planted {
     Nothing,
     /// Every response echoes the requester's proposal, so that nodes create a cluster after one round.
     AgreeAtOnce,
-    /// A node knows only those seeds that run when it starts.
+    /// A node's seed list holds only the seeds that are already running when the node starts.
     FewerSeeds,
     /// A cluster member responds as if it were in no cluster, and echoes the requester's proposal.
     FormedLooksFresh,
@@ -58,7 +58,7 @@ struct Node {
     life: u64,
     up: bool,
     forming: Option<Forming>,
-    /// The stored result of a formation, which is lost with the disk.
+    /// The cluster id and founders that the node has stored. Wiping the disk clears them.
     formed: Option<(ClusterId, Founders)>,
     /// When and why the node last ended with an error.
     fatal: Option<(Instant, Fatal)>,

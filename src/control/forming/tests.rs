@@ -30,7 +30,7 @@ fn formed(member: Member, founders: Founders) -> Heard {
     Heard::Who(Box::new(Who { member, seeds: seeds(), standing }))
 }
 
-/// A node whose timer the test fires without delay.
+/// One node's `Forming` state machine with a fake clock, so that tests fire its timer without waiting.
 struct Rig {
     forming: Forming,
     now: Instant,

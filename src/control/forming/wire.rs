@@ -1,6 +1,7 @@
 //! The wire format of the messages for forming and joining a cluster.
 //!
-//! Pure. Every body is in an envelope; a peer's input is bounded and validated before use.
+//! Pure. Every body is wrapped in an envelope (a header with kind, schema version and checksum). Input from peers is
+//! size-limited and validated before use.
 
 use highwater_shards::ids::NodeId;
 use serde::de::DeserializeOwned;

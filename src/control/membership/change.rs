@@ -1,5 +1,5 @@
-//! Changes that an operator makes to a cluster's members, and the answers to them.
-//! Both can be encoded, so that any node can forward a change to the leader.
+//! Membership changes that an operator requests, and their responses. Both have a wire encoding, so that any node can
+//! forward a change to the leader.
 //!
 //! Pure.
 
@@ -27,7 +27,7 @@ pub enum Change {
     TransferLeader(Option<NodeId>),
     /// Remove a node that is dead. Its replicas are reassigned as soon as other nodes can take them.
     RemoveByForce(NodeId),
-    /// Let a node that is dead, and whose disk is lost, come back under its id with another disk.
+    /// Allow a dead node that has lost its disk to rejoin with the same node id and a new disk.
     Replace(NodeId),
 }
 

@@ -72,7 +72,7 @@ pub struct View {
     pub nodes: BTreeMap<NodeId, Node>,
     /// Whether a change of the members is in progress.
     pub is_changing: bool,
-    /// Whether an earlier leader left a change unfinished: the log is in joint consensus, and two sets of voters count.
+    /// Whether an earlier leader left the group in joint consensus, so that both the old and the new voters count.
     pub is_joint: bool,
     /// Target number of voters; `None` derives it from the cluster size.
     pub voters: Option<u32>,
@@ -178,8 +178,8 @@ impl View {
     }
 
     /// Returns a voter to replace a leader whose disk is full. The voter must have all log entries, which shows that it
-    /// has disk space. Returns `None` unless such voters form a majority, because a new leader could not commit without
-    /// one.
+    /// has disk space. Returns `None` unless a majority of the voters qualify, because a new leader could not commit
+    /// otherwise.
     fn successor_with_space(&self) -> Option<NodeId> {
         let has_space = |(id, node): &(&NodeId, &Node)| {
             **id != self.leader && node.votes && node.silent < HEARD_WITHIN && node.behind == Some(0)

@@ -1,4 +1,4 @@
-//! Turns a request into commands for the metadata log, and their outcomes into the reply.
+//! Turns a request into commands for the metadata log, and builds the reply from the commands' outcomes.
 //!
 //! Control core, pure. A plan is made against the image that its commands will be applied to, so most refusals
 //! are found here and never reach the log. A request that is too large for one entry becomes several steps.
@@ -157,8 +157,8 @@ pub struct Plan {
     slots: Vec<Option<Result<Done, Refusal>>>,
     /// Indexes of the items whose results rely on an entry that is not committed yet.
     tentative: Vec<usize>,
-    /// For an election request, the partition of each item; `None` for other requests. If the election request lists no
-    /// partitions, this stays `None` until they have been chosen.
+    /// For an election request, the partition of each item; `None` for other requests. An election request may list no
+    /// partitions. The field then stays `None` until the plan selects the partitions that need an election.
     partitions: Option<Vec<PartitionRef>>,
     /// Steps that are still to be proposed, in order.
     steps: VecDeque<Step>,

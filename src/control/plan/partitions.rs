@@ -6,9 +6,9 @@ use super::*;
 use highwater_metadata::command::{ElectLeaders, ElectionKind, NewReplicas, ReassignTopic};
 use highwater_metadata::request::Reassignment;
 
-/// Upper bound of the bytes that a topic takes in a command.
+/// Maximum encoded size of a topic in a command, in bytes, excluding its partitions.
 const TOPIC_BYTES: usize = 22;
-/// Upper bound of the bytes that the index of a partition takes in a command.
+/// Maximum encoded size of a partition index in a command, in bytes.
 const INDEX_BYTES: usize = 5;
 
 pub(super) fn reassign(plan: &mut Plan, partitions: &[Reassignment], basis: &Basis<'_>) {

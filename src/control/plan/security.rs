@@ -7,7 +7,8 @@ use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::SecurityChange;
 
-/// Applying a filter to this many ACLs takes about as long as changing one partition.
+/// Converts the cost of a DeleteAcls filter into partition changes, the unit that limits the work per log entry.
+/// Matching a filter against this many ACLs takes about as long as changing one partition.
 const ACLS_PER_PARTITION: usize = 100;
 
 pub(super) fn changes(plan: &mut Plan, changes: &[SecurityChange], image: &Image) {

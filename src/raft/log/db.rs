@@ -94,7 +94,7 @@ pub(super) enum Op<'a> {
     Committed(Option<LogId>),
 }
 
-/// The state of a log besides its entries.
+/// The log's metadata: its disk id, the vote, and the committed, purged, first and last positions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Marks {
     pub disk: DiskId,
@@ -127,7 +127,7 @@ pub(super) enum In {
 }
 
 impl Db {
-    /// Opens the log, or creates it for `disk`.
+    /// Opens the log, or creates it with the disk id `disk`.
     pub fn open(place: Place, disk: DiskId) -> Result<(Arc<Self>, Marks), StoreError> {
         let Place { file, mut opener, journal, mark, journal_bytes } = place;
         let at = |failure: Failure| failure.at(&file);
@@ -343,7 +343,8 @@ fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(What, u64, &'a [u8])> {
     Some((What::of(head[0])?, index, bytes))
 }
 
-/// Applies the changes to the tables, and stores `round` as the number of the next pass through the journal.
+/// Applies the changes to the tables. Also stores `round`, the number of the journal's next round (one pass through its
+/// file).
 fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), Failure> {
     let txn = begin_write(database)?;
     {

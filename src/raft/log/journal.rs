@@ -7,8 +7,8 @@
 //!
 //! Records use the framing of [`crate::store::record`], with the log's disk id as `owner` and the changes as the body.
 //!
-//! A record torn by a power failure ends the round. But an unreadable record that is followed by a higher-numbered
-//! record was once complete: the journal is damaged, and opening it fails.
+//! Recovery stops at the first unreadable record, which a power failure may have torn. But if a higher-numbered record
+//! follows, the unreadable record must once have been complete. The journal is then damaged, and opening it fails.
 //!
 //! That check cannot cover the last record, so a separate file, the mark, records how far the journal is complete. Its
 //! layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where `number` is that of the next record. The

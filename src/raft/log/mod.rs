@@ -60,7 +60,7 @@ pub(super) struct OpenLog {
 }
 
 impl OpenLog {
-    /// Opens the log, or creates it for `disk`.
+    /// Opens the log, or creates it with the disk id `disk`.
     pub fn open(place: Place, disk: DiskId) -> Result<Self, StoreError> {
         let (db, marks) = Db::open(place, disk)?;
         Ok(Self { db, marks })
@@ -160,7 +160,7 @@ struct State {
 struct Kept {
     entry: LogEntry,
     bytes: usize,
-    /// Sequence number of the write that contains the entry; shows whether the entry has reached the database.
+    /// Sequence number of the write that contains the entry. Used to tell whether the entry has reached the database.
     write: u64,
 }
 

@@ -50,9 +50,9 @@ impl Disks {
     }
 
     /// Simulates a power failure while the log's thread may still be writing. The disks crash one by one, and a crashed
-    /// disk silently drops writes, so the order matters. The mark crashes first, so that it cannot cover a record that
-    /// the journal dropped. The database crashes last, so that the journal cannot overwrite changes that the database
-    /// dropped.
+    /// disk silently drops writes, so the order matters. The mark file crashes first, so that it cannot declare a
+    /// record durable that the journal dropped. The database crashes last, so that the journal cannot overwrite changes
+    /// that the database dropped.
     fn crash(&self, random: &mut Xoshiro256PlusPlus) -> Self {
         let (mark, journal) = (self.mark.crash(random), self.journal.crash(random));
         Self { database: self.database.crash(random), journal, mark }
@@ -183,7 +183,7 @@ struct Promised {
     vote: Option<Vote>,
 }
 
-/// Does random work on the log and crashes at a random write of its thread. After the restart,
+/// Runs random operations on the log, and crashes at a randomly chosen write of the log thread. After the restart,
 /// nothing that was acknowledged is missing or different, and the vote never goes back.
 #[test]
 fn a_crash_at_any_write_loses_nothing_that_was_flushed() {

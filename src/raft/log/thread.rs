@@ -74,7 +74,8 @@ pub(super) struct Progress {
     pub ends: AtomicBool,
 }
 
-/// The writer of the Raft log. A thread calls [`LogWriter::run`]; the simulator calls the single steps instead.
+/// The writer of the Raft log. A thread calls [`LogWriter::run`]; the simulator instead calls `next`, `write` and `end`
+/// itself.
 pub struct LogWriter {
     pub(super) db: Arc<Db>,
     pub(super) progress: Arc<Progress>,
@@ -108,7 +109,8 @@ impl LogWriter {
         self.end();
     }
 
-    /// Waits for a write, and takes it and all others that are queued. Returns `false` when the queue is closed.
+    /// Waits until a write is queued, then moves queued writes into the current batch, up to the batch limit. Returns
+    /// `false` when the queue is closed.
     pub async fn next(&mut self) -> bool {
         let Some(first) = self.queue.recv().await else { return false };
         self.take(first);
@@ -132,8 +134,8 @@ impl LogWriter {
         Contents { votes, entries: self.batch.iter().map(Write::entries).sum() }
     }
 
-    /// Writes and acknowledges the current batch. A batch without waiters is deferred until it has many writes. If the
-    /// disk is full, returns the retry delay.
+    /// Writes and acknowledges the current batch. If no caller waits for the batch, it is deferred until it holds
+    /// `LAZY_MAX` writes. If the disk is full, returns the retry delay.
     pub fn write(&mut self) -> Option<Duration> {
         if self.failed.is_none() && self.batch.len() < LAZY_MAX && self.batch.iter().all(Write::is_lazy) {
             return None;

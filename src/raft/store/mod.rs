@@ -34,8 +34,8 @@ const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 /// A deterministic state machine: the same commands lead to the same state on every member.
 ///
 /// Commands and snapshots of the state are stored in postcard's encoding, which has no field names. So a newer program
-/// may add variants at the end of an enum, and must leave everything else as it is. Untagged enums, flattened
-/// fields and fields that are skipped under a condition cannot be stored.
+/// may add variants at the end of an enum, and must leave everything else as it is. Serde's untagged enums, flattened
+/// fields and conditionally skipped fields cannot be stored.
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
     /// A change of the state. Encoded, it may have up to 1,023 KiB.
     type Command: Serialize + DeserializeOwned;
@@ -60,7 +60,7 @@ pub struct StoreConfig {
     pub founders: BTreeMap<NodeId, HostPort>,
     /// Authenticates the members to each other. Each group needs a secret of its own.
     pub secret: Secret,
-    /// The shortest election timeout, 300 ms by default. Heartbeats are sent three times as often.
+    /// The shortest election timeout, 300 ms by default. The heartbeat interval is a third of this timeout.
     pub election_timeout: Duration,
     /// Number of log entries after which a snapshot replaces the older part of the log, 10,000 by default.
     pub snapshot_every: u64,
@@ -161,8 +161,9 @@ impl<M: StateMachine> Store<M> {
         Ok(Self { proposals, orders, progress, machine: PhantomData })
     }
 
-    /// Replicates a command, and returns its answer once this member has applied it. Commands of one thread are applied
-    /// in order and at most once, whatever happens to the leader. Commands that wait together share one log entry.
+    /// Replicates a command, and returns its answer once this member has applied it. Commands proposed by the same
+    /// thread are applied in order and at most once, whatever happens to the leader. Commands that are queued at the
+    /// same time are batched into one log entry.
     ///
     /// A command fails if no leader accepts it within 10 s, or if 65,536 are already queued. A command that a leader
     /// may have accepted stays pending until a majority is available again.

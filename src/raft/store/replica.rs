@@ -19,7 +19,8 @@ const STATE_BYTES_MAX: usize = 1 << 31;
 pub(super) type Done = Box<dyn FnOnce(Result<&mut dyn Any>) + Send>;
 
 pub(super) trait Erased: Any + Send {
-    /// Applies an encoded command, and passes the answer to `done`, wrapped in `Some` so that the callback can take it.
+    /// Applies an encoded command and passes the answer to `done`. The answer is wrapped in `Some`, so that the
+    /// callback can move it out with `Option::take`.
     fn apply_encoded(&mut self, command: &[u8], done: Option<Done>) -> postcard::Result<()>;
     fn save(&self) -> postcard::Result<Vec<u8>>;
     fn load(&mut self, saved: &[u8]) -> postcard::Result<()>;

@@ -50,7 +50,7 @@ impl Group {
     }
 }
 
-/// Repeats an operation while it finds no leader, as on a machine that stalls.
+/// Retries an operation that fails for lack of a leader, which can happen when the test machine stalls.
 fn patiently<T>(operation: impl Fn() -> Pending<T>) -> T {
     let mut outcomes = (0..10).map(|_| operation().wait());
     outcomes.find(|outcome| !outcome.as_ref().is_err_and(Error::is_retriable)).unwrap().unwrap()

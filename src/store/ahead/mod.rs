@@ -1,5 +1,5 @@
-//! A database file with a write-ahead file beside it, so that a flush is a single write. Instead of flushing
-//! changes all over the database's file, a flush appends them as one record to the small write-ahead file.
+//! Pairs a database file with a small write-ahead file, so that a flush costs a single write. A flush appends all
+//! changes to the write-ahead file as one record, instead of syncing pages scattered across the database file.
 //!
 //! This code runs on the thread of the database. It also writes the pages to the database's file, but does
 //! not flush them. When the records have filled the write-ahead file, the database's file is flushed once,
@@ -181,7 +181,7 @@ impl<B: StorageBackend> Ahead<B> {
 ///
 /// # Errors
 /// When a flushed record is unreadable. An unreadable first record always means damage, because that record is too
-/// small to be torn. After a power failure it is intact, and belongs to either the new round or the previous one.
+/// small to be torn. A power failure leaves either the new round's first record or the previous round's, intact.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

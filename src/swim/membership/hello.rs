@@ -51,7 +51,8 @@ struct Greeted {
     boot: u64,
     addr: SocketAddr,
     session: Session,
-    /// A counter value that orders peers by when they passed their challenge. A full list evicts the earliest peer.
+    /// Orders peers by when they passed their challenge. When the list of these peers is full, the peer with the lowest
+    /// value is evicted.
     greeting: u64,
 }
 

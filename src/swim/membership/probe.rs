@@ -19,7 +19,7 @@ const SECOND_OPINIONS: usize = 6;
 /// Maximum number of second opinions (extra probes of new suspects) that one member has in flight.
 const OUT_OF_TURN_MAX: usize = 4;
 
-/// Maximum number of suspects that are skipped before one regular probe.
+/// Maximum number of suspects to skip when choosing the target of a regular probe.
 const PASSED_OVER_MAX: usize = 32;
 
 #[derive(Debug, Default)]
@@ -165,9 +165,9 @@ impl Membership {
         ends_at
     }
 
-    /// Returns the next target of a regular probe. Skips a suspect if this member already suspects it or the
-    /// suspicion is fully confirmed, because a probe could not shorten the timeout. Skipped suspects are
-    /// notified of the suspicion.
+    /// Returns the next target of a regular probe. Skips a suspect if this member is already one of its accusers, or if
+    /// the suspicion is fully confirmed. In both cases, a probe could not shorten the suspicion timeout. Skipped
+    /// suspects are notified of the suspicion.
     fn next_in_turn(&mut self) -> Option<Slot> {
         let limits = self.limits();
         for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {

@@ -174,8 +174,8 @@ impl Membership {
         }
     }
 
-    /// Queues an update about a member for gossip. If `merge` is set, the update came from anti-entropy, which also
-    /// spreads it. It then only replaces an older update that is already queued.
+    /// Queues an update about a member for gossip. `merge` marks an update from anti-entropy, which spreads without
+    /// gossip. Such an update is queued only to replace an older queued update about the same member.
     fn pass_on(&mut self, now: Instant, slot: Slot, merge: bool) {
         if merge {
             // Older news of the member may be queued, and has to be replaced.
@@ -393,7 +393,7 @@ impl Membership {
         self.suspects_due = self.suspects.iter().filter_map(|slot| deadline(&self.members, *slot)).min();
     }
 
-    /// Reacts to an authentic datagram that came directly from the member at table index `slot`.
+    /// Handles proof that the member at table index `slot` is alive: an authentic datagram came directly from it.
     pub(crate) fn on_sign_of_life(&mut self, now: Instant, slot: Slot) {
         match self.members.get(slot).status {
             Status::Suspect if self.config.extensions.evidence_veto => {

@@ -18,7 +18,7 @@ const USUAL_INTERVALS: u32 = 2;
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// Suspicion timers have already been extended for the silence up to this time.
+    /// Silence before this time has already been added to the suspicion timers.
     waited: Instant,
 }
 
@@ -38,8 +38,8 @@ impl Silence {
         self.waited = self.waited + by;
     }
 
-    /// Returns the additional time by which to postpone suspicions. Silence starts to count after `usual` without a
-    /// datagram, and is capped at `most`.
+    /// Returns how much further to postpone suspicions since the last call. The first `usual` of a silence does not
+    /// count, and one silence postpones them by at most `most` in total.
     fn wait(&mut self, now: Instant, usual: Duration, most: Duration) -> Duration {
         let start = self.heard + usual;
         let from = self.waited.max(start);

@@ -81,7 +81,7 @@ fn a_repeated_sequence_number_does_not_repeat_the_key_stream() {
     assert_ne!(sealed(b"one")[..auth::HEADER_BYTES], sealed(b"two")[..auth::HEADER_BYTES]);
 }
 
-/// The bytes were computed with Python's `hmac` and `openssl enc`.
+/// The expected bytes were computed independently, with Python's `hmac` and `openssl enc`.
 #[test]
 fn an_encrypted_datagram_stays_as_it_is_on_the_wire() {
     let hex: Vec<String> = sealed(b"body").iter().map(|byte| format!("{byte:02x}")).collect();

@@ -162,7 +162,7 @@ fn rule_3_checks_go_from_cheap_to_dear_and_at_most_one_mac_is_computed() {
     assert_eq!(&mac.finalize().into_bytes()[..16], tag);
 }
 
-/// Whether a type has a trait. The expression compiles in either case.
+/// Evaluates to whether a type implements a trait. Unlike a trait bound, it also compiles if the type does not.
 macro_rules! has_trait {
     ($type:ty: $bound:path) => {{
         struct Ask<T: ?Sized>(std::marker::PhantomData<T>);

@@ -26,7 +26,7 @@ use highwater_metadata::request::{
 const ME: NodeId = NodeId(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What survives a restart: the image of the metadata log and the placements on shards.
+/// The state that survives a restart: the metadata image, including the partition-to-shard mapping.
 #[derive(Clone, Default)]
 struct Disk {
     image: Image,
@@ -43,7 +43,7 @@ struct World {
     shards: Vec<FakeShard>,
     local: Vec<(LocalId, Reply)>,
     ready: bool,
-    /// The shards that were late, and whether the stop was clean.
+    /// Set once the node has stopped: `(shards that missed the deadline, whether the stop was clean)`.
     stopped: Option<(Vec<ShardId>, bool)>,
     fatal: Option<ControlFatal>,
 }
@@ -174,7 +174,7 @@ impl World {
         true
     }
 
-    /// Lets a shard take the next message.
+    /// Makes a shard handle its next queued message. Returns `false` if it has none.
     fn step(&mut self, shard: usize) -> bool {
         let state = &mut self.shards[shard];
         let Some(message) = state.told.pop_front() else { return false };

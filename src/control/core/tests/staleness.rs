@@ -4,7 +4,7 @@ use super::*;
 
 const OTHER: NodeId = NodeId(2);
 
-/// Starts a follower in a cluster of two nodes that has the topic `a`.
+/// Starts a node as the Raft follower in a two-node cluster. Topic `a` already exists.
 fn follower() -> World {
     let mut world = World::serving(1);
     world.ask(0, create(&["a"], 1));
