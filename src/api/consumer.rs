@@ -131,8 +131,8 @@ impl Owner for Signal {
 enum State {
     /// The start offset is not resolved yet.
     Starting(Start),
-    /// Looking up the offset for `timestamp_ms`. `end` is where the log ended before the lookup. Reading starts there
-    /// if no record matches.
+    /// Looking up the offset for `timestamp_ms`. If no record matches, reading starts at `end`, the
+    /// end of the log before the lookup.
     Searching { timestamp_ms: i64, end: Offset },
     /// The next offset to read.
     At(Offset),
@@ -288,7 +288,7 @@ impl Consumer {
         }
     }
 
-    /// Retries a partition after a backoff, as if its shard had reported it readable.
+    /// Schedules a retry of a partition: after a backoff, a synthetic `Answer::Readable` arrives in the inbox.
     fn later(&self, token: Token) {
         let inbox = Arc::clone(&self.inbox);
         self.site.alarm().after(RETRY, move || {

@@ -232,8 +232,8 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     Ok(ReadOut { high_watermark, log_start, watching: true, ..super::record::fetched(told) })
 }
 
-/// Translates the error code of a read. `StorageFull` and `StorageFailed` share a code, but only `StorageFailed`
-/// applies to reads.
+/// Like `check`, for a read. `StorageFull` and `StorageFailed` share a Kafka error code, which for a
+/// read always means `StorageFailed`.
 fn check_read(code: i16) -> Result<(), PartitionError> {
     check(code).map_err(|error| {
         if error == PartitionError::StorageFull { PartitionError::StorageFailed } else { error }

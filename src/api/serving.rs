@@ -64,8 +64,8 @@ impl Config {
         Serving { config: self, on_cores: OnCores::default() }.resident(make)
     }
 
-    /// Runs the shards on glommio executors of the program. At startup, `host` is called with each shard. It must pass
-    /// the shard to an executor, which awaits [`HostedShard::run`].
+    /// Runs the shards on the program's own glommio executors. At startup, `host` is called with each shard. `host`
+    /// must pass the shard to an executor, which awaits [`HostedShard::run`].
     ///
     /// Nothing on such an executor may block on the engine, because that would also block the shard that has to
     /// respond. So start the engine on another thread, await handles through a [`Relay`](crate::glommio::Relay), and
@@ -134,7 +134,7 @@ impl Serving {
         self
     }
 
-    /// Runs the shards on executors of the program, see [`Config::hosted`].
+    /// Runs the shards on the program's own executors; see [`Config::hosted`].
     #[cfg(feature = "glommio")]
     #[must_use]
     pub fn hosted(mut self, host: impl Fn(HostedShard) + Send + Sync + 'static) -> Self {

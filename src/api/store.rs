@@ -60,8 +60,8 @@ impl Store {
         self.run(op, |_, has_matched| has_matched)
     }
 
-    /// Commits `op`, then calls `answer` with the local key-value state. The `bool` is false if a
-    /// compare-and-set found a different value.
+    /// Commits `op`, then calls `answer` with the local key-value state. The second argument of `answer` is false if
+    /// `op` was a compare-and-set that did not match.
     fn run<T: Send + 'static>(
         &self,
         op: StoreOp,

@@ -8,9 +8,9 @@ use crate::kafka::SecurityProtocol;
 /// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminAccess {
-    /// Depends on the listen address. On loopback, it acts as `Open`, but requires a password if the node has ACLs, or
-    /// has both SASL and a superuser. On other addresses, it acts as `Login` if clients use TLS, SASL or ACLs. If they
-    /// use none of these, other hosts may read `/metrics`, `/cluster` and `/members`.
+    /// Depends on the listen address. A loopback port acts as `Open`, except that it requires a password if the node
+    /// has ACLs, or has both SASL and a superuser. Any other port acts as `Login` if Kafka clients use TLS, SASL or
+    /// ACLs. If they use none of these, other hosts may read only `/metrics`, `/cluster` and `/members`.
     Auto,
     /// Clients need TLS and the password of a superuser.
     Login,
@@ -24,8 +24,8 @@ impl Words for AdminAccess {
 }
 
 impl Config {
-    /// Returns the effective access mode. It stays `Auto` only for a non-loopback port on a node without TLS, SASL or
-    /// ACLs for clients.
+    /// Returns the effective access mode. The result is `Auto` only if the port is not on loopback and Kafka clients
+    /// use neither TLS, SASL nor ACLs.
     pub fn admin_access(&self) -> AdminAccess {
         let protects_clients = self.security.clients.acls
             || self.security.tls.files.cert_file.is_some()

@@ -13,8 +13,8 @@ use crate::kafka::security::{Mechanism, SecurityConfig};
 pub struct ClientSecurity {
     /// The names of the users to whom ACLs do not apply, without `User:`.
     pub superusers: BTreeSet<String>,
-    /// A file with one line `NAME:PASSWORD`. The node creates this user if the cluster has no users. If the user is
-    /// a superuser, the node also creates it when no superuser has a password yet.
+    /// A file with one line `NAME:PASSWORD`. The node creates this user if the cluster has no users. If `superusers`
+    /// lists the name, the user is also created when no superuser has a password yet.
     pub first_user_file: Option<PathBuf>,
     /// Maps the subjects of client certificates to users.
     pub mapping_rules: MappingRules,
@@ -47,7 +47,7 @@ pub struct OAuth {
     pub user_claim: String,
     /// How far the issuer's clock may differ from this node's.
     pub clock_skew: Duration,
-    /// How often the keys are loaded.
+    /// How often the issuer's public keys are reloaded.
     pub refresh_interval: Duration,
 }
 
@@ -76,7 +76,8 @@ impl ClientSecurity {
         self.oauth.jwks_url.is_some() || self.oauth.jwks_file.is_some()
     }
 
-    /// Returns the settings for the shards. `seed` must come from the operating system's entropy.
+    /// Returns the security settings for the shards' Kafka sessions. `seed` must come from
+    /// the operating system's entropy.
     pub fn of_sessions(&self, seed: [u8; 32]) -> SecurityConfig {
         let configured =
             Mechanism::ALL.into_iter().filter(|m| *m != Mechanism::OAuthBearer || self.has_jwks());

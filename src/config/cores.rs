@@ -76,7 +76,7 @@ pub struct Host {
     pub claimed: BTreeSet<CoreId>,
     /// CPU time that a cgroup quota grants, in cores and rounded up. `None` means that there is no quota.
     pub quota: Option<u32>,
-    /// Whether nodes in other containers, invisible to this process, may pin threads to the same cores.
+    /// Whether this process is in a container that hides other nodes on the host, which may have pinned the same cores.
     pub hides_nodes: bool,
 }
 
@@ -266,8 +266,8 @@ impl CorePlan {
     }
 }
 
-/// Returns the default shard count: one for each usable core except the control core. A quota can lower this number,
-/// but there is at least one shard.
+/// Returns the default shard count: one for each usable core except the control core. A cgroup CPU quota can
+/// lower the count, but not below one.
 fn shards_by_default(cores: &Cores, host: &Host, usable: usize) -> usize {
     let by_quota = match (host.quota, cores.pin) {
         (Some(quota), None | Some(false)) => usable.min(quota as usize),

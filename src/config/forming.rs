@@ -138,7 +138,8 @@ impl Config {
         out.extend(self.on_core_ports(&["kafka.core_port_first", "cluster.cluster_addr"], peers));
     }
 
-    /// Reports if the shards' own ports contain that of `addr`, which is the value of the second key.
+    /// Returns a contradiction if `addr` uses one of the per-shard ports of `routing: core`. `keys` names the key of
+    /// the first per-shard port, then the key of `addr`.
     pub(super) fn on_core_ports(&self, keys: &'static [&str; 2], addr: SocketAddr) -> Option<Contradiction> {
         let ([of_first, of_addr], first) = (keys, self.kafka.core_port_first);
         let is_taken = (first..first + SHARDS_MAX).contains(&u32::from(addr.port()));
@@ -148,7 +149,7 @@ impl Config {
     }
 }
 
-/// Reports if the addresses of two keys take the same port.
+/// Returns a contradiction if `a` and `b`, the values of the two `keys`, would bind the same port.
 pub(super) fn same_port(keys: &'static [&str; 2], a: SocketAddr, b: SocketAddr) -> Option<Contradiction> {
     let why = format!("`{}` and `{}` both take port {}", keys[0], keys[1], a.port());
     (overlap_ip(a.ip(), b.ip()) && a.port() == b.port()).then_some((keys, why))

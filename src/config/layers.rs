@@ -72,7 +72,7 @@ pub enum Origin {
 }
 
 impl Origin {
-    /// Returns the number of the layer. A layer with a higher number overrides the lower ones.
+    /// Returns the precedence of this origin. A higher number overrides a lower one.
     fn layer(&self) -> u8 {
         match self {
             Self::Default => 0,
@@ -201,7 +201,7 @@ pub fn log_format(sources: &Sources) -> LogFormat {
     Reader::of(None, sources).with_only("log.format").log.format
 }
 
-/// Whether this variable stands for a flag of the command line instead of a key.
+/// Whether this environment variable configures the CLI itself instead of setting a configuration key.
 fn is_for_commands(name: &str) -> bool {
     [ENV_CONFIG, ENV_CONTEXT, ENV_PASSWORD].contains(&name)
         || CONTEXT_KEYS.iter().any(|key| env_name(key) == name)
@@ -290,7 +290,7 @@ impl Reader {
         reader
     }
 
-    /// Returns the defaults with the valid assignments to one key applied.
+    /// Returns the default configuration with only the key `path` overridden. Invalid values are skipped.
     fn with_only(&self, path: &str) -> Config {
         let mut config = Config::default();
         for Assignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {

@@ -14,7 +14,7 @@ use super::Config;
 
 const MIB: u64 = 1 << 20;
 
-/// Bytes that a node uses without load and without its shards: for metadata, its databases, HTTP and stacks.
+/// A node's baseline memory in bytes, excluding shards and load. It covers metadata, databases, HTTP and stacks.
 const NODE_BYTES: u64 = 24 * MIB;
 /// Bytes that a shard uses without load.
 const SHARD_BYTES: u64 = 8 * MIB;
@@ -35,8 +35,8 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Divides the node's memory over `shards` shards. The total is `memory_bytes` if configured, and otherwise
-    /// `allows`, the limit of the host or container.
+    /// Divides the node's memory over `shards` shards. `allows` is the memory limit of the host or container; a
+    /// configured `memory_bytes` overrides it.
     pub fn plan(config: &Config, allows: Option<u64>, shards: usize) -> Self {
         let allowed = config.memory_bytes.or(allows).unwrap_or(u64::MAX);
         let shards = u64::try_from(shards.max(1)).unwrap_or(u64::MAX);

@@ -186,7 +186,7 @@ pub struct Replication {
     /// Maximum number of record bytes in flight on one replication stream between two shards.
     pub stream_credit_bytes: u64,
     /// Limit on the combined fetch rate of all out-of-sync replicas from this node, in bytes per second. With `None`,
-    /// they get the bandwidth that in-sync replicas leave unused. A replica that is not catching up then gets more.
+    /// they get the bandwidth that in-sync replicas leave unused, and more than that while their lag is not shrinking.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -334,7 +334,7 @@ pub struct Storage {
     pub flush_interval: Duration,
     /// What to do at start when flushed bytes of the journal are damaged.
     pub recovery: OnDamage,
-    /// Number of journal bytes, over all shards, after which a checkpoint is made.
+    /// Bytes written to the journal between two checkpoints, over all shards.
     pub checkpoint_bytes: u64,
     /// Maximum size of the journal in bytes, over all shards.
     pub journal_bytes_max: u64,

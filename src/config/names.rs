@@ -42,8 +42,8 @@ fn number_in(name: &str) -> Option<u32> {
 }
 
 impl Config {
-    /// Advertises the host name for wildcard listeners. Returns
-    /// `(advertised address key, listen address key, log message)` for each key that it set.
+    /// Advertises the host name for wildcard listeners. Returns one entry per advertised address that was set: the key
+    /// of that address, the key of the listen address, and a message to log.
     pub(super) fn advertise_host(&mut self, name: Option<&str>) -> Vec<(&'static str, &'static str, String)> {
         let mut told = Vec::new();
         let at = |port| HostPort::parse(&format!("{}:{port}", name?)).filter(|at| at.host != "localhost");

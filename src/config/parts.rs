@@ -29,8 +29,8 @@ impl Storage {
         u32::try_from(by_file).map_or(BATCH_BYTES_LIMIT, |by_file| by_file.min(BATCH_BYTES_LIMIT))
     }
 
-    /// Returns the journal settings of one shard. If the journal has to be created, `new_journal` becomes its id. Any
-    /// number that clients cannot guess will do.
+    /// Returns the journal settings of one shard. If the journal has to be created, `new_journal` becomes its id. It
+    /// can be any number that clients cannot guess.
     pub fn journal(&self, shard: ShardId, new_journal: u64) -> JournalConfig {
         JournalConfig {
             file_bytes: self.journal_file_bytes,
@@ -71,7 +71,8 @@ impl Storage {
         usize::try_from(self.tail_bytes).unwrap_or(usize::MAX) / shards.max(1)
     }
 
-    /// Returns the maximum size of one shard's journal in bytes: its share, but at least [`JOURNAL_FILES_MIN`] files.
+    /// Returns the maximum size of one shard's journal in bytes. This is the shard's share of `journal_bytes_max`, but
+    /// at least [`JOURNAL_FILES_MIN`] files.
     pub fn journal_bytes_max_of_shard(&self, shards: usize) -> u64 {
         share(self.journal_bytes_max, shards).max(self.journal_file_bytes * JOURNAL_FILES_MIN)
     }
@@ -81,9 +82,9 @@ impl Storage {
         self.journal_bytes_max_of_shard(shards) / 2
     }
 
-    /// Returns the number of journal bytes after which one shard makes a checkpoint. It is at least one file,
-    /// because only whole files are released. It is at most half of the size that throttles producers, so that a
-    /// checkpoint has time to finish.
+    /// Returns the number of journal bytes after which one shard makes a checkpoint. The result is at least one journal
+    /// file, because a checkpoint releases only whole files. It is at most half the journal size at which producers are
+    /// throttled, so that a checkpoint has time to finish.
     pub fn checkpoint_bytes_of_shard(&self, shards: usize) -> u64 {
         let soft = self.journal_bytes_soft_of_shard(shards);
         share(self.checkpoint_bytes, shards).clamp(self.journal_file_bytes, soft / 2)
@@ -119,8 +120,8 @@ impl Config {
         }
     }
 
-    /// Returns the partition count of an auto-created topic: `kafka.auto_create_partitions` if set, else
-    /// `cluster.topic_defaults.partitions` if it differs from its default, else 1.
+    /// Returns the partition count of an auto-created topic. `kafka.auto_create_partitions` applies if it is set.
+    /// Otherwise `cluster.topic_defaults.partitions` applies, unless it has its default value; the count is then 1.
     pub fn auto_create_partitions(&self) -> u32 {
         let for_all = Some(self.cluster.topic_defaults.partitions)
             .filter(|&count| count != TopicDefaults::default().partitions);

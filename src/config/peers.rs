@@ -37,7 +37,7 @@ impl Congestion {
 /// The `cluster.tcp` section. Its timeouts and intervals also apply to QUIC.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Tcp {
-    /// Number of connections for calls to each other node, 1 to 3.
+    /// Number of pooled RPC connections to each peer, from 1 to 3.
     pub connections_per_peer: u32,
     /// Time limit for resolving a name, connecting and authenticating.
     pub connect_timeout: Duration,

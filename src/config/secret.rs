@@ -57,7 +57,7 @@ pub fn read_password(path: &Path) -> Result<Zeroizing<String>, String> {
     }
 }
 
-/// Reads a file up to a few bytes past [`SECRET_BYTES_MAX`], and strips trailing line endings.
+/// Reads a file and strips trailing line endings. Reading stops a few bytes past [`SECRET_BYTES_MAX`].
 fn read_line(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     // The buffer has room for more bytes than are accepted. So it
     // never moves, which would leave a copy that is not wiped.

@@ -521,7 +521,7 @@ impl Shape for Text {
     }
 }
 
-/// An optional value, parsed by `S`. The given keyword or an empty value means `None`.
+/// An optional value, parsed by `S`. An empty value means `None`, and so does the keyword in the first field.
 pub struct Or<S>(pub &'static str, pub S);
 
 impl<S: Shape> Shape for Or<S> {

@@ -51,8 +51,8 @@ pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
 /// The addresses on which a started node listens.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Addresses {
-    /// The Kafka address that all shards share. It belongs to the PLAINTEXT listener if there is one, and otherwise to
-    /// the first listener.
+    /// The Kafka address that all shards share. This is the PLAINTEXT listener's address, or the first listener's if
+    /// there is no PLAINTEXT listener.
     pub clients: Option<SocketAddr>,
     /// The address of each shard, if clients connect directly to the cores. Otherwise empty.
     pub shards: Vec<SocketAddr>,

@@ -47,8 +47,8 @@ const STATS_DEADLINE: Duration = Duration::from_secs(2);
 const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
-/// Maximum number of group coordinator messages handled per loop iteration. The limit is low because a metadata change
-/// takes several iterations, and may wait behind this many offset commits in each.
+/// Maximum number of group coordinator messages handled per loop iteration. A metadata change takes several iterations,
+/// and each iteration may first handle this many offset commits. A low limit keeps that delay short.
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
@@ -133,7 +133,7 @@ struct Loop {
     cluster: Cluster,
     bell: Bell,
     logins: Logins,
-    /// The metadata revision from which `cluster` last updated its list of nodes.
+    /// The metadata revision whose node registrations were last passed to `cluster`.
     learned: Option<Revision>,
     /// For each shard, the messages that did not fit into its ring buffer, in order. [`Control`] limits how many
     /// messages it sends at a time.
@@ -145,8 +145,8 @@ struct Loop {
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
     operations: JoinSet<(Operator, Reply)>,
-    /// `(shards that missed the stop deadline, this node's registration epoch)`, set once the node has stopped. The
-    /// epoch is present only after a clean stop.
+    /// Set once the node has stopped. Holds the shards that missed the stop deadline and, only after a clean stop,
+    /// this node's registration epoch.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
     watch: Watch,
     /// When the wall-clock time was last passed to the control core.
@@ -388,9 +388,9 @@ impl Loop {
         }
     }
 
-    /// Gives a shard a new connection to another node, or reports that connecting failed. A shard with a long backlog
-    /// gets no connection: an outbound connection is reported as failed, and an inbound connection is closed for the
-    /// other node to retry.
+    /// Gives a shard a new connection to another node, or reports that connecting failed. A shard with a long
+    /// backlog gets no connection: an outbound connection is reported as failed, and an inbound one is closed
+    /// so that the other node retries.
     fn hand_over(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
         let is_far_behind = self.backlog[usize::from(shard.0)].len() >= STREAMS_BACKLOG_MAX;
         match message {

@@ -107,8 +107,8 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the reason why starting from this directory is blocked, if any. The reason is kept in a file, because
-    /// the problem can be detected only once and would go unnoticed on later starts.
+    /// Returns the reason why starting from this directory is blocked, if any. The reason is kept in a file, because a
+    /// later start could not detect the problem (such as an outdated copy of the directory) again.
     pub fn refusal(&self) -> Option<String> {
         std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
     }

@@ -13,7 +13,7 @@ use highwater_shards::ids::Revision;
 use highwater_shards::time::Instant;
 use tokio::sync::Notify;
 
-/// Shortest time that the histograms distinguish, in ns. The longest one is [`NANOS_MAX`].
+/// Lower bound of the histograms, in ns. The upper bound is [`NANOS_MAX`].
 const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 60_000_000_000;
 /// The timer that measures event loop lag is set to fire this long after a loop iteration.

@@ -52,7 +52,7 @@ pub enum Command {
         /// Receives the outcome of the change.
         reply: oneshot::Sender<Changed>,
     },
-    /// Opens a connection to the Kafka front of a node, which may be this one.
+    /// Opens an internal Kafka connection to a node, which may be this one.
     Connect {
         /// The node to connect to.
         node: NodeId,
@@ -89,7 +89,7 @@ pub enum Command {
     Order {
         /// The node; `None` means this one.
         node: Option<NodeId>,
-        /// The order, with the receiver of its answer.
+        /// The order, with the channel for its answer.
         order: Order,
     },
     /// Sets the channel that receives operator requests for this node's process.

@@ -11,9 +11,9 @@
 //! resharded/shards                         the new number of shards
 //! ```
 //!
-//! Renaming `resharding` to `resharded` commits the change. Before the renaming, the
-//! old journals are valid. After it, only folders are left to move. If this start is
-//! interrupted, the next start moves the rest. Partition folders stay where they are.
+//! Renaming `resharding` to `resharded` commits the change. Until then, the old journals are valid. After the commit,
+//! the new journal folders only have to be moved into place. If that is interrupted, the next start moves the rest.
+//! Partition folders stay where they are.
 
 #![expect(clippy::disallowed_methods, reason = "driver: waits for shards, moves folders")]
 
@@ -88,7 +88,7 @@ pub(super) fn reshard(
     Ok(())
 }
 
-/// Stops each shard when it has recovered, and waits until all shards have ended.
+/// Stops each shard as soon as it has finished recovery, and waits until all shards have ended.
 fn stop_in_order(mut shards: Shards<Fronts>) -> Result<(), NodeError> {
     let mut running = shards.links.len();
     while running > 0 {

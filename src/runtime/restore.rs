@@ -153,8 +153,8 @@ fn factor(topic: &Topic) -> u16 {
         .unwrap_or(1)
 }
 
-/// Compares an existing topic with its backup, and describes different settings and missing replicas. The topic may
-/// exist because a client auto-created it, for example.
+/// Compares an existing topic with its backup. Returns a message for each setting that differs, and one if the topic
+/// has fewer replicas. A topic may already exist because a client auto-created it, for example.
 fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
     let (name, replicas) = (&saved.name, factor(saved));
     let other = saved.config.iter().filter(|(key, value)| found.config.get(*key) != Some(value));
@@ -167,7 +167,8 @@ fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
     other.chain((factor(found) < replicas).then_some(fewer)).collect()
 }
 
-/// Returns the request that creates the next partitions of `topic`, given that `has` partitions exist.
+/// Returns the next request for restoring `topic`, which has `has` partitions so far. The request creates the topic if
+/// `has` is 0, and adds partitions otherwise.
 fn grow(topic: &Topic, has: usize) -> Request {
     let (name, total) =
         (topic.name.to_string(), topic.partitions.len().min(has + PARTITIONS_PER_REQUEST_MAX) as u32);

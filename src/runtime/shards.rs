@@ -100,7 +100,7 @@ pub(super) fn shard_setups(
     Ok(setups)
 }
 
-/// Fails unless the shard stopped in order.
+/// Returns an error unless the shard stopped cleanly.
 pub(super) fn check_exit(shard: ShardId, exit: ShardExit) -> Result<(), NodeError> {
     match exit {
         ShardExit::Stopped => Ok(()),

@@ -55,8 +55,8 @@ impl Membership {
         Some(Step::Take(new))
     }
 
-    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again. Only valid
-    /// directly after a heartbeat.
+    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again. Call this only right after a
+    /// heartbeat, because it also marks the owned partitions as reported.
     pub fn put_off(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
         self.is_news = false;

@@ -22,7 +22,7 @@ pub struct Placed {
 #[derive(Debug)]
 pub(super) struct Ticket {
     partition: u32,
-    /// The offset of the first record.
+    /// The offset of the batch's first record, or the error. Unset until the batch has completed.
     outcome: OnceLock<Result<u64>>,
     waiting: SegQueue<Waker>,
 }

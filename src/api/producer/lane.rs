@@ -37,7 +37,7 @@ struct Flight {
     ticket: Arc<Ticket>,
     /// The deadline for retries.
     until: Instant,
-    /// Whether the records may be in the log despite an error.
+    /// Whether an earlier attempt may have written the records to the log, although it returned an error.
     is_doubtful: bool,
 }
 
@@ -48,8 +48,8 @@ pub(super) enum Next {
     Done(usize),
     /// The batch must be retried after a backoff.
     Again,
-    /// The batch failed, and it is unknown whether its sequence numbers were consumed. The producer needs a new id.
-    /// Holds the number of buffer bytes freed.
+    /// The batch failed, and it is unknown whether its sequence numbers were consumed. The producer needs a new id. The
+    /// value is the number of buffer bytes freed.
     Lost(usize),
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Lane {
     flight: Option<Flight>,
     /// Whether the current batch was sent and awaits its response.
     is_sent: bool,
-    /// Linger deadline of the last batch; `None` if the batch may be sent.
+    /// The linger deadline of the newest batch. `None` if that batch is ready to be sent.
     lingers_until: Option<Instant>,
     /// Whether a timer is set to call [`Self::on_linger_alarm`].
     has_alarm: bool,

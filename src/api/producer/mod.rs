@@ -1,8 +1,8 @@
 //! Publishes records from any thread.
 //!
-//! Publishing threads share the batches behind a lock. A shard must not block, so it queues each
-//! response and only try-locks. If that fails, the lock holder has to handle the response, so it
-//! checks the queue before and after unlocking.
+//! Publishing threads share the batches behind a lock. A shard must not block, so it queues each response and then
+//! calls `try_lock`. If the lock is taken, its holder has to handle the response. Every holder therefore checks the
+//! queue before and after unlocking.
 
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
@@ -85,7 +85,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets whether retries are deduplicated in the log. Idempotence is on by default and costs nothing.
+    /// Sets whether the log deduplicates retried batches. Idempotence is on by default and costs nothing.
     pub fn idempotent(mut self, is_idempotent: bool) -> Self {
         self.is_idempotent = is_idempotent;
         self
@@ -218,7 +218,7 @@ impl Producer {
     }
 }
 
-/// The state shared by all clones of a producer. Pending records are still sent after the last clone is dropped.
+/// The handle that all clones of a producer share. Pending records are still sent after the last clone is dropped.
 struct Handle(Arc<Shared>);
 
 impl Drop for Handle {
@@ -357,7 +357,7 @@ impl Shared {
         !self.inbox.is_empty() || (self.inbox.has_ended() && !is_over)
     }
 
-    /// Sends the pending records of partition `index` after `time`.
+    /// Schedules a send of the pending records of partition `index`, after the delay `time`.
     fn later(&self, time: Duration, index: usize) {
         let this = self.this.clone();
         self.site.alarm().after(time, move || {
@@ -370,8 +370,8 @@ impl Shared {
         });
     }
 
-    /// Sets the linger timer of partition `index`. On expiry it sends the batch, or is re-armed if a newer batch
-    /// lingers.
+    /// Sets the linger timer of partition `index`. When the timer fires, the batch is sent. If a newer batch is
+    /// lingering by then, the timer is re-armed instead.
     fn set_linger_alarm(&self, time: Duration, index: usize) {
         let this = self.this.clone();
         self.site.alarm().after(time, move || {
@@ -388,7 +388,8 @@ impl Shared {
         });
     }
 
-    /// Requests a new producer id. Called at startup, and when a failed batch leaves the sequence numbers in doubt.
+    /// Requests a new producer id. Called at startup, and when it is unknown whether a failed batch
+    /// consumed its sequence numbers.
     fn renew(&self, after: Duration) {
         let this = self.this.clone();
         self.site.alarm().after(after, move || {

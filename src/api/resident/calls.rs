@@ -14,7 +14,8 @@ use super::saves::Saves;
 use crate::api::site::Site;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 
-/// Maximum number of queued calls per shard. The same limit applies separately to deferred calls. Further calls fail.
+/// Maximum number of calls in a shard's queue. A shard also defers at most this many calls while their partitions are
+/// not ready. Calls beyond either limit fail.
 pub(super) const CALLS_MAX: usize = 65_536;
 
 /// The reply handle for a call that a thread or task waits on. Dropping the handle fails the call.
@@ -32,7 +33,7 @@ impl<T> Caller<T> {
 /// A call that has not been passed to `Resident::call` yet.
 pub(super) struct Queued<R: Resident> {
     pub partition: Partition,
-    /// The metadata revision that the caller saw. The shard's metadata may still be older.
+    /// The metadata revision that the caller saw when it made the call. The shard may still be at an older revision.
     pub revision: Revision,
     pub call: R::Call,
     pub caller: Caller<R::Answer>,
@@ -50,7 +51,7 @@ impl<R: Resident> Queued<R> {
 pub(in crate::api) struct Residents<R: Resident> {
     /// The queue of calls to each shard.
     pub(super) queues: Arc<[mpsc::Sender<Queued<R>>]>,
-    /// Dropped after the shards, so that the engine waits for their last snapshots to be written.
+    /// The snapshot writer. The engine drops it after the shards, and the drop waits for their last snapshots.
     pub(super) _saves: Arc<Saves>,
 }
 

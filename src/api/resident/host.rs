@@ -40,8 +40,8 @@ const RETRY: Duration = Duration::from_millis(5);
 /// Maximum number of responses passed to the application per iteration of the shard's loop. In-memory appends complete
 /// at once. Without this limit, an application that appends on every response would monopolize the core.
 pub(super) const TURN_ANSWERS_MAX: usize = 256;
-/// The token bit that marks log replay into the application state. The application's own appends,
-/// reads and timers have this bit clear.
+/// This bit is set in the tokens of operations and timers that replay a log into the application state. It is clear in
+/// the tokens of the application's own appends, reads and timers.
 const FOLLOWED: u64 = 1 << 63;
 /// The timer for responses deferred to the next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
@@ -74,7 +74,7 @@ enum Stage {
     Checking(Saved),
     /// `Resident::begins` was called, but this epoch's high watermark is not known yet.
     Locating,
-    /// Reading records. Calls are held until the state reaches the offset `until`.
+    /// Replaying the log into the state. Calls are deferred until the replay reaches the offset `until`.
     Reading { until: Offset },
     /// The records cannot be decoded, so the state is incomplete and calls fail.
     Failed(Error),
@@ -84,7 +84,8 @@ struct Followed {
     partition: Partition,
     epoch: LeaderEpoch,
     stage: Stage,
-    /// The offset of the next record to apply to the state. It is never below `saved`.
+    /// The offset of the next record to apply to the state. It is never below `saved`, the
+    /// offset of the latest snapshot.
     next: Offset,
     saved: Offset,
     /// The latest snapshot, while it is being written.
@@ -193,7 +194,7 @@ impl<R: Resident> Tenant<R> {
         }
     }
 
-    /// Starts the operation that the partition's stage needs.
+    /// Starts the next operation for a followed partition, according to its `Stage`.
     fn step(&mut self, cx: &mut Cx<'_, Host<R>>, token: Token, followed: &mut Followed) {
         let current_epoch = Some(followed.epoch);
         let op = match &followed.stage {
@@ -412,7 +413,7 @@ impl<R: Resident> Front for Host<R> {
         self.on_frame(cx, &mut (), Bytes::new());
     }
 
-    /// An empty frame signals a new call from the program, or a metadata change.
+    /// Handles a wake-up from the shard. The frame is empty: it only signals a new call or a metadata change.
     fn on_frame(&mut self, cx: &mut Cx<'_, Self>, (): &mut (), _: Bytes) {
         if !self.seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, cx.view)) {
             self.on_new_view(cx);

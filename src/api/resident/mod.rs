@@ -67,8 +67,8 @@ pub trait Resident: 'static {
     /// Snapshot interval: [`Self::save`] is called for a partition after this many records.
     const SAVE_EVERY: u64 = 1_000_000;
 
-    /// Handles a request sent with [`Calls::call`]. `caller` may be kept and answered later. After `begins`, a
-    /// partition's calls are held until all previously committed records have been applied.
+    /// Handles a request sent with [`Calls::call`]. `caller` may be kept and answered later. After `begins`, calls to
+    /// that partition are deferred until the replay has caught up with the high watermark.
     fn call(
         &mut self,
         core: &mut Core<'_>,
@@ -92,9 +92,9 @@ pub trait Resident: 'static {
         false
     }
 
-    /// Initializes a partition's state when this core becomes its leader. Only called if `follows` accepts the topic.
-    /// `saved` is a snapshot that [`Self::save`] returned on this node. Replay starts after the snapshot, or at the log
-    /// start if there is none.
+    /// Initializes a partition's state when this core starts to lead the partition. Only called if `follows` accepts
+    /// the topic. `saved` is a snapshot that [`Self::save`] returned on this node. Replay starts after the snapshot, or
+    /// at the log start if there is none.
     fn begins(&mut self, core: &mut Core<'_>, partition: &Partition, saved: Option<Bytes>) {}
 
     /// Applies a partition's next committed records, in order. Called only after `begins`.

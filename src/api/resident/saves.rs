@@ -41,7 +41,8 @@ pub(super) enum Job {
 
 /// The handle to the I/O thread. Dropping it waits until all snapshots are written.
 pub(super) struct Saves {
-    /// The queue needs no bound: a partition has one snapshot in flight, plus a few jobs per leader epoch.
+    /// The I/O thread's job queue. It needs no bound, because each partition has at most one snapshot in flight,
+    /// plus a few jobs per leader epoch.
     pub jobs: mpsc::Sender<Job>,
     pub thread: Option<JoinHandle<()>>,
 }

@@ -133,7 +133,7 @@ impl Rig {
         Self { host, view: Arc::default(), now: Instant::ZERO, calls, jobs, token: Token(0) }
     }
 
-    /// Calls the host, and describes the last action that it requested from its shard.
+    /// Runs `call` on the `Host`. Returns a short description of the last action that the `Host` requested.
     fn step(&mut self, call: impl FnOnce(&mut Host<Ledger>, &mut Cx<'_, Host<Ledger>>, Token)) -> String {
         let (mut acts, shard, conn) = (Vec::new(), ShardId(0), ConnId::INSIDE);
         call(
@@ -155,7 +155,7 @@ impl Rig {
         shown
     }
 
-    /// Elects `leader` in a new epoch. If `leader` is the host's node, the host loads `saved` as its snapshot.
+    /// Elects `leader` in a new epoch. If `leader` is the node under test, the `Host` loads the snapshot `saved`.
     fn elect(&mut self, leader: u32, epoch: u32, saved: Option<Saved>) -> String {
         let state = PartitionState {
             leader: Some(NodeId(leader)),

@@ -28,7 +28,7 @@ fn call<C: Call>(nodes: &[Engine], version: i16, request: &C, code: fn(&C::Respo
     responses.take(5000).find(|response| code(response) == 0).unwrap()
 }
 
-/// Checks a consumer on the partition's leader, and one on each other node.
+/// Checks that consumers skip aborted records, both on the partition's leader and on every other node.
 pub fn consumers_skip_aborted_records(nodes: &[Engine]) {
     nodes[0].create_topic(Topic::new("txn").partitions(1)).wait().unwrap();
     call(nodes, 2, &FindCoordinatorRequest { key: "t".into(), key_type: 1, ..Default::default() }, |r| {

@@ -111,7 +111,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
 ];
 
-/// A list of users, or a text in the form of Kafka's `super.users`.
+/// Parses user names, given as a list or as text in the format of Kafka's `super.users`.
 struct UserNames;
 
 impl Shape for UserNames {

@@ -123,8 +123,8 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("log", "What the node prints about itself, on standard error."),
 ];
 
-/// All keys, in the order of the reference file. The direct keys of a section are contiguous, with
-/// no subsection between them.
+/// All keys, in the order of the reference file. A section's own keys are contiguous: no key of a
+/// subsection comes between them.
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });
@@ -272,7 +272,8 @@ impl Shape for SecretText {
 /// Text that is printed in place of the secret.
 const SECRET_HIDDEN: &str = "(hidden)";
 
-/// Whether the value of `path` must be redacted in messages. Misspelt keys of secrets count too.
+/// Whether the value of `path` must be redacted in messages. Also true for a path that may be a
+/// misspelling of a secret's key.
 pub fn is_secret(path: &str) -> bool {
     let path = path.to_ascii_lowercase();
     let is_misspelt = path.starts_with("security") && KEYS.iter().all(|key| key.path != path);

@@ -95,7 +95,7 @@ enum Subject {
 struct Site {
     name: String,
     subject: Option<Subject>,
-    /// This listener's positions in each shard's list of listen addresses.
+    /// The indexes of this listener's addresses in a shard's list of listen addresses.
     indexes: Vec<u8>,
     settings: Tls,
     loaded: Loaded,
@@ -178,7 +178,7 @@ pub(crate) struct Certificates {
     sender: watch::Sender<Vec<Site>>,
     sites: watch::Receiver<Vec<Site>>,
     interval: Duration,
-    /// The digest of the certificate files last passed to the shards, by listen address index.
+    /// For each listen address index, the digest of the certificate files that were last passed to the shards.
     handed_out: BTreeMap<u8, [u8; 32]>,
 }
 

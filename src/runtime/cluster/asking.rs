@@ -22,8 +22,8 @@ use crate::net::peers::Peers;
 use crate::net::{CallError, Class};
 use crate::raft::Raft;
 
-/// Timeout for resolving a seed's host name. This timeout plus [`ASK_TIME_MAX`] is less than the timeout of a round
-/// over all seeds.
+/// Timeout for resolving a seed's host name. Resolving and then querying a seed ([`ASK_TIME_MAX`]) must finish before
+/// the round of queries to all seeds times out.
 const RESOLVE_TIME_MAX: Duration = Duration::from_secs(2);
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a request to join, which may wait for an election.

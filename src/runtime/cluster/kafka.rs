@@ -80,7 +80,7 @@ impl Cluster {
         None
     }
 
-    /// Hands accepted connections to the shards in turn.
+    /// Assigns an accepted internal Kafka connection to a shard, round-robin.
     pub(super) fn on_kafka(&mut self, KafkaStream { socket, tls }: KafkaStream) -> Effect {
         let next = self.kafka_shard.0 + 1;
         self.kafka_shard = ShardId(if usize::from(next) < self.dials.len() { next } else { 0 });

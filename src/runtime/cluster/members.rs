@@ -1,5 +1,5 @@
-//! On the metadata leader, manages the Raft membership: which members vote, leave or are dead. On every node, keeps
-//! the peers' addresses up to date.
+//! On the metadata leader, manages the Raft membership: which members vote, which are removed, and which count as dead.
+//! On every node, keeps the peers' addresses up to date.
 //!
 //! This code runs on the control core. [`crate::control::membership`] decides what to do.
 //! This file collects the input for that and carries out the resulting steps, one at a time.
@@ -46,7 +46,8 @@ pub(super) struct Members {
     known: BTreeMap<NodeId, raft::Member>,
     /// This node's term as Raft leader, and when its leadership began. `None` if it is not the leader.
     leading: Option<(u64, Clock)>,
-    /// Grows when this node gains or loses leadership, so that results of earlier membership changes are ignored.
+    /// Incremented when this node gains or loses leadership. Results of membership changes from an
+    /// earlier generation are ignored.
     generation: u64,
     is_changing: bool,
     /// The term in which this node transferred its leadership.
@@ -469,10 +470,11 @@ impl Silences {
     }
 }
 
-/// Estimates how long a node has been silent if it has not responded in this term. `leading` is how long this node has
-/// been the leader, and is the result for most nodes. For the previous leader, `led` is the age of its last message, so
-/// its silence before this term counts too. That extra time is capped at `patience`, to give the previous leader time
-/// to respond after a long leaderless period.
+/// Estimates how long a node has been silent if it has not responded in this term. For most nodes the result is
+/// `leading`, the time since this node became the leader.
+///
+/// The previous leader's silence before this term counts too: `led` is the age of its last message. The extra time is
+/// capped at `patience`, so that the previous leader still has time to respond after a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }
@@ -502,7 +504,7 @@ fn request(node: NodeId, change: NodeChange, reply: oneshot::Sender<Reply>) -> E
     Effect::Request { request: Request::ChangeNode { node, change, timeout: REQUEST_TIME_MAX }, reply }
 }
 
-/// Answers a change at once, which leaves no effects to carry out.
+/// Replies to a change request at once, and returns an empty list of effects.
 fn answer(reply: OnChanged, changed: Changed) -> Vec<Effect> {
     reply(changed);
     Vec::new()

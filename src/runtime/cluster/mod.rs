@@ -96,7 +96,7 @@ pub(in crate::runtime) struct Cluster {
     kafka: Option<mpsc::Receiver<KafkaStream>>,
     /// The shard that got the last Kafka connection.
     kafka_shard: ShardId,
-    /// Counts each shard's pending connection requests.
+    /// For each shard, the number of its pending requests for connections to remote shards.
     dials: Vec<Slots>,
     /// The node registrations from the cluster metadata that were last passed to `peers`.
     registered: Vec<(NodeId, Registration)>,
@@ -209,7 +209,7 @@ pub(in crate::runtime) enum TaskResult {
         call: CallId,
         answer: Result<JoinAnswer, String>,
     },
-    /// The result of a connection that the shard `from` requested. `stream` is `None` if connecting failed.
+    /// The result of connecting the local shard `from` to `shard` on `node`. `stream` is `None` if connecting failed.
     Dialed {
         from: ShardId,
         node: NodeId,
@@ -394,8 +394,8 @@ impl Cluster {
     }
 
     /// Checks the Raft membership and requests a lease renewal. Call this periodically, and whenever the metadata
-    /// leader changes. After a change, the lease granted by the old leader must be renewed before it expires. The new
-    /// leader may also know already that the old leader is dead.
+    /// leader changes. A leader change is urgent for two reasons. The lease from the old leader must be renewed before
+    /// it expires, and a new leader may already know that its predecessor is dead.
     pub fn look_and_renew(&mut self, image: &Image) -> Vec<Effect> {
         let mut effects = self.look(image);
         effects.extend(self.renew_lease().map(Effect::Input));

@@ -13,7 +13,8 @@ use crate::net::auth::{PeerIdentity, Secret};
 use crate::net::peers::{self, Options, Peers};
 use crate::runtime::NodeError;
 
-/// The only calls that may travel as 0-RTT data. Votes, appends, leases and proposals must never be listed.
+/// The only calls that may travel as QUIC 0-RTT data, which an attacker can replay. Never add
+/// votes, appends, leases or proposals.
 #[cfg(feature = "quic")]
 const EARLY_CALLS: &[u16] = &[crate::control::forming::wire::CALL_WHO];
 

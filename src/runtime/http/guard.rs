@@ -27,7 +27,8 @@ use crate::metadata::image::Image;
 const HANDSHAKE_RECORD: u8 = 22;
 /// A wrong password is refused after this delay, which slows guessing down.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
-/// The paths that other hosts may read if the port has no TLS and no login. `admin.access: open` lifts the restriction.
+/// The paths, besides the health checks, that other hosts may read if the port has neither TLS nor a login.
+/// `admin.access: open` allows all paths. These paths also need no password on a loopback port with the default login.
 const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}

@@ -42,8 +42,8 @@ use operations::Operation;
 const CONNECTIONS_MAX: usize = 32;
 /// At the connection limit, a connection that has been idle for this long is closed, so that health probes get through.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(1);
-/// After a response larger than this, the connection does not count as idle, because a slow client may still be
-/// reading.
+/// A connection never counts as idle after a response of more than this many bytes, because a slow client may
+/// still be reading that response.
 const SENT_AT_ONCE_BYTES: u64 = 64 * 1024;
 /// Maximum size of a request's line and headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
@@ -105,7 +105,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Answers the requests of one connection. `steps` is odd while the connection is busy, and grows with each request.
+/// Answers the requests of one connection. `steps` is an activity counter for `crowded_out`: it grows with each
+/// request, and is odd while the connection is busy.
 async fn converse(
     socket: TcpStream,
     client: SocketAddr,
@@ -137,7 +138,7 @@ async fn converse(
         .await;
 }
 
-/// Resolves when an idle connection has to make room for others.
+/// Resolves when this connection is idle and the connection limit is reached. The caller then closes the connection.
 async fn crowded_out(slots: &Semaphore, steps: &AtomicU32) {
     loop {
         let before = steps.load(Ordering::Relaxed);

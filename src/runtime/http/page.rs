@@ -31,7 +31,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 
 type Refusal = (StatusCode, String);
 
-/// Whether [`answer`] handles this request. At `/`, clients other than browsers get the list of routes.
+/// Whether [`answer`] handles this request. `/` counts only if the client accepts HTML; other
+/// clients get the list of routes there.
 pub(super) fn is_for_page(path: &str, headers: &HeaderMap) -> bool {
     match path {
         "/" => text_of(headers, header::ACCEPT).contains("text/html"),
@@ -111,7 +112,8 @@ pub(super) fn check_host(known: &[String], headers: &HeaderMap) -> Result<(), Re
     Err((StatusCode::FORBIDDEN, why))
 }
 
-/// Checks that this client may read messages. A request that shows signs of a proxy does not count as local.
+/// Checks that this client may read record contents. A request with a proxy header, such as
+/// `X-Forwarded-For`, does not count as local.
 fn check_reader(allowed: AdminMessages, headers: &HeaderMap, client: IpAddr) -> Result<(), Refusal> {
     let (host, is_loopback) = (host_of(headers), |ip: IpAddr| ip.to_canonical().is_loopback());
     let is_forwarded =

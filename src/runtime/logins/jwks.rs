@@ -49,8 +49,8 @@ pub(super) struct Issuer {
 }
 
 impl Issuer {
-    /// Returns `None` if no key set is configured. Fails if a key file is unreadable, but not if a key URL is
-    /// unreachable.
+    /// Creates the issuer's key cache, or returns `None` if no key set is configured. An unreadable key file is an
+    /// error. A key URL is not contacted yet.
     pub fn new(config: &OAuth) -> Result<Option<Self>, String> {
         let (source, keys) = match (&config.jwks_file, &config.jwks_url) {
             (Some(path), _) => {

@@ -37,8 +37,8 @@ use crate::metadata::security::users::{ITERATIONS, Scram, User};
 
 /// Maximum number of login checks in progress. Further clients are disconnected and have to retry.
 const CHECKS_MAX: usize = 1024;
-/// Minimum time between two read barriers, the no-op metadata entries that bring this node's users up to date. The gap
-/// also slows down a client that repeats a wrong password.
+/// Minimum time between two read barriers. A barrier is a no-op metadata entry that brings this node's list of users up
+/// to date. The gap also slows down a client that repeats a wrong password.
 const CATCH_UP_GAP: Duration = Duration::from_millis(250);
 /// Delay before retrying the proposal that creates the initial user.
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// Timeout of one update.
 const TIME_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of waiting callers. The limit leaves room for logins that need no update. Callers beyond it fail at
-/// once.
+/// Maximum number of callers that wait for an update; further callers fail at once. The limit keeps waiters from
+/// crowding out logins that need no update.
 const WAITERS_MAX: usize = 256;
 
 pub(super) struct Refresh {
@@ -24,8 +24,8 @@ impl Refresh {
         Self { gap, waiters: Semaphore::new(WAITERS_MAX), last: Mutex::default() }
     }
 
-    /// Returns the result of an update that began after this call. Runs `update` unless another caller ran such an
-    /// update.
+    /// Returns the result of an update that began after this call. If another caller has run one meanwhile, its result
+    /// is shared; otherwise this call runs `update`.
     pub async fn run(&self, update: impl Future<Output = Result<(), String>>) -> Result<(), String> {
         let _place =
             self.waiters.try_acquire().map_err(|_| format!("{WAITERS_MAX} logins wait for it already"))?;

@@ -51,7 +51,7 @@ enum Kind {
     Histogram,
 }
 
-/// A metric family with one sample for each source.
+/// A metric family. `value` reads one sample from a set of statistics `S`, such as those of one shard.
 struct Family<S> {
     name: &'static str,
     kind: Kind,
@@ -324,8 +324,8 @@ const SHARD: [Family<ShardStats>; 38] = [
     ),
 ];
 
-/// Indexes of the buckets of [`Latencies`] that are shown. Bucket i ends at 2^i
-/// microseconds. Only every second bucket is shown, because there are many such series.
+/// Indexes of the [`Latencies`] buckets that are exported. Bucket i ends at 2^i microseconds. Odd indexes are skipped
+/// to limit the number of series.
 const POWERS: [usize; 10] = [6, 8, 10, 12, 14, 16, 18, 20, 22, 24];
 
 const PARTITION: [Family<PartitionStats>; 3] = [

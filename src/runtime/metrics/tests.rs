@@ -80,7 +80,7 @@ fn gossip_is_counted_by_status_reason_and_key() {
     }
 }
 
-/// Returns statistics of a follower that has acknowledged once.
+/// Returns statistics of a follower that has sent one acknowledgement, with a latency of `acked_after_ms`.
 fn follower(node: u32, lag_records_max: u64, acked_after_ms: u64) -> FollowerStats {
     let mut acks = Latencies::default();
     acks.record(Duration::from_millis(acked_after_ms));

@@ -15,7 +15,7 @@ use crate::metadata::image::Image;
 
 struct Gathered {
     image: Arc<Image>,
-    /// The groups of each coordinator.
+    /// The consumer groups, by the node that coordinates them.
     groups: BTreeMap<NodeId, Vec<GroupFigures>>,
     leaders: Replicas,
     missing: Vec<NodeId>,

@@ -40,7 +40,7 @@ pub struct Local {
 }
 
 impl Local {
-    /// `cores` and `gates` have one entry for each shard.
+    /// Creates the handler of this node's queries. `cores` and `gates` have one entry for each shard.
     pub fn new(
         config: &Config,
         cores: &[Option<CoreId>],

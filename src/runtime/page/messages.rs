@@ -14,11 +14,11 @@ use super::off_core;
 use super::query::{Excerpt, Message, Position, Preview};
 
 const READ_BYTES_MAX: u32 = 256 << 10;
-/// Maximum number of reads for one excerpt.
+/// Maximum number of log reads for one `Excerpt`.
 const READS_MAX: usize = 8;
 /// Maximum size of a batch after decompression.
 const UNPACKED_BYTES_MAX: usize = 32 << 20;
-/// How much of a value is shown.
+/// Maximum number of bytes shown of a record's value.
 const VALUE_BYTES_MAX: usize = 4096;
 /// Maximum number of bytes shown of a key, a header name or a header value.
 const KEY_BYTES_MAX: usize = 256;
@@ -112,8 +112,8 @@ impl Reader<'_> {
     }
 }
 
-/// Appends the records in the offset range `excerpt.next..end` until the excerpt holds `count` records. After an error,
-/// `excerpt.next` points past the unreadable batch, so that the viewer can continue there.
+/// Decodes `batches`, and appends the records at offsets `excerpt.next..end` to `excerpt` until it holds `count`
+/// records. After an error, `excerpt.next` points past the unreadable batch, so that the viewer can continue there.
 fn decode(batches: &[Bytes], end: u64, count: u64, excerpt: &mut Excerpt) -> Result<(), String> {
     let mut unpacked = Vec::new();
     for bytes in batches {

@@ -45,7 +45,7 @@ const CALLS_MAX: usize = 64;
 /// Number of rows on one page of a list of partitions.
 const ROWS_MAX: usize = 100;
 
-/// Makes the views of the page.
+/// Builds the JSON for each view of the admin page.
 pub(super) struct Page {
     /// The host names under which the page is served, besides `localhost` and IP addresses.
     pub hosts: Vec<String>,

@@ -18,7 +18,7 @@ use crate::runtime::{Command, Snapshot};
 const FRESH: Duration = Duration::from_millis(250);
 
 impl Page {
-    /// Returns `None` if the node is stopping.
+    /// Returns the overview as JSON, or `None` if the node is stopping.
     pub async fn overview(&self) -> Option<String> {
         let mut latest = self.overview.lock().await;
         if let Some((_, json)) = latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {

@@ -222,7 +222,7 @@ impl Facts<'_> {
         )
     }
 
-    /// Disks tend to fill together, so only the fullest one is described.
+    /// Returns a problem if any disk is low on space. Disks tend to fill together, so only the fullest is described.
     fn of_disks(&self) -> Option<Problem> {
         let free = |figures: &NodeFigures| figures.disk_free_bytes as f64 / figures.disk_bytes as f64;
         let all = self.nodes.iter().filter_map(|node| Some((node.id, node.figures.as_ref()?)));

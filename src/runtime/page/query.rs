@@ -89,7 +89,7 @@ pub struct CoreDetail {
 pub struct ReplicaFigures {
     pub shard: ShardId,
     pub state: Replica,
-    /// Rates at which the log grows.
+    /// The log's growth in records per second. `bytes_in` is the same rate in bytes.
     pub records_in: f32,
     pub bytes_in: f32,
 }
@@ -139,7 +139,7 @@ pub enum Position {
     Before(u64),
     /// The first records from this offset, or from the log start if that is higher.
     From(u64),
-    /// The first records from this time, in ms since the epoch.
+    /// The first records at or after this timestamp, in ms since the Unix epoch.
     Time(i64),
 }
 

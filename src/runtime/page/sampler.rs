@@ -18,7 +18,7 @@ use super::query::{CoreDetail, CoreFigures, ReplicaFigures, StreamFigures};
 
 /// How long a sample is reused before a new one is taken.
 const FRESH: Duration = Duration::from_millis(900);
-/// Rates are taken over this many samples.
+/// Maximum number of observations kept per shard for computing rates.
 const HISTORY_MAX: usize = 4;
 /// Observations older than this are not used to compute rates.
 const STALE: Duration = Duration::from_secs(10);
@@ -164,7 +164,7 @@ impl Sample {
 mod tests {
     use super::*;
 
-    /// Returns an observation at time `seconds` of a shard with a constant 25% utilization.
+    /// Returns a shard observation taken at time `seconds`. The shard is constantly 25% busy.
     fn observation(seconds: u64, bytes_written: &[(u32, u64)]) -> Observation {
         let mut observation = Observation::default();
         observation.at = observation.at + Duration::from_secs(seconds);

@@ -12,8 +12,8 @@ use super::{Answers, Page, ROWS_MAX, Replicas, off_core, topic_name};
 use crate::metadata::image::{Image, PartitionState, Topic};
 use crate::metadata::topic_config::{self, ConfigSource};
 
-/// Counts of partitions that need attention. A partition counts in only the most severe of `offline`, `under_min_isr`
-/// and `under_replicated`.
+/// Counts of partitions that need attention. `offline`, `under_min_isr` and `under_replicated` are disjoint: a
+/// partition counts only toward the most severe one that applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Health {
     pub offline: usize,

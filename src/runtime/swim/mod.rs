@@ -32,8 +32,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! All pending datagrams are handled before any due timer, and the kernel is polled for more each time. So a process
-//! that was stopped or starved catches up before it suspects other members.
+//! Before any timer runs, the driver reads all pending datagrams from the kernel. A process that was paused or starved
+//! therefore sees the acks that arrived meanwhile before it suspects other members.
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock")]
 
@@ -59,8 +59,8 @@ pub(in crate::runtime) use self::names::Names;
 pub(in crate::runtime) use self::socket::Port;
 pub use self::socket::bind;
 
-/// Maximum number of datagrams handled before timers run. It exceeds the socket buffer's capacity, so one pass covers
-/// all datagrams that were pending when it began.
+/// Maximum number of datagrams handled before timers run. The limit exceeds the socket buffer's capacity, so one pass
+/// covers all datagrams that were pending at the start of the pass.
 const TURN_DATAGRAMS_MAX: usize = 8192;
 /// Maximum number of datagrams that are handled before the resulting outputs are sent.
 const BATCH_DATAGRAMS_MAX: usize = 64;
@@ -132,7 +132,7 @@ impl Swim {
     }
 
     /// Receives, sends and runs timers until a member's state changes, and returns that change. Returns `None` once
-    /// this member has left. The future is cancel-safe, but this member sends nothing unless it is awaited.
+    /// this member has left. The future is cancel-safe, but this member sends nothing unless the future is awaited.
     pub async fn next(&mut self) -> Option<Event> {
         loop {
             if let Some(event) = self.events.pop_front() {

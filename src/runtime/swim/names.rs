@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::config::HostPort;
 
-/// The pause between lookups while all names resolve. After failures it backs off, up to [`PAUSE_MAX`].
+/// The pause between lookups while all names resolve. After failures the pause grows, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of addresses that are used for one name.
@@ -80,7 +80,7 @@ impl Names {
         self.unresolved().next().is_none()
     }
 
-    /// Requests the addresses. [`Self::next`] then returns them, without a lookup if no name has to be resolved.
+    /// Requests the addresses. [`Self::next`] then returns them. There is no DNS lookup if all names are IP literals.
     pub(in crate::runtime) fn ask(&mut self) {
         self.is_asked = true;
     }

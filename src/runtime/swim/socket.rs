@@ -21,7 +21,7 @@ const RECEIVE_BYTES: usize = 1 << 20;
 /// A bound socket, which gossip may share with QUIC.
 pub(in crate::runtime) struct Port {
     pub udp: UdpSocket,
-    /// The socket as shared with QUIC. If it is set, all datagrams are received through it instead of `udp`.
+    /// The socket wrapper that is shared with QUIC. If it is set, datagrams are received through it instead of `udp`.
     #[cfg(feature = "quic")]
     shared: Option<Arc<SharedSocket>>,
 }
@@ -38,7 +38,7 @@ impl From<UdpSocket> for Port {
 
 #[cfg(feature = "quic")]
 impl Port {
-    /// Returns the socket for QUIC.
+    /// Starts sharing the socket with QUIC, and returns the shared socket.
     pub fn share(&mut self) -> io::Result<Arc<SharedSocket>> {
         let shared = Arc::new(SharedSocket::new(self.udp.try_clone()?)?);
         Ok(Arc::clone(self.shared.insert(shared)))

@@ -19,7 +19,7 @@ fn start(at: &str, name: &str, seeds: &[&Swim], change: impl Fn(&mut SwimConfig)
     Swim::start(socket, config, keys, seeds).unwrap()
 }
 
-/// Runs these members until `done`, and returns which member saw which event.
+/// Runs these members until `done` returns true. Returns each event with the index of the member that saw it.
 async fn run(members: &mut [&mut Swim], done: impl Fn(&[(usize, Event)]) -> bool) -> Vec<(usize, Event)> {
     let seen = Rc::new(RefCell::new(Vec::new()));
     let run = async {
@@ -122,7 +122,7 @@ async fn what_arrived_during_a_stall_counts_before_timers_that_became_due() {
     }
 }
 
-/// Lets a member act for a moment.
+/// Runs a member for up to a millisecond.
 async fn brief(member: &mut Swim) {
     let _ = tokio::time::timeout(Duration::from_millis(1), member.next()).await;
 }
@@ -174,8 +174,8 @@ struct Tap {
 }
 
 impl Tap {
-    /// Forwards all waiting datagrams. Each is sent from its sender's proxy, so that the receiver sees the proxy's
-    /// address as the source.
+    /// Forwards all waiting datagrams. Each is sent from the socket of its sender's proxy, so that the source address
+    /// is the one that the sender advertises.
     fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<(SocketAddr, Vec<u8>)>) {
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {

@@ -14,7 +14,7 @@
 //! | `end` | the end of the file, which is missing if the file was cut off |
 //!
 //! If the configured cluster secret has changed and the file lacks the key derived from the new secret, the file is out
-//! of date and is removed. While the secret is being replaced, the keys of the file are still accepted.
+//! of date and is removed. During a rotation of the cluster secret, the file's keys are still accepted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -74,7 +74,8 @@ pub(super) struct KeyFile {
     path: PathBuf,
     /// SHA-256 of the key that is derived from the cluster's secret.
     origin: [u8; 32],
-    /// The key that is derived from the cluster's secret. `None` once there is a file.
+    /// The ring's only key while there is no file: the one derived from the cluster's
+    /// secret. `None` once the file exists.
     only: Option<Box<Key>>,
 }
 

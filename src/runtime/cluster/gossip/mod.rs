@@ -52,16 +52,16 @@ pub(super) struct Gossip {
     cluster: ClusterId,
     encryption: Encryption,
     seeds: Vec<HostPort>,
-    /// The gossip port of all nodes. `None` if each node gossips on its TCP port number.
+    /// The gossip port of all nodes. `None` if each node uses the port number of its cluster address.
     port: Option<u16>,
-    /// The node endpoints that the cluster metadata listed when the seeds were last set.
+    /// The endpoints of the nodes in the cluster metadata, as of the last update of the seeds.
     nodes: Vec<Endpoint>,
     /// When this node last warned that other nodes use unknown keys.
     warned_of_keys: Option<Instant>,
 }
 
 enum State {
-    /// The host name that this node advertises to other nodes is being resolved.
+    /// Resolving the host name that this node advertises. Gossip has not started yet.
     Finding {
         start: Box<Start>,
         names: Names,
@@ -291,7 +291,7 @@ impl Gossip {
         }
     }
 
-    /// Applies the keys of new secrets. Returns whether they differ from the current ones.
+    /// Installs the keys derived from reloaded cluster secrets. Returns whether the keys changed.
     pub fn set_derived_keys(&mut self, derived: DerivedKeys) -> Result<bool, String> {
         if derived == self.derived {
             return Ok(false);

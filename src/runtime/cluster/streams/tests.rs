@@ -25,8 +25,8 @@ use crate::raft::{self, RaftConfig};
 const SHARDS: u16 = 2;
 const FRAME: usize = 300_000;
 
-/// A shard's state machine that reports what it hears from peers. It sends a large frame
-/// on each connection that it requested, and sends an answer on the other connections.
+/// A test state machine for a shard, which reports what it receives from peers. It sends a large frame on each outbound
+/// connection, and replies on inbound connections.
 struct Talker {
     outputs: VecDeque<Output<Fronts>>,
     says: sync::Sender<String>,
