@@ -49,7 +49,7 @@ pub enum AclCommand {
     },
 }
 
-/// The flags that describe ACLs. In a search, a flag that is left out matches everything.
+/// The flags that describe ACLs. For `list` and `delete`, an omitted flag matches everything.
 #[derive(Debug, Args)]
 pub struct AclArgs {
     /// A user, with or without `User:`, or '*' for everybody
@@ -211,7 +211,8 @@ impl AclArgs {
         Ok(response.resources.iter().flat_map(described).filter(matches).collect())
     }
 
-    /// Prints the ACLs whose error code is 0, and returns the first failure among the others.
+    /// Prints the ACLs that were changed, and returns the first failure. `errors` has the node's error code and message
+    /// for each ACL, in order.
     fn report(
         &self,
         done: &str,

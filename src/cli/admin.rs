@@ -36,7 +36,7 @@ pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(300);
 pub(super) trait Admin {
     fn get(&mut self, path: &str) -> Result<Answer, Failure>;
     fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure>;
-    /// Waits for `time`. Returns false if the command's timeout is over.
+    /// Waits for `time`. Returns false if the command's timeout has expired.
     fn pause(&mut self, time: Duration) -> bool;
 }
 
@@ -125,7 +125,7 @@ impl Client {
         Ok(Self { ports, timeout: args.timeout(), until: Instant::now() + args.timeout() })
     }
 
-    /// Runs `attempt` on the first port that answers.
+    /// Tries `attempt` on the admin addresses, and returns the first success.
     fn on_any<T: Send + 'static>(
         &self,
         attempt: impl Fn(&Self, &str, &Access) -> Result<T, Failure> + Clone + Send + 'static,
@@ -195,7 +195,7 @@ fn port(text: &str, mut access: Access) -> Result<(String, Access), Failure> {
     Ok((at.to_string(), access))
 }
 
-/// Writes a request in HTTP/1.0, so that the answer is not chunked and ends with the connection.
+/// Writes a request in HTTP/1.0, so that the response is not chunked and ends when the connection closes.
 fn request(method: &str, path: &str, at: &str, access: &Access, body: &str) -> Zeroizing<String> {
     let basic = |Login { user, password, .. }: &Login| {
         format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(format!("{user}:{}", **password)))

@@ -43,7 +43,7 @@ pub enum ConfigCommand {
     },
 }
 
-/// The running nodes that a `config` command is about.
+/// Selects the running nodes that a `config` command acts on.
 #[derive(Debug, Args)]
 pub struct NodesArgs {
     /// Only this node [default: all nodes of the cluster]
@@ -91,8 +91,8 @@ impl ConfigCommand {
 }
 
 impl NodesArgs {
-    /// Sends `order` to the nodes, and prints the configuration differences that they return. `live` is the label for
-    /// differences that need no restart.
+    /// Sends `order` to the nodes, and prints the configuration differences that they return. `live` is the text
+    /// printed next to each difference that needs no restart.
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {

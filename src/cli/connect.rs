@@ -51,7 +51,7 @@ pub struct AdminArgs {
     pub access: AccessArgs,
 }
 
-/// How a command gets access to a node.
+/// The flags for the context file, TLS and login.
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
     /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. If neither

@@ -54,8 +54,8 @@ pub struct VersionArgs {
     json: bool,
 }
 
-/// The output of `highwater version --json`. A node that runs another release parses it before
-/// restarting into this binary.
+/// The output of `highwater version --json`. Before a node restarts into this binary, it parses this output. That node
+/// may be running another release.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Release {
     pub version: String,

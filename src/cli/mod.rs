@@ -85,7 +85,7 @@ pub enum Command {
     /// List partitions, move them between nodes, or elect their leaders
     #[command(subcommand, after_help = partition::HELP)]
     Partition(PartitionCommand),
-    /// See what consumer groups have read, move their offsets, or delete them
+    /// Show the progress of consumer groups, reset their offsets, or delete groups
     #[command(subcommand, after_help = group::args::HELP)]
     Group(GroupCommand),
     /// Create, list or delete users that log in with a password
@@ -108,7 +108,7 @@ pub enum Command {
     /// Restore a node or the metadata from a backup
     #[command(subcommand, after_help = backup::HELP)]
     Restore(RestoreCommand),
-    /// Look into the files of the log
+    /// Inspect the log's files on disk
     #[command(subcommand)]
     Log(LogCommand),
     /// Check this host, tune its kernel for a node, or measure its disk

@@ -51,7 +51,7 @@ pub(super) fn site(layout: &Layout) -> (Vec<NodeView>, Vec<Placed>) {
     (nodes.collect(), layout.partitions.iter().map(|p| (p.id(), p.target()).into()).collect())
 }
 
-/// Returns the moves of a plan, together with those that are in progress.
+/// Returns the plan's moves, plus the moves that are already in progress.
 pub(super) fn of_plan<'a>(layout: &'a Layout, plan: &MovePlan) -> Vec<Move<'a>> {
     let mut planned: BTreeMap<_, _> =
         plan.partitions.iter().map(|p| (p.partition, p.after.clone())).collect();

@@ -21,7 +21,8 @@ use crate::error::{ExitStatus, Failure};
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Order {
-    /// Answers with the differences between the running configuration and its sources.
+    /// Loads the configuration again without applying it, and answers with the differences from the running
+    /// configuration.
     Diff,
     /// Applies the configuration changes that need no restart, and answers with all differences.
     Reload,
@@ -37,8 +38,8 @@ pub(super) enum Order {
     Rotate(Step),
 }
 
-/// A follower's replication lag behind one leader node, aggregated over the partitions that it
-/// replicates from that node.
+/// How far a follower lags behind one leader node, aggregated over all partitions that the follower replicates from
+/// that leader.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Follower {
     pub out_of_sync: u64,

@@ -1,4 +1,4 @@
-//! What the commands print: tables, JSON and the meaning of error codes.
+//! Output helpers for the commands: tables, JSON and explanations of error codes.
 
 use std::io::Write;
 use std::path::Path;
@@ -107,7 +107,7 @@ impl Outcome {
     }
 }
 
-/// Returns the node's message, or else what its error code means.
+/// Returns the node's error message, or an explanation of `code` if there is no message.
 pub fn why_refused(code: i16, message: Option<&str>) -> String {
     message.filter(|message| !message.is_empty()).map_or_else(|| words_of(code), printable)
 }
@@ -117,7 +117,7 @@ pub fn check_code(code: i16, message: Option<&str>) -> Result<(), Failure> {
     if code == 0 { Ok(()) } else { Err(refused(why_refused(code, message))) }
 }
 
-/// Returns what an error code of the protocol means, for nodes that send no message with the code.
+/// Explains a Kafka error code. Used when a node sends no message with the code.
 pub fn words_of(code: i16) -> String {
     let words = match code {
         3 => "there is no such topic; `highwater topic list` shows all",
@@ -172,7 +172,7 @@ pub fn refused(why: impl Into<String>) -> Failure {
     Failure::new(ExitStatus::Refused, why)
 }
 
-/// Returns the failure for something that the host lacks or denies.
+/// Returns a failure caused by the host environment, such as a missing resource or permission.
 pub fn environment(why: impl Into<String>) -> Failure {
     Failure::new(ExitStatus::Environment, why)
 }

@@ -33,7 +33,7 @@ pub enum PartitionCommand {
     Move(MoveArgs),
     /// Cancel moves in progress; the partitions keep their old replicas
     Cancel(Chosen),
-    /// Let the first replica of each partition lead it
+    /// Make each partition's preferred (first) replica its leader
     Elect(ElectArgs),
 }
 
@@ -84,7 +84,7 @@ pub struct MoveArgs {
 /// The arguments of `highwater partition elect`.
 #[derive(Debug, Args)]
 pub struct ElectArgs {
-    /// Let any running replica lead a partition that is offline. Records that this replica lacks are lost
+    /// Allow any running replica to lead an offline partition. Records that the new leader lacks are lost
     #[arg(long)]
     unclean: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Hedged requests: keeps a frozen node from blocking a command, without failing on a node that is only slow.
+//! Hedged requests: a frozen node does not block a command, and a node that is only slow does not fail it.
 //!
 //! Each request runs on its own thread with its full timeout, while the command tries alternatives. An abandoned
 //! request ends at its timeout, or when the process exits.
@@ -21,8 +21,9 @@ const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
 /// The addresses from which this process has received a response, most recent first.
 static IN_USE: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Tries `attempt`, which must be idempotent, on the addresses and returns the first success. The next address is tried
-/// when one fails or is slow to respond. If a node refuses the request, only that refusal is returned.
+/// Runs `attempt` on one address after another, and returns the first success. `attempt` must be idempotent, because
+/// the next address is tried as soon as an attempt fails or is slow. If a node refuses the request, only that refusal
+/// is returned.
 pub(super) fn first_to_answer<T: Send + 'static>(
     mut addresses: Vec<String>,
     attempt: impl Fn(&str) -> Result<T, Failure> + Clone + Send + 'static,

@@ -1,4 +1,5 @@
-//! A node's part in `highwater cluster rotate-secret`: the changes to its two secret files.
+//! The node's side of `highwater cluster rotate-secret`: it changes the two files that hold the current and the next
+//! secret.
 //!
 //! Each step is atomic and durable, and can be repeated. So a node may restart at any point, and nodes may share the files.
 
@@ -21,7 +22,7 @@ pub(super) type Fingerprint = [u8; 8];
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Step {
-    /// Changes no file.
+    /// Checks that the node can rotate its secret, without changing a file.
     Check,
     /// Accepts the given secret in addition to the one in use.
     Accept(String),
@@ -37,7 +38,7 @@ pub(super) fn fingerprint(secret: &[u8]) -> Fingerprint {
 }
 
 impl Step {
-    /// Changes the files, and returns the fingerprint of the secret to use.
+    /// Applies this step to the secret files. Returns the fingerprint of the secret that the node should now use.
     pub fn take(&self, security: &Security) -> Result<Fingerprint, String> {
         let (Some(current), Some(next)) = (&security.cluster_secret_file, &security.next_secret_file())
         else {

@@ -1,4 +1,4 @@
-//! The arguments of `highwater serve`, and the configuration that they name.
+//! The arguments of `highwater serve`, and how the configuration is loaded from them.
 
 use std::ffi::OsString;
 use std::fs::File;

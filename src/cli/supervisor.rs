@@ -1,4 +1,5 @@
-//! The main thread of a running node: it waits for signals and orders, reloads the configuration, and restarts the program.
+//! The main thread of a running node: it waits for signals and orders (operator requests), reloads the configuration,
+//! and restarts the program.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -47,7 +48,7 @@ pub struct Supervisor<'a> {
     args: &'a ServeArgs,
     /// The configuration that is in effect.
     running: Config,
-    /// The secrets that the node accepts, beginning with the one that it uses.
+    /// Fingerprints of the cluster secrets that the node accepts. The first is the secret in use.
     secrets: Vec<Fingerprint>,
     logging: &'a Logging,
     node: Client,
@@ -136,8 +137,8 @@ impl<'a> Supervisor<'a> {
         Ok(differences)
     }
 
-    /// Reads the cluster secrets. Fails if the new active secret is not among those that the node already accepts,
-    /// because switching to it would cut the node off from the cluster.
+    /// Reads the cluster secrets. Fails unless the node already accepts the new active secret. Switching to any other
+    /// secret would cut the node off from the cluster.
     fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
         let found = secrets_of(config)?;
         if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {
@@ -254,8 +255,8 @@ async fn unreported_level() -> Result<FeatureLevel, String> {
     Ok(if has_groups { FeatureLevel::STORE } else { FeatureLevel::FIRST })
 }
 
-/// Returns the name by which the program was started. Unlike /proc/self/exe, it resolves to the new binary after the
-/// file or link is replaced.
+/// Returns the name by which the program was started. Unlike /proc/self/exe, this name resolves to the new binary after
+/// the file or link is replaced.
 fn program() -> OsString {
     std::env::args_os().next().unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! `highwater top` and `highwater cluster disk`: the figures of the admin page, in a terminal.
+//! `highwater top` and `highwater cluster disk`: show the statistics of the admin web page in a terminal.
 
 #![expect(clippy::disallowed_methods, reason = "driver: waits between refreshes")]
 
@@ -151,7 +151,7 @@ fn of_cores<'a>(node: &'a Value, key: &'a str) -> impl Iterator<Item = f64> + 'a
     items(&node["figures"]["cores"]).iter().filter_map(move |core| core[key].as_f64())
 }
 
-/// Sums a figure over the cores of a node. The result is null for a node that did not report.
+/// Sums the statistic `key` over a node's cores. The result is null for a node that did not report.
 fn total(node: &Value, key: &str) -> Value {
     of_cores(node, key).reduce(|a, b| a + b).map(|sum| sum.round() as u64).into()
 }

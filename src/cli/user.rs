@@ -29,7 +29,7 @@ A user logs in with SCRAM-SHA-256, SCRAM-SHA-512 or PLAIN. `highwater acl` says 
 /// The subcommands of `highwater user`.
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Create a user, or give one a new password
+    /// Create a user, or change a user's password
     Create(CreateUserArgs),
     /// List all users with their mechanisms
     List(NodeArgs),

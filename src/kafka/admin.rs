@@ -85,8 +85,8 @@ fn topics_created(header: &Header, topics: Vec<CreatableTopicResult>) -> CreateT
     CreateTopicsResponse { topics, throttle_time_ms: header.throttle_ms }
 }
 
-/// Validates the topic's name and settings. Kafka checks these before partitions and replicas, and the same
-/// order yields the same error.
+/// Validates the topic's name and settings. They are checked before partitions and replicas, as in Kafka, so that a
+/// request with several mistakes gets the same error as from Kafka.
 fn check_name_and_settings(image: &Image, topic: &CreatableTopic) -> Result<(), Refusal> {
     image.check_new_name(&topic.name, false)?;
     for config in &topic.configs {

@@ -1,6 +1,7 @@
 //! The APIs that this node supports, the versions it advertises, and the headers around their messages.
 //!
-//! Pure. Only APIs that work are advertised. A new one needs a line in the table and an arm in the session's dispatch.
+//! Pure. Only APIs that work are advertised. A new API needs a line in this file's table and a match arm in the
+//! session's dispatch.
 
 use bytes::Bytes;
 
@@ -80,7 +81,8 @@ apis! {
     DeleteRecords = 21, versions 0..=2, flexible from 2;
     InitProducerId = 22, versions 0..=5, flexible from 2;
     OffsetForLeaderEpoch = 23, versions 2..=4, flexible from 4;
-    /// Later versions are for Kafka's brokers. Nodes verify transactions over the cluster port instead.
+    /// Later versions are used only between Kafka brokers, to verify transactions. Highwater nodes do that over the
+    /// cluster port instead.
     AddPartitionsToTxn = 24, versions 0..=3, flexible from 3;
     AddOffsetsToTxn = 25, versions 0..=4, flexible from 3;
     EndTxn = 26, versions 0..=5, flexible from 3;

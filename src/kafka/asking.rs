@@ -15,7 +15,7 @@ use highwater_metadata::request::{Refusal, Why};
 
 /// The part of a response that is about one topic, partition or resource.
 pub(super) trait Element {
-    /// Returns the error code and the error message of this part, to be filled in.
+    /// Returns mutable references to this element's error code and error message.
     fn error(&mut self) -> (&mut i16, &mut Option<String>);
 }
 
@@ -114,13 +114,13 @@ fn refuse(kafka: &mut Kafka, header: &Header, element: &mut impl Element, refusa
     (*error_code, *error_message) = kafka.refuse(header, refusal);
 }
 
-/// Returns the refusal of a request that is wrong in itself.
+/// Returns an `InvalidRequest` refusal with `words` as its message.
 pub(super) fn invalid(words: impl Into<String>) -> Refusal {
     Refusal::new(Why::InvalidRequest, words)
 }
 
-/// Counts how often each name is in a request. Kafka refuses a topic that is named more than
-/// once, because neither entry takes precedence.
+/// Counts how often each name occurs in a request. Kafka refuses a topic that is named more than once, because neither
+/// entry takes precedence.
 pub(super) fn counted<K: Ord>(names: impl Iterator<Item = K>) -> BTreeMap<K, usize> {
     let mut counts = BTreeMap::new();
     for name in names {

@@ -1,6 +1,6 @@
-//! Requests that change metadata, from their arrival to their responses. Many changes of one
-//! connection can wait for the control core at the same time. The control core handles them
-//! in the order of their arrival, so several of them can share one entry of the metadata log.
+//! Requests that change metadata, from their arrival to their responses. Many changes of one connection can wait for
+//! the control core at the same time. The control core handles them in arrival order, and can batch several into one
+//! metadata log entry.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -42,11 +42,11 @@ pub(super) enum PendingChange {
     Configs(Box<Asking<AlterConfigsResourceResponse>>),
 }
 
-/// A change between the arrival of its request and its response.
+/// A change request that has arrived, but whose response has not been sent yet.
 #[derive(Debug)]
 struct Change {
     header: Header,
-    /// A complete response waits until the responses to all earlier changes are sent.
+    /// The pending state, or the finished response. A response is held until all earlier responses are sent.
     stage: Step<PendingChange>,
 }
 

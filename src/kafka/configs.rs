@@ -1,8 +1,8 @@
 //! The config APIs. DescribeConfigs and ListConfigResources are answered from the cluster metadata and the node's own
 //! settings. The control core carries out AlterConfigs and IncrementalAlterConfigs.
 //!
-//! The cluster's defaults are stored under the names of topic settings. Clients see them under the names of broker
-//! settings, and may use either name.
+//! Cluster-wide defaults are stored under their topic config names. Clients see them under the corresponding broker
+//! config names, and may use either name.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -124,7 +124,8 @@ fn synonym(name: &str, value: &str, from: ConfigSource) -> DescribeConfigsSynony
     DescribeConfigsSynonym { name: name.to_owned(), value: Some(value.to_owned()), source: source(from) }
 }
 
-/// Describes a setting of `topic`, or its cluster-wide default, with all the values that it overrides.
+/// Describes a setting of `topic`, or the cluster-wide default if `topic` is `None`. Includes the synonyms: the
+/// setting's value from each config source.
 fn with_synonyms(
     kafka: &Kafka,
     image: &Image,

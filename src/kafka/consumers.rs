@@ -20,7 +20,7 @@ use highwater_metadata::groups::request::{
 };
 use highwater_metadata::image::Image;
 
-/// From this version on, members choose their ids themselves.
+/// The first version of ConsumerGroupHeartbeat in which members generate their own ids.
 const OWN_IDS_FROM: i16 = 1;
 
 /// The member types in a ConsumerGroupDescribe response.

@@ -1,5 +1,6 @@
-//! FindCoordinator: names the broker that coordinates a group or a transactional id. The first request of each kind
-//! creates the internal topic whose leaders are the coordinators.
+//! FindCoordinator: names the broker that coordinates a group or a transactional id. The coordinators are the partition
+//! leaders of an internal topic: one topic for groups, and one for transactions. Each topic is created by the first
+//! request that needs it.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 
@@ -21,7 +22,7 @@ use highwater_metadata::request::{NewTopic, Request};
 /// The key types of FindCoordinator, which select the kind of coordinator.
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
-/// How long a request waits for the topics that are created for it.
+/// How long a request waits for automatic topic creation.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn find(

@@ -254,7 +254,7 @@ impl From<Why> for ErrorCode {
     }
 }
 
-/// Maximum length of an error message, in bytes. The message of a refusal can quote what a client sent.
+/// Maximum length of an error message, in bytes. The limit is needed because a message can quote client input.
 const MESSAGE_BYTES_MAX: usize = 1000;
 
 /// Returns the error code and the message that clients get for a refusal.

@@ -35,7 +35,7 @@ fn finalized(image: &Image) -> impl Iterator<Item = (&'static str, i16)> {
     fixed.map(|(name, level, _)| (name, level)).chain([(OWN, image.feature_level.0.cast_signed())])
 }
 
-/// Returns an ApiVersions response that has only the features.
+/// Returns an ApiVersions response with only the feature fields filled in.
 pub(super) fn describe(image: &Image) -> ApiVersionsResponse {
     let own = (OWN, FeatureLevel::FIRST.0.cast_signed(), FeatureLevel::HIGHEST.0.cast_signed());
     let ranges = FIXED.into_iter().map(|(name, level, _)| (name, level, level)).chain([own]);
@@ -84,7 +84,7 @@ pub(super) fn update(image: &Image, request: &UpdateFeaturesRequest) -> Result<O
     Ok(raised.filter(|_| !request.validate_only).map(raise))
 }
 
-/// Returns the response. The updates of a request succeed or fail together.
+/// Builds the UpdateFeatures response. All updates in a request succeed or fail together.
 pub(super) fn updated(
     request: UpdateFeaturesRequest,
     error_code: i16,

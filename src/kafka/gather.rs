@@ -1,5 +1,5 @@
-//! Requests that need one operation for each partition that they name.
-//! They are answered when the shards of all these partitions have replied.
+//! Scatter-gather for requests that need one shard operation per partition. A request is answered once all of its
+//! operations have completed.
 //!
 //! Pure. Runs on the shard core that has the client's connection. The APIs that implement
 //! [`Gather`] define the operations and the responses.
@@ -20,14 +20,14 @@ use highwater_metadata::image::{Image, Topic};
 
 /// An API whose requests are answered partition by partition.
 pub(super) trait Gather: Call {
-    /// What the client must be allowed to do with each topic.
+    /// The ACL operation that the client needs on each topic.
     const OPERATION: Operation;
     /// The request's entry for one partition.
     type Question;
     /// The response for one partition.
     type Item: Debug;
 
-    /// Whether in-sync followers answer, too.
+    /// Whether in-sync followers serve this API, in addition to leaders.
     const FROM_FOLLOWERS: bool = false;
 
     /// Refuses a request whose response would be disproportionately large.
@@ -72,7 +72,7 @@ pub(super) struct Place<'a> {
 /// A request that waits for the replies of shards, with the response so far.
 #[derive(Debug)]
 pub(super) struct Gathering<G: Gather> {
-    /// `(topic name, partition count)` in request order, used to group the responses in `told` by topic.
+    /// `(topic name, partition count)` in request order. Used to group the entries of `told` by topic.
     topics: Vec<(String, usize)>,
     /// The responses for all partitions, in the order of the request.
     told: Vec<G::Item>,

@@ -29,7 +29,7 @@ use highwater_metadata::request::{Reply, Request};
 /// Maximum length of the metadata string that a client commits with an offset, in characters.
 pub(super) const METADATA_MAX: usize = 4096;
 
-/// A group's offsets, and the partitions whose offsets a transaction may still change.
+/// A group's committed offsets, and the partitions that have pending transactional offset commits.
 type Fetched = Result<(FetchedOffsets, BTreeSet<(String, i32)>), GroupError>;
 
 /// A request that waits for the coordinator, with the data needed to build its response.
@@ -61,7 +61,7 @@ impl Waiting {
         matches!(self, Self::Held(_))
     }
 
-    /// Sends a heartbeat that was delayed for batching to the coordinator.
+    /// If a heartbeat is being held for batching, sends it to the coordinator now.
     pub fn release(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
         *self = match std::mem::replace(self, Self::Heartbeat) {
             Self::Held(held) => {

@@ -1,8 +1,8 @@
-//! Batches the heartbeats of group members on a shard that receives many of them.
+//! Batches consumer group heartbeats when a shard receives many of them.
 //!
 //! Pure. An unbatched heartbeat wakes the control core, and its reply wakes the shard again. These wake-ups cost more
-//! than the heartbeat itself, so heartbeats are held briefly and sent together. A heartbeat is never held while another
-//! request waits behind it on its connection.
+//! than the heartbeat itself, so heartbeats are held briefly and sent together. A heartbeat is never held if a later
+//! request on the same connection is waiting.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use highwater_shards::time::Instant;
 
 /// Maximum time for which a heartbeat is delayed for batching. This is far below the minimum session timeout of 6 s.
 pub(super) const WINDOW: Duration = Duration::from_millis(25);
-/// Number of heartbeats that are sent without delay in each batching window. A shard with few members stays below it,
-/// and never delays a heartbeat.
+/// Number of heartbeats that are sent without delay in each batching window. A shard that serves few group members
+/// stays below this number, and never delays a heartbeat.
 pub(super) const UNHELD_MAX: u32 = 4;
 
 /// Counts the heartbeats of all connections of one shard.

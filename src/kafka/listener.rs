@@ -43,6 +43,6 @@ pub struct Listener {
 pub(super) static DEFAULT: Listener =
     Listener { name: Cow::Borrowed(DEFAULT_LISTENER), protocol: SecurityProtocol::Plaintext };
 
-/// The listener of connections from other nodes, which the cluster port has already authenticated.
+/// The listener for connections from other nodes. These connections were already authenticated on the cluster port.
 pub(super) static NODES: Listener =
     Listener { name: Cow::Borrowed(""), protocol: SecurityProtocol::Plaintext };

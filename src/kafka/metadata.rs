@@ -56,7 +56,7 @@ fn version_range(api: ApiKey) -> ApiVersion {
 pub(super) struct Waiting {
     request: MetadataRequest,
     made: Vec<String>,
-    /// The missing topics that the client may not create.
+    /// The missing topics that the client is not allowed to create.
     refused: BTreeMap<String, Refusal>,
 }
 
@@ -253,7 +253,7 @@ fn partition(
     }
 }
 
-/// The endpoint type in DescribeCluster that stands for brokers instead of controllers (KIP-919).
+/// The DescribeCluster endpoint type that selects brokers rather than controllers (KIP-919).
 const ENDPOINTS_OF_BROKERS: i8 = 1;
 const ENDPOINTS_OF_CONTROLLERS: i8 = 2;
 

@@ -1,5 +1,5 @@
-//! ListOffsets, OffsetForLeaderEpoch and DeleteRecords: the operations that
-//! shards run for them, and the responses that are made from the results.
+//! ListOffsets, OffsetForLeaderEpoch and DeleteRecords: translates each request into shard operations, and builds the
+//! response from their results.
 //!
 //! Pure. Runs on the shard core that has the client's connection.
 

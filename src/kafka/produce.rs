@@ -22,7 +22,7 @@ use super::transactions::for_version;
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::groups::slots::is_internal;
 
-/// One Produce request from its arrival to its response.
+/// The state of one Produce request, from its arrival to its response.
 #[derive(Debug)]
 pub(super) struct Produce {
     header: Header,
@@ -37,10 +37,11 @@ pub(super) struct Produce {
     throttle: Duration,
 }
 
-/// The version from which a transactional request adds its partitions to the transaction (KIP-890).
+/// The first version of Produce in which a transactional request implicitly adds its partitions to the transaction
+/// (KIP-890).
 const ADDS_PARTITIONS_FROM: i16 = 12;
 
-/// Maximum throttle time for a producer. Its connection is not read while it is throttled.
+/// Maximum throttle time for a producer. The node does not read from a throttled producer's connection.
 pub const THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]

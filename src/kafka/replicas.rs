@@ -38,7 +38,7 @@ pub(super) enum Waiting {
     ElectAll(Vec<String>),
 }
 
-/// The result for one partition. Successive results for the same topic are grouped in the response.
+/// The result for one partition. Consecutive results for the same topic are grouped in the response.
 #[derive(Debug, Default)]
 pub(super) struct OfPartition {
     topic: String,

@@ -90,8 +90,8 @@ pub struct Kafka {
     pub(super) config: KafkaConfig,
     pub(super) stats: Stats,
     pub(super) clients: Clients,
-    /// Log rate limits for unsupported requests, by `(API key, version)`. Malformed requests, and pairs beyond the
-    /// first `UNSERVED_MAX`, share the entry `None`.
+    /// Log rate limits for unsupported requests, by `(API key, version)`. Only the first `UNSERVED_MAX` pairs get their
+    /// own entry. Further pairs and malformed requests share the entry `None`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: Listed,
     pub(super) fetch_sessions: Sessions,
@@ -144,13 +144,13 @@ impl<W> Step<W> {
         }
     }
 
-    /// Boxes the state of a waiting request as a `variant` of the enum that holds such states.
+    /// Boxes a waiting request's state, and wraps the box in the enum variant `variant`.
     pub fn boxed<V, T: From<V>>(self, variant: fn(Box<W>) -> V) -> Step<T> {
         self.map(|state| variant(Box::new(state)).into())
     }
 }
 
-/// The context of a request that is available before its body is decoded.
+/// What is known about a request before its body is decoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Header {
     pub conn: ConnId,
@@ -178,7 +178,7 @@ pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
 const WHOLE: u64 = PART_MASK;
 /// The token of the timer that ends throttling. Its value is above any partition index that a request can have.
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
-/// The token of a login's deadline and of its requests to the control core.
+/// The token for the login timer, and for login requests to the control core.
 pub(super) const LOGIN: Token = Token(PART_MASK - 8);
 
 impl Header {

@@ -65,7 +65,7 @@ impl TopicKey {
         }
     }
 
-    /// Returns the maximum length of the encoded key, in bytes.
+    /// Returns the maximum length of the encoded topic name or id, in bytes.
     pub fn len_max(&self) -> usize {
         match self {
             Self::Name(name) => name.len() + 5,
@@ -158,14 +158,14 @@ impl Brokers<'_> {
         by_node.into_iter().chain((0..).zip(by_core).map(move |(shard, at)| (shard_broker(id, shard), at)))
     }
 
-    /// Whether a node has a listener with the name of `listener`.
+    /// Whether `node` has a listener with the same name as `listener`.
     pub fn listens(node: &NodeInfo, listener: &Listener) -> bool {
         *listener == listener::NODES
             || (node.listeners.is_empty() && listener.name == listener::DEFAULT.name)
             || node.listeners.iter().any(|named| named.name == listener.name)
     }
 
-    /// Returns the id of the broker that handles requests about the node as a whole.
+    /// Returns the broker id that represents the whole node. With `routing: core`, this is the broker id of shard 0.
     pub fn id(&self, node: NodeId) -> i32 {
         match self.image.nodes.get(&node) {
             Some(info) if !info.shard_clients.is_empty() => shard_broker(node, 0),

@@ -111,7 +111,7 @@ impl From<Other> for Pending {
     }
 }
 
-/// Why a request cannot start, so that the connection has to be closed.
+/// Why a request cannot start. In each case the connection has to be closed.
 #[derive(Debug, thiserror::Error)]
 enum Unreadable {
     #[error("its request cannot be read: {0}")]
@@ -120,7 +120,7 @@ enum Unreadable {
     Unsupported { api_key: i16, version: i16 },
 }
 
-/// Says which versions of an API this node serves.
+/// Returns a text that says which versions of an API this node supports.
 fn served(api_key: i16) -> String {
     match ApiKey::from_wire(api_key) {
         Some(api) => format!("this node has versions {} to {}", api.version_min(), api.version_max()),
@@ -397,7 +397,7 @@ impl Kafka {
         }
     }
 
-    /// Starts a request. If it cannot be fully decoded, its only effect is to close the connection.
+    /// Starts a request. A request that cannot be fully decoded has no effect, except that the connection is closed.
     fn take_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
         if !session.login.admits(self, cx, frame) {
             return;
@@ -629,7 +629,8 @@ impl Session {
         }
     }
 
-    /// Holds back this client's requests for `pause`, which slows down even a client that ignores the throttle time.
+    /// Holds back this client's requests for the duration `pause`. This slows down even a client that ignores the
+    /// throttle time.
     fn pause(&mut self, cx: &mut Cx<'_, Kafka>, pause: Duration) {
         let until = cx.now + pause;
         if self.paused_until.is_none_or(|at| at < until) {

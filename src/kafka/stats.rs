@@ -1,5 +1,5 @@
-//! Statistics of all client sessions of one shard: requests, errors and latencies for each API. They
-//! are plain numbers that belong to the shard's core, which returns them as [`FrontStats`] on request.
+//! Statistics of all client sessions of one shard: requests, errors and latencies for each API. The counters are not
+//! atomic, because only the shard's core uses them. That core reports them as [`FrontStats`] on request.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Replication throttles (KIP-73): computes each shard's rate limits from the per-node rates and each topic's
 //! list of throttled replicas.
 //!
-//! Leaders push records, so they enforce the followers' rates too. A follower's rate is divided among the leaders that
-//! replicate to it. Each leader divides its share among its sending shards.
+//! Leaders push records to followers, so leaders enforce the follower throttle rates as well as their own. A follower's
+//! rate is divided among the leaders that replicate to it. Each leader divides its share among its sending shards.
 //!
 //! Pure. Runs on each shard core when the metadata changes. Topics are scanned only while some
 //! node has a throttle rate.

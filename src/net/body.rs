@@ -1,9 +1,10 @@
-//! The envelope around message bodies, both sent and stored. It states the body's kind (message type) and schema
-//! version, so that a mismatch is detected and the body is never misread.
+//! The envelope around message bodies, used both on the wire and in storage. It states the body's kind (message type)
+//! and schema version, so that a mismatch is detected and the body is never misread.
 //!
-//! Each pair of kind and schema has one type, which never changes. A new field needs a new schema, and readers decode
-//! the older schemas, too. The cluster's feature level determines which schemas a peer can read. The protocol that
-//! carries the bodies has a version of its own, which is in the peer's hello ([`super::auth::PeerIdentity::version`]).
+//! Each pair of kind and schema maps to one Rust type, whose definition never changes. A new field needs a new schema,
+//! and readers decode the older schemas, too. The cluster's feature level determines which schemas a peer can read. The
+//! protocol that carries the bodies has a version of its own, which is in the peer's hello
+//! ([`super::auth::PeerIdentity::version`]).
 //!
 //! Pure. The connection does not look into bodies.
 

@@ -14,8 +14,8 @@
 //! | 24 | | the chunk |
 //! | | 16 | tag, unless TLS or QUIC protects the connection |
 //!
-//! Each class sends one body at a time. Its chunks come in order, and chunks of more urgent classes may
-//! come between them.
+//! Each priority class sends one body at a time. A body's chunks are sent in order, but may be interleaved with chunks
+//! of more urgent classes.
 
 use bytes::{Bytes, BytesMut};
 
@@ -49,7 +49,7 @@ pub struct Header {
     pub at: usize,
 }
 
-/// The other end violates the protocol, or its bytes were changed on their way. The connection has to be closed.
+/// The other end violated the protocol, or its bytes were modified in transit. The connection has to be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FrameError {
@@ -161,7 +161,7 @@ pub struct Message {
     pub class: Class,
     pub kind: u16,
     pub call: u64,
-    /// The whole body, or `None` if the receiver did not want it, so that its chunks were discarded.
+    /// The whole body, or `None` if the receiver declined the body and its chunks were discarded.
     pub body: Option<Bytes>,
 }
 
@@ -181,7 +181,7 @@ struct Unfinished {
 
 impl Assembler {
     /// Adds a chunk, and returns the message once it is complete. `wanted` is called at the first chunk of each body,
-    /// and returns whether the receiver wants and can buffer the body.
+    /// and returns `true` to buffer the body or `false` to discard it.
     pub fn add(
         &mut self,
         header: &Header,

@@ -111,8 +111,8 @@ pub trait Network: Clone + 'static {
     ) -> impl Future<Output = Result<Bytes, CallError>>;
 }
 
-/// Why a call failed. After [`CallError::Refused`], the peer has seen the call. After any other error, it may or may
-/// not have run the call, unless the variant says that the call was not sent.
+/// Why a call failed. [`CallError::Refused`] means that the peer received the call. After any other error, the peer may
+/// or may not have run the call, unless the variant says that the call was not sent.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {

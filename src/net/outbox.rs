@@ -1,5 +1,5 @@
-//! The queues of bodies that one end of a connection has to send, one queue for each class.
-//! The most urgent class is sent first. Bodies are split into chunks when they are sent.
+//! The send queues at one end of a connection: one queue of message bodies for each priority class. The most urgent
+//! class is sent first. Bodies are split into chunks when they are sent.
 //!
 //! Pure. Each queue is bounded, and a full one refuses further bodies.
 
@@ -18,7 +18,7 @@ const CHUNK_MIN: usize = 4096;
 /// Overhead in bytes charged for each queued body, so that the number of empty bodies is bounded too.
 const COST_OF_ONE: usize = 64;
 
-/// A body in the queue, with the fields of its frames' headers.
+/// A queued body, with the header fields for its frames.
 #[derive(Debug)]
 pub struct Outgoing {
     pub what: Type,

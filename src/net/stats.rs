@@ -114,7 +114,7 @@ pub(super) enum Transport {
     Quic,
 }
 
-/// Counts something as open until this value is dropped.
+/// A guard that increments a count of open connections, and decrements the count on drop.
 pub(super) struct Open<'a>(&'a Cell<u64>);
 
 impl<'a> Open<'a> {

@@ -1,7 +1,8 @@
-//! A backup of a data directory: a copy of it in `data/`, and `manifest.json` with a checksum of every file.
+//! A backup of a data directory. The backup holds a copy of the directory in `data/`, and each file's checksum in
+//! `manifest.json`.
 //!
-//! The manifest is written last, so a backup that has one is complete. Hard links stay links, because a journal file may
-//! also be a segment of many partitions.
+//! The manifest is written last, so a backup that has one is complete. Hard links are preserved, because a journal file
+//! may also be linked as a segment of many partitions.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -36,7 +37,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Manifest {
     format: u32,
-    /// The checksum of the JSON of `content`.
+    /// The checksum of `content` in its JSON form.
     crc: u64,
     content: Content,
 }
@@ -57,7 +58,7 @@ struct Entry {
     /// Other hard links to this file.
     links: Vec<PathBuf>,
     bytes: u64,
-    /// CRC-32C of the file; `None` until it was read.
+    /// CRC-32C of the file; `None` until the file has been read.
     crc: Option<u64>,
 }
 
@@ -113,7 +114,7 @@ pub(super) fn verify(backup: &Path) -> Result<Manifest, Failure> {
     Ok(manifest)
 }
 
-/// Restores a backup, unless it belongs to a node other than `configured`.
+/// Restores a backup. Fails if the backup is from a different node than the `configured` node id.
 pub(super) fn restore(
     backup: &Path,
     data_dir: &Path,
@@ -200,8 +201,8 @@ impl Content {
         Ok(())
     }
 
-    /// Reads every file under `from`, and verifies its checksum or records a missing one. If `to` is given, also
-    /// copies the files there durably.
+    /// Reads every file under `from` and verifies its checksum. If a file has no checksum yet, records the checksum
+    /// instead. If `to` is given, also copies the files there durably.
     fn copy(&mut self, from: &Path, to: Option<&Path>) -> Result<(), Failure> {
         let folders: Vec<_> = self.folders.iter().filter_map(|folder| Some(to?.join(folder))).collect();
         folders.iter().try_for_each(|folder| fs::create_dir_all(folder).map_err(file_error(folder)))?;

@@ -17,11 +17,11 @@ pub enum ClusterCommand {
     Status(AdminArgs),
     /// Wait until all nodes are up and all replicas are in sync
     Wait(AdminArgs),
-    /// Let a node without a cluster join the cluster of another node
+    /// Add a node that is not in a cluster yet to another node's cluster
     Join(JoinArgs),
     /// Remove a node from the cluster, and wait until it is removed
     Remove(RemoveArgs),
-    /// Let a dead node that lost its disk come back under its id, with an empty data directory
+    /// Allow a dead node that lost its disk to rejoin with the same id and an empty data directory
     Replace(ReplaceArgs),
     /// Transfer the metadata leadership to another node
     TransferLeader(TransferArgs),
@@ -31,7 +31,7 @@ pub enum ClusterCommand {
     Undrain(UndrainArgs),
     /// Show a plan that evens out replicas and leaders, or carry it out
     Rebalance(RebalanceArgs),
-    /// Show how the followers keep up, and name the slowest
+    /// Show each follower's replication lag, and name the slowest follower
     Lag(AdminArgs),
     /// Show the disk use of each node and each topic
     Disk(AdminArgs),
@@ -77,7 +77,7 @@ pub struct RemoveArgs {
     /// The id of the node
     #[arg(value_name = "NODE")]
     pub node: u32,
-    /// Remove a dead node even if it holds replicas; each is dropped if its partition has another replica
+    /// Remove a dead node even if it holds replicas; each replica is dropped if its partition has another replica
     #[arg(long)]
     pub force: bool,
     /// The node's admin address, the output format and the timeout.
@@ -99,7 +99,7 @@ pub struct ReplaceArgs {
 /// The arguments of `highwater cluster transfer-leader`.
 #[derive(Debug, Args)]
 pub struct TransferArgs {
-    /// The node that shall lead [default: the voter that is least behind]
+    /// The new metadata leader [default: the voter that is least behind]
     #[arg(long, value_name = "NODE")]
     pub to: Option<u32>,
     /// The node's admin address, the output format and the timeout.
@@ -121,7 +121,7 @@ pub struct MembersArgs {
 /// The subcommands of `highwater members`.
 #[derive(Debug, Subcommand)]
 pub enum MembersCommand {
-    /// Show or change the gossip keys of this one node
+    /// Show or change the gossip keys of a single node
     #[command(subcommand)]
     Keys(KeysCommand),
 }

@@ -46,7 +46,7 @@ pub struct UndrainArgs {
 /// The arguments of `highwater cluster rebalance`.
 #[derive(Debug, Args)]
 pub struct RebalanceArgs {
-    /// Do it; without this flag the plan is only shown
+    /// Carry out the plan; without this flag it is only shown
     #[arg(long)]
     execute: bool,
     #[command(flatten)]

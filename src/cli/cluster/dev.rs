@@ -151,7 +151,7 @@ impl DevClusterArgs {
     }
 }
 
-/// The program and arguments with which one node is started each time.
+/// The program and arguments that are used to start and restart one node.
 struct Node {
     number: u16,
     program: PathBuf,

@@ -76,7 +76,8 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
     show(out, admin.json, &text, &json!({"slowest": slowest, "findings": findings, "links": links}))
 }
 
-/// Sorts the replication links, worst first. Returns the follower that is an outlier, if any, with the reason.
+/// Sorts the leader-follower pairs, worst first. If the worst follower is out of sync, behind or slow, returns its id
+/// and an explanation.
 fn judge(links: &mut [Link]) -> Option<(NodeId, String)> {
     links.sort_by_key(|link| Reverse((link.out_of_sync, link.lag_ms / BEHIND_MS, link.ack_us)));
     let worst = links.first()?;

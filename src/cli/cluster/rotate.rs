@@ -17,8 +17,8 @@ use crate::cli::rotation::{Fingerprint, Step, fingerprint};
 use crate::entropy::entropy;
 use crate::error::Failure;
 
-/// Maximum number of random secrets to try. One secret in 256 gets the same gossip key id as the old
-/// secret, and nodes refuse it.
+/// Maximum number of random secrets to try. Nodes refuse a new secret whose gossip key id equals the old secret's,
+/// which happens once in 256 tries.
 const DRAWS_MAX: usize = 4;
 
 /// The arguments of `highwater cluster rotate-secret`.

@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
 
-/// The feature level from which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
+/// The lowest feature level at which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
 pub(super) const ORDERS_LEVEL: u16 = 5;
 
 pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
@@ -35,7 +35,8 @@ pub(super) fn wait_until_whole(
     }
 }
 
-/// Fails unless all nodes are up, all replicas are in sync, and `restarted` has a new incarnation.
+/// Fails unless all nodes are up and all replicas are in sync. `restarted` is a node's state before a restart; if
+/// given, that node must have a newer incarnation by now.
 fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Failure> {
     let status: Status = admin.get("/cluster")?;
     if let Some(why) = &status.forming {

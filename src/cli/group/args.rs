@@ -54,7 +54,7 @@ pub struct ResetArgs {
     /// Where to resume: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS since 1970
     #[arg(long, value_name = "POSITION", value_parser = position)]
     pub to: Position,
-    /// Do it; without this flag the new offsets are only shown
+    /// Commit the new offsets; without this flag they are only shown
     #[arg(long)]
     pub execute: bool,
     /// The bootstrap addresses, output format and timeout.

@@ -127,7 +127,7 @@ fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
 struct Progress {
     committed: Option<i64>,
     end: Option<i64>,
-    /// The member that the partition is assigned to, and its host.
+    /// The member that is assigned the partition, and the member's host.
     owner: Option<(String, String)>,
 }
 
@@ -167,7 +167,7 @@ struct Description {
     members: Vec<Owner>,
 }
 
-/// A member and its partitions.
+/// A group member and the partitions assigned to it.
 #[derive(Debug, Default)]
 struct Owner {
     client_id: String,
@@ -400,7 +400,7 @@ fn wanted(
     Ok(all)
 }
 
-/// Returns each partition's new offset, clamped to the bounds of its log.
+/// Returns each partition's new offset, clamped to the start and end of the partition's log.
 fn positions(
     args: &ResetArgs,
     known: &MetadataResponse,

@@ -15,7 +15,7 @@ pub enum LogCommand {
 /// The arguments of `highwater log inspect`.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
-    /// A file of the log, or a folder: a data directory, or the folder of a journal or a partition
+    /// A single file of the log, a data directory, or the folder of a journal or a partition
     #[arg(value_name = "PATH")]
     pub path: PathBuf,
     /// Also list every batch, the entries of an index, and the logs of a checkpoint

@@ -1,4 +1,4 @@
-//! Inspects a checkpoint file, and records how many bytes of each segment the checkpoint guarantees.
+//! Inspects a checkpoint file, and records how many bytes of each segment must be present and valid.
 
 use std::path::Path;
 

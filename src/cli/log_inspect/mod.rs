@@ -44,10 +44,12 @@ impl LogCommand {
     }
 }
 
-/// Facts collected from checkpoints and journals. They determine how much of each segment must be present and valid.
+/// Facts collected from checkpoints and journals. These facts determine how much of each segment must be present and
+/// valid.
 #[derive(Debug, Default)]
 struct Known {
-    /// For each segment, how many of its bytes the checkpoint guarantees. `None` if two checkpoints name the segment.
+    /// For each segment, how many bytes the checkpoint guarantees to be present and valid. `None` if two checkpoints
+    /// name the segment.
     promised: BTreeMap<SegmentName, Option<u64>>,
     /// `(journal resume point, journal id, writer's incarnation)` from each folder's checkpoint.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
@@ -178,7 +180,7 @@ fn kind_of(path: &Path) -> std::io::Result<Option<Kind>> {
     Ok(by_magic.or_else(by_name))
 }
 
-/// Returns the segment that a file belongs to, according to the names of the file and its folder.
+/// Returns the segment that a file belongs to, based on the file name and the folder name.
 fn segment_of(path: &Path, suffix: &str) -> Option<SegmentName> {
     let folder = path.parent()?.canonicalize().ok()?;
     let partition = FolderName::parse(folder.file_name()?.to_str()?)?.0;

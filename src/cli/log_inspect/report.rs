@@ -1,5 +1,5 @@
-//! Prints the results as text lines or JSON objects: one per file, one per finding, and optionally one
-//! per item in a file.
+//! Prints the results as text lines or JSON objects: one per file, one per finding, and optionally one per item in a
+//! file (such as a batch).
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -37,7 +37,7 @@ pub type Fields = Vec<(&'static str, Value)>;
 pub struct Report<'a> {
     out: &'a mut dyn Write,
     json: bool,
-    /// Whether the items in each file are printed.
+    /// Whether to print each file's items, such as batches and index entries.
     pub lists: bool,
     files: u64,
     damaged: u64,
@@ -58,7 +58,7 @@ impl<'a> Report<'a> {
         self.line(kind, path, false, fields)
     }
 
-    /// Prints an item of a file, if `lists` is set.
+    /// Prints one item of a file, such as a batch or an index entry, if `lists` is set.
     pub fn item(&mut self, kind: &'static str, path: &Path, fields: Fields) -> Result<(), Failure> {
         if self.lists { self.line(kind, path, true, fields) } else { Ok(()) }
     }

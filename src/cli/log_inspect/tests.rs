@@ -170,7 +170,7 @@ impl Data {
         fs::write(self.checkpoint(), checkpoint.encode().concat()).unwrap();
     }
 
-    /// Writes a journal with one chunk per entry, so that each later chunk proves that the entry before it was durable.
+    /// Writes a journal with one chunk per entry. Each chunk is then proof that the previous entry was durable.
     fn write_journal(&self) {
         let config = JournalConfig {
             file_bytes: 64 * SECTOR as u64,

@@ -31,7 +31,7 @@ pub struct AlterArgs {
     /// A setting, such as retention.ms=86400000; may be repeated
     #[arg(long, alias = "config", group = "change", value_name = "KEY=VALUE", value_parser = key_and_value)]
     set: Vec<(String, String)>,
-    /// A setting that returns to its default; may be repeated
+    /// A setting to reset to its default; may be repeated
     #[arg(long, group = "change", value_name = "KEY")]
     unset: Vec<String>,
     #[command(flatten)]

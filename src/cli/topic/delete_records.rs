@@ -1,4 +1,4 @@
-//! `highwater topic delete-records`: deletes the records before an offset, at the leaders of their partitions.
+//! `highwater topic delete-records`: asks each partition's leader to delete the records before an offset.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -129,8 +129,8 @@ fn request(args: &DeleteRecordsArgs, partitions: &[(String, i32)]) -> DeleteReco
     DeleteRecordsRequest { topics, timeout_ms: args.node.timeout_ms() }
 }
 
-/// Adds one leader's results to `outcome`, and removes those partitions from the pending set `asked`. Partitions whose
-/// log ends before the requested offset go to `beyond` instead of `outcome`.
+/// Adds one leader's results to `outcome`, and removes those partitions from the pending set `asked`. If the requested
+/// offset is past the end of a partition's log, the partition is added to `beyond` instead of `outcome`.
 fn show(
     answer: &DeleteRecordsResponse,
     asked: &mut BTreeMap<(String, i32), i32>,

@@ -1,7 +1,8 @@
 //! `highwater topic`: the topics of a running node, over the Kafka protocol.
 //!
-//! The commands run on the main thread of a process without shards, and work with any node that speaks the protocol.
-//! Every topic of a command is tried. The topics that succeeded are printed before the command fails for the others.
+//! The commands run on the main thread of a process without shards, and work with any node that speaks the protocol. A
+//! command tries all of its topics, even if some fail. It prints the topics that succeeded, and then reports the
+//! failures.
 
 mod alter;
 pub(super) mod args;
@@ -39,7 +40,7 @@ const TOPIC_EXISTS: i16 = 36;
 const UNKNOWN_TOPIC: i16 = 3;
 /// Value of `resource_type` in DescribeConfigs that stands for a topic.
 const RESOURCE_TOPIC: i8 = 2;
-/// Value of `config_source` for a setting that was given to the topic itself.
+/// Value of `config_source` for a topic-level override.
 const SOURCE_TOPIC: i8 = 1;
 /// Timestamp in ListOffsets that stands for the first offset of a partition. [`LATEST`] stands for its high watermark.
 const EARLIEST: i64 = -2;
@@ -312,7 +313,7 @@ pub(in crate::cli) fn offsets_at(
     found
 }
 
-/// Fetches the settings that were set on the topics themselves, and returns them by topic.
+/// Fetches each topic's config overrides, without the inherited defaults.
 fn topic_configs<S: Read + Write>(
     client: &mut Client<S>,
     names: &[String],

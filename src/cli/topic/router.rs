@@ -31,13 +31,13 @@ pub(super) struct Router<'a> {
     node: &'a NodeArgs,
     target: &'a Target,
     brokers: Vec<Leader>,
-    /// The leader of each partition of the target; -1 if it has none.
+    /// Maps each selected partition to its leader's id, or to -1 if the partition has no leader.
     pub partitions: BTreeMap<i32, i32>,
     connections: BTreeMap<i32, Connection>,
 }
 
 impl<'a> Router<'a> {
-    /// Fails unless the target has at least one partition.
+    /// Looks up the partition leaders. Fails if `target` matches no partition.
     pub fn new(client: &mut Connection, node: &'a NodeArgs, target: &'a Target) -> Result<Self, Failure> {
         Self::of(&describe(client, &target.topic)?, node, target)
     }
@@ -68,7 +68,7 @@ impl<'a> Router<'a> {
         groups.into_values().collect()
     }
 
-    /// Refreshes the partition leaders from any node except the one at the address `except`.
+    /// Looks up the partition leaders again, without asking the node at the address `except`.
     fn refreshed(&self, except: Option<&str>) -> Option<Self> {
         let mut addresses: Vec<_> = self.node.addresses().collect();
         for broker in &self.brokers {

@@ -1,4 +1,4 @@
-//! Tests of the commands against a scripted node. The codec encodes its answers and decodes the requests.
+//! Tests of the commands against a scripted node. The tests use the real codec to encode responses and decode requests.
 
 use std::collections::VecDeque;
 use std::io;
@@ -56,7 +56,7 @@ impl Scripted {
         self
     }
 
-    /// Adds the answer to the request with the id `correlation`, in the newest version.
+    /// Queues a response with the correlation id `correlation`, encoded in the API's newest version.
     fn newest<C: Call>(self, correlation: i32, answer: &C::Response) -> Self {
         self.then::<C>(C::API.version_max(), correlation, answer)
     }

@@ -1,4 +1,5 @@
-//! The checks of a host. Each finding carries the changes that `tune apply` makes, so the two commands cannot disagree.
+//! The host checks of `tune check`. Each finding also lists the changes that `tune apply` makes for it, so the two
+//! commands cannot disagree.
 
 use std::path::Path;
 

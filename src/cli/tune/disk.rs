@@ -23,7 +23,7 @@ use crate::error::{ExitStatus, Failure};
 use crate::store::direct::{BLOCK, Block, DirectFile};
 
 const MIB: u64 = 1 << 20;
-/// Maximum size of the test file. It also takes at most a quarter of the free space.
+/// Maximum size of the test file. The file is also limited to a quarter of the free space.
 const FILE_BYTES_MAX: u64 = 1024 * MIB;
 /// Number of concurrent large writes, as in a shard's journal.
 const WRITERS: u64 = 4;
@@ -133,7 +133,8 @@ fn write_for(
 /// full speed, which bounds the crash recovery time. The journal holds four checkpoint intervals, and is sized to fit
 /// in a tenth of the disk. Compaction gets an eighth of the bandwidth.
 ///
-/// The journal file size is left unchanged, because it limits the batch size, on which all nodes must agree.
+/// The journal file size is left unchanged: it limits the batch size, and all nodes must have the same batch size
+/// limit.
 pub fn settings(measured: &Measured, journal_file_bytes: u64) -> Settings {
     let speed = measured.bytes_per_second / MIB;
     let checkpoint = speed

@@ -27,7 +27,7 @@ impl Host {
         self.value(path)?.parse().ok()
     }
 
-    /// Returns the words after `label` on the first line that begins with it.
+    /// Finds the file's first line that begins with `label`, and returns the words after the label.
     pub fn words(&self, path: &str, label: &str) -> Option<Vec<String>> {
         let text = fs::read_to_string(self.root.join(path)).ok()?;
         Some(
@@ -39,7 +39,7 @@ impl Host {
         )
     }
 
-    /// Returns the paths of a folder's entries whose names are `prefix` and a number.
+    /// Returns the paths of the entries in `folder` that are named `prefix` followed by a number.
     pub fn numbered(&self, folder: &str, prefix: &str) -> Vec<String> {
         let entries = fs::read_dir(self.root.join(folder)).into_iter().flatten().flatten();
         let mut numbers: Vec<u32> = entries

@@ -27,7 +27,7 @@ pub(super) const HELP: &str = "Examples:\n  \
 /// The subcommands of `highwater tune`.
 #[derive(Debug, Subcommand)]
 pub enum TuneCommand {
-    /// Say what helps or hinders a node on this host; changes nothing, and fails if a node would not start
+    /// Check how well this host suits a node; changes nothing, and fails if a node would not start
     Check(HostArgs),
     /// Apply the kernel settings that `check` recommends, and print how to undo each; they last until the next reboot
     Apply(ApplyArgs),
@@ -73,7 +73,7 @@ pub struct DiskArgs {
     /// How long to measure
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
-    /// Put the settings into the configuration file, whose other lines stay as they are
+    /// Write the settings to the configuration file, and leave its other lines unchanged
     #[arg(long, requires = "config")]
     write: bool,
 }

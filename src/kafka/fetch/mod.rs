@@ -71,7 +71,8 @@ struct Partition {
     bytes_max: usize,
     /// The byte limit of the partition's in-flight read, reserved from the request's budget.
     granted: usize,
-    /// Whether the partition's last read had to return the first batch whole, however large it was.
+    /// Whether the partition's last read was forced to return the first batch, even if that batch exceeded the byte
+    /// limits.
     forced: bool,
     target: Option<(ShardId, PartitionId)>,
     /// Whether this node is a follower of the partition, and not its leader.
@@ -172,7 +173,7 @@ impl Fetch {
         Ok((fetch, Terms { id, epoch, forgotten, rack }))
     }
 
-    /// Adds a partition with the shard that serves it, or with its error.
+    /// Adds a partition to this fetch, and records either the shard that serves the partition or the partition's error.
     fn route(
         &mut self,
         this: NodeId,
@@ -364,7 +365,8 @@ impl Fetch {
         cx.submit(shard, id, header.token(part), op);
     }
 
-    /// Reads a partition again, because its next batch is larger than the limits. This read returns that batch whole.
+    /// Reads a partition again, because its next batch exceeds the byte limits. The new read returns that batch despite
+    /// the limits.
     fn force(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header, part: usize) {
         let partition = &mut self.partitions[part];
         if partition.state == State::Watching {

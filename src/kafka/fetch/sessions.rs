@@ -19,12 +19,13 @@ use crate::request::{Header, Kafka};
 use crate::route::TopicKey;
 use crate::security::Operation;
 
-/// A request with fewer partitions gets no session, because there is little to save.
+/// Minimum number of partitions for opening a session. With fewer, a session would save little.
 const PARTITIONS_MIN: usize = 16;
-/// Maximum number of partitions in all sessions of a shard. Clients beyond it fetch without sessions.
+/// Maximum number of partitions in all sessions of a shard. Once it is reached, further clients fetch without a
+/// session.
 const PARTITIONS_MAX: usize = 1 << 16;
 
-/// The fields of a request that concern its session.
+/// The session-related fields of a Fetch request.
 pub(super) struct Terms<'a> {
     pub id: i32,
     /// The session epoch: -1 for no session, 0 to open one, then incremented with each request.
@@ -93,8 +94,8 @@ impl Sessions {
         }
     }
 
-    /// Handles a fired watch. If it belongs to a parked partition, queues that partition for
-    /// reading and returns `true`.
+    /// Handles a watch that has fired. If the watch belongs to a parked partition, queues that partition for reading
+    /// and returns `true`.
     pub fn wake(&mut self, conn: ConnId, token: Token) -> bool {
         let Some(session) = self.by_conn.get_mut(&conn) else { return false };
         let Some((key, _)) = session.parked.remove(&token) else { return false };

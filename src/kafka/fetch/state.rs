@@ -25,7 +25,7 @@ pub(super) struct Session {
     pub(super) version: i16,
     pub(super) read_committed: bool,
     pub(super) rack: String,
-    /// The metadata revision with which the parked partitions were routed and authorized.
+    /// The metadata revision at which the parked (idle) partitions were last routed and authorized.
     pub(super) revision: Revision,
     pub(super) entries: BTreeMap<Key, Entry>,
     /// The partitions to read next, in order.

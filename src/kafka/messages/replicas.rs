@@ -46,7 +46,7 @@ messages! {
 
     struct ReassignablePartition {
         partition_index: i32;
-        /// The nodes that get the partition; null cancels its reassignment.
+        /// The partition's new replicas; null cancels the reassignment.
         replicas: Option<Vec<i32>>;
     }
 

@@ -119,8 +119,8 @@ impl<T: Arbitrary + Nullable> Arbitrary for Option<T> {
     }
 }
 
-/// Fields that only the types of `kafka-protocol` print: unknown
-/// tagged fields, and fields of versions that are not advertised.
+/// Fields that appear in the `Debug` output of `kafka-protocol`'s types, but not in ours: unknown tagged fields, and
+/// fields of versions that are not advertised.
 const NOT_OURS: [&str; 6] = [
     "unknown_tagged_fields: {}",
     "topic_id: 00000000-0000-0000-0000-000000000000",
@@ -130,7 +130,7 @@ const NOT_OURS: [&str; 6] = [
     "ongoing_txn_producer_epoch: -1",
 ];
 
-/// Prints the fields of a value, without those that only the types of `kafka-protocol` print.
+/// Formats the fields of a value, leaving out the fields in `NOT_OURS`.
 fn fields(value: &impl Debug) -> String {
     // Where Kafka gives several structures the same name, ours have a prefix.
     let text = format!("{value:?}")

@@ -1,5 +1,5 @@
-//! Finds the quotas of one connection, and charges its requests to them. A client over its quota gets its response at
-//! once, and its connection is then not read for the throttle time (KIP-219).
+//! Finds the quotas of one connection, and charges its requests to them. A client that exceeds its quota still gets the
+//! response at once. The node then stops reading from the connection for the throttle time (KIP-219).
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ pub(crate) struct Client<'a> {
 /// A quota that applies to a connection.
 #[derive(Clone, Copy, Debug)]
 struct Allowance {
-    /// The account key, shared by all connections that share the quota.
+    /// The key of the usage account to charge. Connections that share a quota have the same key.
     account: u64,
     per_second: f64,
 }
@@ -131,8 +131,8 @@ impl Meter {
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))
     }
 
-    /// Whether to accept a new connection. It is accepted if its IP address is within the connection quota, or
-    /// will be after a short pause.
+    /// Whether to accept a new connection. It is accepted if the client's IP address is within its connection rate
+    /// quota, or will be after a short pause.
     pub fn admits(&self, config: &KafkaConfig, now: Instant) -> bool {
         self.charge(config, now, Quota::Connections, 0.0) < UNANNOUNCED_MAX
     }
@@ -142,7 +142,7 @@ impl Meter {
         self.allowances[Quota::Fetch as usize].map_or(usize::MAX, |allowance| allowance.per_second as usize)
     }
 
-    /// Charges a Fetch response. If that exceeds the quota, the next request is throttled.
+    /// Charges a Fetch response's bytes to the fetch quota. If the quota is exceeded, the next request is throttled.
     pub fn on_fetched(&self, config: &KafkaConfig, now: Instant, bytes: usize) {
         self.charge(config, now, Quota::Fetch, bytes as f64);
     }

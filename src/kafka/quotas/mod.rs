@@ -30,7 +30,8 @@ use super::wire::{DecodeError, Reader};
 const TYPES: [(EntityType, &str); 3] =
     [(EntityType::User, "user"), (EntityType::ClientId, "client-id"), (EntityType::Ip, "ip")];
 
-/// `(quota, name, maximum)` for each quota. Only integer quotas have a maximum.
+/// `(quota, Kafka's name for it, largest allowed value)` for each quota. Only quotas with integer values have a largest
+/// value.
 const QUOTAS: [(Quota, &str, Option<f64>); 5] = [
     (Quota::Produce, "producer_byte_rate", Some(i64::MAX as f64)),
     (Quota::Fetch, "consumer_byte_rate", Some(i64::MAX as f64)),
@@ -58,7 +59,8 @@ fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), R
     Ok(())
 }
 
-/// Maps each entity type in a filter to the name that must match. `None` matches any name.
+/// Maps each entity type in a filter to the name that must match. `None` matches any name, and `Some(None)` matches the
+/// default entity.
 type Filter<'a> = BTreeMap<EntityType, Option<&'a Option<String>>>;
 
 fn filter(components: &[ComponentData]) -> Result<Filter<'_>, (ErrorCode, Refusal)> {

@@ -1,4 +1,4 @@
-//! The authorization checks that API handlers call. Pure. Without ACLs, a check reads one flag.
+//! The authorization checks that API handlers call. Pure. When ACLs are disabled, a check only reads one flag.
 
 use std::sync::Arc;
 
@@ -89,7 +89,7 @@ impl Kafka {
         Denied { operation, resource_type: resource.parts().0 }
     }
 
-    /// Checks that the sender may create or delete a topic, by an ACL for the cluster or for the topic.
+    /// Checks that the sender may create or delete a topic. An ACL on either the cluster or the topic can allow this.
     pub(crate) fn authorize_topic_change(
         &self,
         image: &Image,

@@ -16,9 +16,9 @@ use highwater_metadata::security::acl::{
     Acl, AclFilter, Operation, Pattern, PatternFilter, Permission, Resource, ResourceType,
 };
 
-/// The number in a filter that matches every resource type, pattern, operation or permission.
+/// The wildcard value in an ACL filter. It matches every resource type, pattern type, operation or permission.
 pub const ANY: i8 = 1;
-/// The pattern type in a filter that selects all ACLs which apply to a name.
+/// The filter pattern type that selects every ACL covering a resource name: literal, prefixed or wildcard.
 pub const MATCH: i8 = 2;
 
 pub(crate) fn describe(

@@ -14,7 +14,7 @@ use highwater_shards::time::Instant;
 use super::SecurityConfig;
 use highwater_metadata::security::authorizer::Subject;
 
-/// The user of a client that has neither logged in nor shown a certificate.
+/// The user name for a client that has neither logged in nor presented a certificate.
 pub const ANONYMOUS: &str = "ANONYMOUS";
 /// Maximum number of warnings of one kind per shard and minute. Further ones are logged at `debug` level.
 const WARNINGS_MAX: u32 = 20;
@@ -24,7 +24,7 @@ pub struct Identity {
     pub user: Arc<str>,
     /// Whether the client is a superuser or another node.
     pub is_super: bool,
-    /// `None` if no ACLs apply to the client.
+    /// The identity that is checked against ACLs; `None` if no ACLs apply to the client.
     pub subject: Option<Arc<Subject>>,
 }
 
@@ -32,7 +32,7 @@ pub struct Identity {
 pub struct Clients {
     identities: Map<ConnId, Identity>,
     logins: BTreeMap<&'static str, LoginStats>,
-    /// Number of SASL exchanges so far, which makes each nonce unique.
+    /// Number of SASL exchanges so far. This counter makes each nonce unique.
     pub exchanges: u64,
     pub failed_logins: Warnings,
     pub denials: Warnings,

@@ -155,8 +155,8 @@ fn is_outdated(server: &ScramServer, security: &Security) -> bool {
     security.credential(&server.client.user, server.scram) != Some(&server.credential)
 }
 
-/// Drops the connection after a password change. The client already has the old salt, so only a new exchange
-/// can verify its password.
+/// Drops the connection because the password changed during the login. The client already has the old salt, so only a
+/// new exchange can verify its password.
 fn password_changed() -> Next {
     Next::Drop("the password was changed during the login".to_owned())
 }

@@ -1,4 +1,5 @@
-//! Authorizes requests to the group coordinator, and removes from its replies what the client may not see. Pure.
+//! Authorizes requests to the group coordinator, and filters the coordinator's replies down to what the client may see.
+//! Pure.
 
 use super::{Operation, Resource};
 use crate::request::{Header, Kafka};

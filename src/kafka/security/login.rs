@@ -43,7 +43,7 @@ pub(crate) struct Login {
     /// The mechanism of the first successful login.
     mechanism: Option<Mechanism>,
     attempt: Option<Box<Attempt>>,
-    /// Number of requests since the connection was opened or its login expired.
+    /// Number of requests without a valid login, counted from when the connection opened or its login expired.
     requests: u8,
     has_timer: bool,
     phase: Phase,

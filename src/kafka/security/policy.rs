@@ -11,7 +11,8 @@ use highwater_metadata::image::Image;
 /// Returns the response that refuses a request as a whole, or `None` if the request may go to its handler.
 pub(crate) fn refusal(kafka: &mut Kafka, image: &Image, header: &Header) -> Option<Parts> {
     kafka.subject(header)?;
-    /// Requires an operation on the cluster, for an API whose response has one error code for the whole request.
+    /// Refuses the request unless the sender may do `$operation` on the cluster. The API's response must have a
+    /// top-level error code.
     macro_rules! cluster {
         ($operation:ident, $response:ty) => {{
             type Response = $response;

@@ -21,7 +21,7 @@ enum Rule {
     Replace { pattern: Regex, replacement: String, case: fn(&str) -> String },
 }
 
-/// A text that is not a list of [`MappingRules`].
+/// The error for text that cannot be parsed as [`MappingRules`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("rules have the form RULE:pattern/replacement/[L|U] or DEFAULT, with commas between them")]
 pub struct InvalidRules;
@@ -40,7 +40,7 @@ impl MappingRules {
     }
 }
 
-/// Replaces `$0` to `$9` with groups. A backslash escapes the next character.
+/// Replaces `$0` to `$9` with the regex capture groups. A backslash escapes the next character.
 fn expand(replacement: &str, groups: &Captures<'_>) -> Vec<u8> {
     let (mut user, mut rest) = (Vec::new(), replacement.as_bytes());
     loop {
@@ -58,7 +58,7 @@ fn expand(replacement: &str, groups: &Captures<'_>) -> Vec<u8> {
     }
 }
 
-/// Splits at the first slash that no backslash escapes.
+/// Splits at the first unescaped slash.
 fn split_at_slash(text: &str) -> Option<(&str, &str)> {
     let mut is_escaped = false;
     text.split_once(|c| {

@@ -57,7 +57,7 @@ fn xor(one: &[u8], other: &[u8]) -> Key {
     Key::new(one.iter().zip(other).map(|(a, b)| a ^ b).collect())
 }
 
-/// Compares two byte strings in a time that does not depend on where they differ.
+/// Compares two byte strings in constant time.
 fn same(one: &[u8], other: &[u8]) -> bool {
     one.len() == other.len()
         && xor(one, other).iter().fold(0, |all, byte| std::hint::black_box(all | byte)) == 0
@@ -85,8 +85,8 @@ pub fn credential(scram: Scram, salted_password: &[u8], salt: &[u8], iterations:
     }
 }
 
-/// Whether `password` matches one of the user's credentials. This runs PBKDF2 even for an unknown user, so
-/// a shard must not call it.
+/// Whether `password` matches one of the user's credentials. This runs PBKDF2, even for an unknown user. PBKDF2 takes
+/// milliseconds, so a shard must not call this function.
 pub fn verify_password(image: &Image, user: &str, password: &[u8]) -> bool {
     let unknown = Credential {
         salt: vec![0],
@@ -171,7 +171,7 @@ impl ScramServer {
         format!("r={}{},s={},i={iterations}", self.client.nonce, self.nonce, BASE64.encode(salt))
     }
 
-    /// Verifies the client's final message, and returns the server's.
+    /// Verifies the client's final message, and returns the server's final message.
     pub fn finish(&self, message: &str) -> Result<String, ScramError> {
         let Self { scram, client, credential, .. } = self;
         let (without_proof, proof) = message.rsplit_once(",p=").ok_or(ScramError::Malformed)?;

@@ -54,7 +54,7 @@ impl World {
         self.client.request(self.version, 1, &request);
     }
 
-    /// Runs the submitted operations and delivers one message. Returns whether there was one.
+    /// Runs the submitted operations and delivers one message. Returns `false` if there was no message to deliver.
     fn step(&mut self) -> bool {
         for Submitted { partition, token, op, .. } in self.client.take_ops() {
             let Op::Read { offset, bytes_max, watch_below_bytes, .. } = op else {

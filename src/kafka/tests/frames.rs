@@ -7,7 +7,8 @@ fn bytes(hex: &str) -> Bytes {
     digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
 }
 
-/// Feeds one frame to a session and returns its answer. `answer` is the shard's reply, if the request needs one.
+/// Feeds one frame to a session and returns the session's response. `answer` is the shard's reply, if the request needs
+/// one.
 fn exchange(request: &str, answer: Option<Answer>) -> Bytes {
     let mut client = Client::new();
     client.frame(bytes(request));

@@ -1,5 +1,4 @@
-//! Tests of everything that is answered from the image of the
-//! metadata or by the control core, and of requests about offsets.
+//! Tests of offset requests, and of all requests that are answered from the cluster metadata or by the control core.
 
 use highwater_shards::ids::{ProducerEpoch, ProducerId};
 use highwater_shards::mail::{EpochEnd, Locate, Located, PartitionError};

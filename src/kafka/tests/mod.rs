@@ -1,5 +1,4 @@
-//! Tests that drive sessions without sockets. The test plays the
-//! client that sends frames, the shards and the control core.
+//! Tests that drive sessions without sockets. Each test plays three roles: the client, the shards and the control core.
 
 mod changes;
 mod deletions;
@@ -47,13 +46,13 @@ pub struct Submitted {
     pub is_committed: bool,
 }
 
-/// One connection: the client's end, the session, and all that the session has asked for.
+/// One test connection: the client's end, the session, and the actions that the session has requested.
 pub struct Client {
     pub kafka: Kafka,
     pub session: Session,
     pub view: Arc<Image>,
     pub now: Instant,
-    /// Operations in the order of their submission, taken out by the test.
+    /// Submitted operations that the test has not taken yet, oldest first.
     pub ops: Vec<Submitted>,
     pub asks: Vec<(Token, Request)>,
     pub timers: BTreeMap<Token, Instant>,
@@ -238,7 +237,7 @@ pub fn appended(base_offset: u64) -> Answer {
     appended_slowly(base_offset, 0)
 }
 
-/// Returns a shard's reply to an append that asks the producer to pause.
+/// Returns a shard's reply to a successful append, with a throttle time for the producer.
 pub fn appended_slowly(base_offset: u64, throttle_ms: u64) -> Answer {
     Answer::Appended(Ok(Appended {
         base_offset: Offset(base_offset),

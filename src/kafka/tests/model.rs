@@ -1,5 +1,5 @@
-//! Simulates shards and a control core that answer a session, in an order that is random between shards. Checks that
-//! every watch ends, and that every fetch is answered once and within its limits.
+//! Simulates the shards and the control core behind a session. Replies from different shards arrive in random order.
+//! Checks that every watch ends, and that every fetch is answered once and within its limits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,7 +19,7 @@ pub struct Model {
     random: Random,
     /// Sizes of the batches in each partition's log. Each batch has one offset.
     logs: BTreeMap<PartitionId, Vec<usize>>,
-    /// Replies that have not arrived yet, in order for each shard.
+    /// Each shard's queue of undelivered replies.
     mail: BTreeMap<ShardId, VecDeque<(Token, Answer)>>,
     watches: BTreeSet<(PartitionId, Token)>,
 }

@@ -32,7 +32,7 @@ fn fetch(rack: &str, index: i32) -> FetchRequest {
     FetchRequest { rack_id: rack.into(), ..request(12, &[(index, 7)]) }
 }
 
-/// Changes the image of the metadata that the client's node has.
+/// Changes the cluster metadata on the client's node.
 fn commit(client: &mut Client, change: impl FnOnce(&mut Image)) {
     change(Arc::make_mut(&mut client.view));
 }

@@ -1,4 +1,4 @@
-//! The rights that each API needs, and what responses hide.
+//! Tests of the rights that each API needs, and of what responses hide from unauthorized clients.
 
 use std::fmt::Debug;
 
@@ -357,13 +357,14 @@ fn one<T: Default>() -> [T; 1] {
     [T::default()]
 }
 
-/// Calls `check` with the type, name and ACL resource of everything that has settings.
+/// Calls `check` for the cluster's settings and for a topic's settings. The arguments are the config resource type, the
+/// name and the ACL resource.
 fn of_settings(check: impl Fn(i8, &str, Resource<'static>) -> ApiKey) -> ApiKey {
     check(4, "", CLUSTER);
     check(2, "events", EVENTS)
 }
 
-/// This problem is known as redpanda-data/redpanda#1579.
+/// Guards against the problem described in redpanda-data/redpanda#1579.
 #[test]
 fn a_topic_prefix_opens_no_group() {
     let mut client = Client::with_rights(&[]);
@@ -372,7 +373,7 @@ fn a_topic_prefix_opens_no_group() {
     assert!(client.gets_denied(9, &m!(groups::JoinGroupRequest, group_id = "events")));
 }
 
-/// This problem is known as redpanda-data/redpanda#3366.
+/// Guards against the problem described in redpanda-data/redpanda#3366.
 #[test]
 fn an_idempotent_producer_needs_only_the_right_to_write() {
     needs(5, &[(Write, EVENTS)], m!(offsets::InitProducerIdRequest));

@@ -25,8 +25,8 @@ use super::route::find_partition;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
-/// The first version of EndTxn and TxnOffsetCommit with the second part of KIP-890: EndTxn bumps the producer epoch,
-/// and TxnOffsetCommit adds its partition to the transaction.
+/// The first version of EndTxn and TxnOffsetCommit that implements part 2 of KIP-890. EndTxn then bumps the producer
+/// epoch, and TxnOffsetCommit adds the group's offsets partition to the transaction.
 const BUMPS_EPOCH_FROM: i16 = 5;
 
 /// A request that waits for the control core.
@@ -38,7 +38,8 @@ pub(super) enum Waiting {
     Tool(tools::Waiting),
 }
 
-/// The unfinished response to a producer. Partitions that have no error yet get the result of the request.
+/// The unfinished response to a producer. Partitions that have no error yet get the error code from the control core's
+/// reply.
 #[derive(Debug)]
 pub(super) enum Response {
     Init,
@@ -235,7 +236,7 @@ fn end(sender: Sender<'_>, request: &EndTxnRequest) -> Result<Request, ErrorCode
     Ok(step(&request.transactional_id, end))
 }
 
-/// Handles the control core's reply to a request, or to its part with the index `part`.
+/// Handles the control core's reply to a request, or to the sub-request with index `part`.
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,

@@ -30,7 +30,7 @@ const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 pub(crate) enum Waiting {
     List(ListTransactionsResponse),
     Describe(Vec<String>),
-    /// The response so far, and the number of its markers that have no reply yet.
+    /// The partial response, and the number of abort markers that still await the control core's reply.
     Abort(WriteTxnMarkersResponse, usize),
 }
 

@@ -96,7 +96,7 @@ type Result<T> = std::result::Result<T, DecodeError>;
 pub struct Reader<'a> {
     frame: &'a Bytes,
     at: usize,
-    /// The end of the frame, or that of a tagged field while it is read. `at <= end <= frame.len()`.
+    /// The end of the frame, or the end of the tagged field that is being read. `at <= end <= frame.len()`.
     end: usize,
     elements_left: usize,
 }

@@ -14,9 +14,11 @@ use highwater_metadata::image::Incarnation;
 
 /// Length of a proof, an HMAC-SHA256 under the cluster's secret, in bytes.
 pub const PROOF_LEN: usize = 32;
-/// Length of the acceptor's last message, in bytes: a code, three zeros and the acceptor's proof.
+/// Length of the acceptor's last message, in bytes: an accept or refusal code, three zero bytes and the acceptor's
+/// proof.
 pub const VERDICT_LEN: usize = CODE_LEN + PROOF_LEN;
-/// Length of the dialer's last message, in bytes: a code, three zeros and a tag.
+/// Length of the dialer's last message, in bytes: an accept or refusal code, three zero bytes and an authentication
+/// tag.
 pub const OPEN_LEN: usize = CODE_LEN + TAG_LEN;
 const CODE_LEN: usize = 4;
 const WELCOME: u8 = 0;
@@ -40,7 +42,7 @@ pub enum HandshakeError {
     /// The other end did not send a valid Highwater hello.
     #[error("it is not a Highwater node, or speaks a protocol version that this node does not support")]
     NotAPeer,
-    /// The other end's proof or tag does not match this node's cluster secret.
+    /// The other end's proof or authentication tag was not made with this node's cluster secret.
     #[error(
         "authentication failed, because it has another cluster secret: compare the secrets of both nodes"
     )]
@@ -87,7 +89,7 @@ pub enum Refusal {
     NoSuchShard = 7,
     /// One node requires encryption, and the other cannot encrypt.
     NoEncryption = 8,
-    /// One node requires a certificate of its CA, and the other has none.
+    /// One node requires a certificate issued by its CA, and the other node has no certificate.
     NoCertificate = 9,
     /// The peer sent a reason code that only newer versions define.
     Unknown = 255,
@@ -126,7 +128,8 @@ impl Refusal {
         }
     }
 
-    /// Whether the refusal is transient and needs no operator, as when only one node has the latest metadata.
+    /// Whether the refusal is transient and needs no operator action. For example, one node's metadata may be briefly
+    /// out of date.
     pub fn is_passing(self) -> bool {
         matches!(self, Self::TooManyConnections | Self::NotRegistered | Self::NoSuchShard)
     }
@@ -219,7 +222,7 @@ impl Judged {
     }
 }
 
-/// Returns why one end refuses the other, if it does. Both ends apply the same rules.
+/// Returns the reason to refuse the other end, or `None` to accept it. Both ends apply the same rules.
 fn judge(
     me: &PeerIdentity,
     peer: &PeerIdentity,
@@ -284,7 +287,7 @@ impl Dialer {
         &self.mine
     }
 
-    /// Takes the acceptor's hello and returns this end's proof.
+    /// Handles the acceptor's hello, and returns the dialer's proof that it knows the secret.
     pub fn prove(
         &mut self,
         secret: &Secret,
@@ -304,7 +307,7 @@ impl Dialer {
         self.proof
     }
 
-    /// Takes the acceptor's hello.
+    /// Decodes and stores the acceptor's hello.
     pub(crate) fn hear(&mut self, its: &[u8; HELLO_LEN]) -> Result<(), HandshakeError> {
         let hello = hello::decode(its, Role::Acceptor).ok_or(HandshakeError::NotAPeer)?;
         self.its = *its;
@@ -375,7 +378,7 @@ impl Acceptor {
     }
 
     /// Verifies the dialer's proof. Returns the outcome and the verdict message, which the caller must always send.
-    /// `obstacle` is a reason to refuse any dialer, such as a connection limit.
+    /// `obstacle` is a reason to refuse the dialer regardless of its identity, such as a connection limit.
     pub fn verdict(
         &self,
         secret: &Secret,

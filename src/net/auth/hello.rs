@@ -1,18 +1,18 @@
 //! The identity of a node, and the hello message that carries it.
 //!
-//! This module does no I/O. All versions of the hello have the same length and the same layout of the first twelve
-//! bytes. Numbers are little endian:
+//! This module does no I/O. The hello has the same length in all protocol versions, and its first twelve bytes always
+//! have the same layout. Numbers are little endian:
 //!
 //! | at | size | what |
 //! |---|---|---|
 //! | 0 | 8 | magic, `HWPEERS` and a zero |
 //! | 8 | 2 | the highest version that the node speaks; both nodes use the lower of the two |
 //! | 10 | 1 | role: 1 dialer, 2 acceptor |
-//! | 11 | 1 | flags: 1 the node has a cluster, 2 the dialer names the node it means, 4 for a stream, 8 for Kafka requests, 16 the node has a certificate; the top two bits: encryption is 0 impossible, 1 off, 2 on, 3 required |
+//! | 11 | 1 | flags: 1 the node has a cluster, 2 the dialer names its target node, 4 for a stream, 8 for Kafka requests, 16 the node has a certificate; the top two bits: encryption is 0 impossible, 1 off, 2 on, 3 required |
 //! | 12 | 4 | the sender's node id |
 //! | 16 | 4 | the node id that the dialer means to reach |
-//! | 20 | 2 | of a stream: the dialer's shard |
-//! | 22 | 2 | of a stream: the acceptor's shard |
+//! | 20 | 2 | the dialer's shard (streams only) |
+//! | 22 | 2 | the acceptor's shard (streams only) |
 //! | 24 | 8 | incarnation |
 //! | 32 | 16 | disk id |
 //! | 48 | 22 | cluster id |
@@ -45,7 +45,7 @@ const FOR_STREAM: u8 = 4;
 const FOR_KAFKA: u8 = 8;
 const HAS_CERTIFICATE: u8 = 16;
 const ENCRYPTION_SHIFT: u8 = 6;
-/// The encryption settings, indexed by their number in the flags.
+/// The encryption settings, indexed by the top two bits of the hello's flags byte.
 const ENCRYPTIONS: [Option<Encryption>; 4] =
     [None, Some(Encryption::Off), Some(Encryption::On), Some(Encryption::Required)];
 
@@ -80,10 +80,11 @@ pub enum Purpose {
     Kafka,
 }
 
-/// What a node offers for the traffic after the handshake. The default offers nothing, like version 1.
+/// The encryption and transport options that a node offers for the traffic after the handshake. The default offers
+/// none, like a node that speaks protocol version 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Offer {
-    /// `None` if the node cannot use TLS.
+    /// The node's encryption setting; `None` if the node cannot use TLS.
     pub encryption: Option<Encryption>,
     /// Whether the node has a certificate issued by a private CA.
     pub has_certificate: bool,

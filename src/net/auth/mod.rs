@@ -10,23 +10,23 @@
 //! | acceptor | [`HELLO_LEN`] | hello: the same fields, a nonce of its own |
 //! | dialer | [`PROOF_LEN`] | HMAC-SHA256(secret, "dialer" , both hellos) |
 //! | acceptor | [`VERDICT_LEN`] | a code, and HMAC-SHA256(secret, "acceptor", both hellos, dialer's proof, code) |
-//! | dialer | [`OPEN_LEN`] | a code, and a tag over it like that of a frame |
+//! | dialer | [`OPEN_LEN`] | a code, and an authentication tag over it, computed as for a frame |
 //!
 //! A code either accepts the connection or is the number of a [`Refusal`].
 //!
-//! Each proof covers both nonces, both identities and both roles. So a message proves nothing if it was
-//! changed on its way, replayed from another connection or sent back to its author. The acceptor gives no
-//! reason for a refusal before the dialer has proven that it knows the secret. After the handshake, each
-//! direction has a key of its own, derived from the secret and the whole exchange (extract and expand as
-//! in RFC 5869). Each frame ends with a tag over its number and its bytes ([`session::FrameKey`]).
+//! Each proof covers both nonces, both identities and both roles. So a proof fails if a message was modified in
+//! transit, replayed from another connection or reflected to its sender. The acceptor gives no reason for a refusal
+//! before the dialer has proven that it knows the secret. After the handshake, each direction has a key of its own,
+//! derived from the secret and the whole exchange (extract and expand as in RFC 5869). Each frame ends with a tag over
+//! its number and its bytes ([`session::FrameKey`]).
 //!
-//! The dialer's hello states what the connection is for ([`Purpose`]). A connection for calls continues with
-//! such frames. For a stream between two shards, this protocol ends with the handshake: all later bytes in
-//! both directions are the shards' own, and have no tags. Handshake messages have fixed sizes and are read to
-//! their last byte and no further, so the first bytes of the shards are never read as part of the handshake.
+//! The dialer's hello states what the connection is for ([`Purpose`]). A connection for calls continues with tagged
+//! frames. For a stream between two shards, this protocol ends with the handshake: all later bytes in both directions
+//! belong to the shards, and have no tags. Handshake messages have fixed sizes, and exactly those bytes are read, so
+//! the handshake never consumes the shards' data.
 //!
-//! For a stream, there is one more condition: each end has to find the other node with its current incarnation in
-//! the cluster's committed metadata. The metadata also gives the registration epoch of that node.
+//! For a stream, there is one more condition: at each end, the committed cluster metadata must list the other node's
+//! current incarnation. The metadata also gives the registration epoch of that node.
 //!
 //! The hellos also say whether each node can and wants to encrypt (`terms`). If they agree, TLS 1.3 begins on the same
 //! socket after the last message, and frames have no tags. Otherwise anybody between the nodes can read the frames,
@@ -80,8 +80,8 @@ const PROOF_OVER_QUIC: &Label = b"highwater quic: dialer  ";
 
 /// The secret that all nodes of a cluster share. It is wiped when it is dropped, and can be neither copied nor printed.
 pub struct Secret {
-    /// The state of a MAC whose key is the secret. It wipes itself when it
-    /// is dropped. It is boxed, so that moving it leaves no copy in memory.
+    /// The HMAC state, keyed with the secret. The state is wiped on drop, and is boxed so that moves leave no copy in
+    /// memory.
     keyed: Box<Hmac<Sha256>>,
 }
 
@@ -111,7 +111,7 @@ impl Secret {
         (self.derive(GOSSIP_NUMBER)[0], self.derive(GOSSIP_KEY))
     }
 
-    /// Derives the key for one purpose.
+    /// Derives a key from the secret, for the purpose that `label` names.
     pub(crate) fn derive(&self, label: &Label) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.mac(label).finalize().into_bytes().into())
     }

@@ -1,4 +1,4 @@
-//! What two nodes agree on for the traffic after their handshake.
+//! The terms that two nodes agree on for the traffic after their handshake: encryption, TLS credential and QUIC port.
 //!
 //! Pure. Both ends compute the terms from the two hellos. The proofs cover the hellos, so nobody without the secret can
 //! weaken the terms.
@@ -22,14 +22,14 @@ pub(crate) enum Credential {
 pub(crate) struct Terms {
     /// The credential for TLS; `None` if the connection is not encrypted.
     pub tls: Option<Credential>,
-    /// Index of the handshake's secret among this node's secrets.
+    /// Which of this node's cluster secrets the handshake used, as an index.
     pub secret: usize,
     /// A MAC over both hellos, used as the TLS session's only ALPN name. It binds the session to this handshake and
     /// to the identities of both nodes.
     pub binding: [u8; 16],
     /// The acceptor's UDP port for QUIC.
     pub quic_port: Option<u16>,
-    /// Set if the terms are weaker than one end requires.
+    /// The reason to refuse the connection, if the terms are weaker than either end requires.
     pub refusal: Option<Refusal>,
 }
 

@@ -1,5 +1,5 @@
-//! Accepts connections from other nodes, limits their number before and
-//! after they are authenticated, and answers the calls that they carry.
+//! Accepts connections from other nodes and answers the calls on them. Limits the number of both unauthenticated and
+//! authenticated connections.
 //!
 //! Runs on the control core's thread. An unauthenticated connection is cheap: a task of a few hundred bytes and no
 //! timer. When there are too many, the newest replaces the oldest. Authenticated connections have a separate limit.
@@ -31,7 +31,7 @@ use crate::refusals::Who;
 use crate::stats::add;
 use crate::{BODY_MAX, Class, Incoming, REFUSAL_MAX};
 
-/// Pause after a failed accept. Mostly it fails because no file descriptors are left.
+/// Pause after `accept` fails. The usual cause is that no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 const TOO_MANY_CALLS: &str = "the node has too many calls to answer; try again later";
@@ -245,8 +245,8 @@ impl Inner {
     }
 }
 
-/// Runs the handshake with an unknown peer. Each unauthenticated connection holds one such future, so the future must
-/// stay small.
+/// Runs the handshake with an unknown peer. This function's future must stay small, because every unauthenticated
+/// connection holds one.
 async fn greet(inner: Rc<Inner>, mut stream: TcpStream, from: IpAddr, id: u64) {
     let credentials = inner.credentials();
     let hear = |hello: &_| {
@@ -303,7 +303,7 @@ async fn answer(inner: &Rc<Inner>, channel: Channel, from: IpAddr, peer: PeerIde
     }
 }
 
-/// A guard that counts a received request's bytes against this node's limit until it is dropped.
+/// A guard that counts a received request's bytes against this node's memory limit. Dropping the guard releases them.
 struct Charge {
     bytes: usize,
     of: Rc<Cell<usize>>,

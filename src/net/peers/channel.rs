@@ -1,4 +1,4 @@
-//! An authenticated byte stream that is ready for the frames of calls.
+//! An authenticated byte stream that is ready to carry RPC frames.
 
 use std::io;
 

@@ -6,7 +6,7 @@ use super::Backoff;
 use crate::Class;
 use crate::auth::{Encryption, Secret};
 
-/// Limits on the memory and the sockets of peers.
+/// Limits on the memory and sockets that connections to peers may use.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Maximum number of calls in flight per class and peer.
@@ -113,7 +113,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the most urgent class that shares its connection with `class`.
+    /// Identifies the connection that carries `class`, by returning the most urgent class on that connection.
     pub(super) fn lane(&self, class: Class) -> Class {
         match (class, self.connections_per_peer) {
             (Class::Bulk, 2..) | (Class::Append, 3..) => class,

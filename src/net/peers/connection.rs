@@ -38,7 +38,7 @@ impl Pipe {
 
 /// Handles the messages that the other end of a connection sends.
 pub(super) trait Handler {
-    /// Whether this end wants and can buffer the body that begins with this frame.
+    /// Whether to buffer the body that begins with this frame. If not, the body is discarded.
     fn wanted(&mut self, header: &Header) -> bool;
     fn on_message(&mut self, message: Message) -> Result<(), FrameError>;
     /// Whether the connection is no longer used.

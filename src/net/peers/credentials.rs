@@ -34,7 +34,8 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Calls `under` with each secret, and returns the verdict for the first one that verifies the dialer's proof.
+    /// Checks the dialer's proof against each secret in turn, by calling `under`. Returns the verdict for the first
+    /// secret that matches.
     pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
         for (index, secret) in self.secrets.iter().enumerate() {
             if let Ok((mut judged, verdict)) = under(secret) {
@@ -45,7 +46,8 @@ impl Credentials {
         Err(HandshakeError::WrongSecret)
     }
 
-    /// Returns the TLS key and peer verification for `credential`, or `None` if this node lacks that credential.
+    /// Returns the TLS key to present and the way to verify the peer for `credential`, or `None` if this node lacks
+    /// that credential.
     #[cfg(feature = "tls")]
     pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
         Some(match credential {
@@ -76,8 +78,8 @@ impl Credentials {
 impl Peers {
     /// Makes new connections use `secret`. Other nodes may connect with `next` as well.
     ///
-    /// To replace a secret without a gap, finish each of these steps on all nodes before the next one: add the new
-    /// secret as `next`, swap the two, and drop the old one.
+    /// To replace a secret without downtime, add the new secret as `next`, then swap the two, then drop the old secret.
+    /// Finish each step on all nodes before starting the next step.
     pub fn set_secrets(&self, secret: Secret, next: Option<Secret>) {
         self.inner.change_credentials(|credentials| {
             credentials.secrets = std::iter::once(secret).chain(next).collect();

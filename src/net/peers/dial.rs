@@ -1,4 +1,4 @@
-//! Opens connections to other nodes, and reports why that failed.
+//! Opens connections to other nodes, and reports the cause when an attempt fails.
 //!
 //! Runs on the control core's thread.
 

@@ -38,7 +38,8 @@ pub(super) struct Link {
 }
 
 struct State {
-    /// End of the backoff after a failure, and the error with which new calls fail immediately until then.
+    /// `(end of the backoff, error message)` after a failure. Until the backoff ends, new calls fail at once with this
+    /// error.
     away: Option<(Instant, String)>,
     failures: u32,
     pending: BTreeMap<u64, Pending>,

@@ -1,11 +1,11 @@
 //! Connections to peers: the peers' addresses, a [`Link`] for each connection
 //! that this node opens to a peer, and the listener for connections from other nodes.
 //!
-//! Runs on the control core's thread, inside a `LocalSet`; nothing in here is `Send`. A connection either carries
-//! calls from the node that opened it, or is a stream between two shards, which get it after the handshake
-//! ([`streams`]). For its calls to a peer, a node opens two connections: one for urgent and append calls, and one for
-//! bulk calls. So a snapshot in flight delays no heartbeat. [`Options`] can change that number, and with QUIC each
-//! class has its own stream on a single connection.
+//! Runs on the control core's thread, inside a `LocalSet`; nothing in here is `Send`. A connection either carries calls
+//! from the node that opened it, or is a stream between two shards. A stream is handed to its shards after the
+//! handshake ([`streams`]). For its calls to a peer, a node opens two connections: one for urgent and append calls, and
+//! one for bulk calls. Snapshots are bulk calls, so they do not delay heartbeats. [`Options`] can change the number of
+//! connections, and with QUIC each class has its own stream on a single connection.
 
 mod accept;
 mod channel;
@@ -319,7 +319,7 @@ impl Inner {
         }
     }
 
-    /// Opens a connection whenever there is something to send and no connection.
+    /// Opens a connection whenever the link has something to send but is not connected.
     async fn keep_linked(self: Rc<Self>, to: NodeId, at: Endpoint, link: Rc<Link>) {
         let mut was_linked = false;
         loop {

@@ -1,6 +1,6 @@
 //! Streams between shards. They are opened over the same port and with the same handshake as connections for calls, and
-//! are then handed to the shards as sockets. The shards make the TLS handshake, because a node may open a
-//! thousand streams at once.
+//! are then handed to the shards as sockets. The shards run the TLS handshakes, because a thousand streams may open at
+//! once, too many for the control core.
 //!
 //! Runs on the control core's thread. Each end accepts a stream only if the committed metadata lists the other node's
 //! current incarnation. The shard gets the other node's registration epoch, which is also in the metadata. Once a
@@ -66,7 +66,7 @@ pub struct Stream {
 pub(super) struct Streams {
     registered: BTreeMap<NodeId, Registration>,
     taker: Option<Taker>,
-    /// For each node to which streams are being opened, the semaphore that limits their number.
+    /// One semaphore per peer, which limits how many streams are being opened to that peer at once.
     dials: BTreeMap<NodeId, Rc<Semaphore>>,
 }
 

@@ -20,7 +20,7 @@ use x509_cert::ext::pkix::name::GeneralName;
 pub struct Certificate {
     pub(super) key: Arc<CertifiedKey>,
     authorities: RootCertStore,
-    /// The URI without `/node/ID`.
+    /// The cluster part of the certificate's URI SAN: everything before `/node/ID`.
     cluster: String,
 }
 

@@ -19,7 +19,7 @@ use crate::peers::credentials::Credentials;
 use crate::peers::{BAD_TLS, Inner, handshake};
 use crate::tls::Trust;
 
-/// Maximum number of sessions that dialers can resume. The oldest is dropped at the limit.
+/// Maximum number of TLS sessions that are kept for dialers to resume. The oldest is dropped at the limit.
 const SESSIONS_MAX: usize = 1024;
 
 pub(super) fn settings(trust: Trust, transport: &Arc<TransportConfig>) -> ServerConfig {

@@ -28,11 +28,13 @@ use crate::peers::{Inner, handshake};
 use crate::tls::SERVER_NAME;
 use crate::{CallError, Class};
 
-/// Maximum number of cached QUIC routes. At the limit one is evicted, and that peer needs another TCP handshake.
+/// Maximum number of cached QUIC routes. At the limit, one route is evicted. The next TCP handshake with that peer adds
+/// the route again.
 const ROUTES_MAX: usize = 1024;
-/// Capacity of the session cache for one peer.
+/// Capacity of the TLS session cache for one peer.
 const SESSIONS_MAX: usize = 16;
-/// If a route has never worked and an attempt fails after at least this long, UDP is considered blocked.
+/// UDP is considered blocked if QUIC to the peer has never worked, and an attempt to open a stream takes at least this
+/// long to fail.
 const BLOCKED_AFTER: Duration = Duration::from_millis(900);
 /// How long new connections skip QUIC once UDP is considered blocked.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(60);

@@ -58,7 +58,7 @@ pub(super) struct Quic {
     routes: RefCell<BTreeMap<(String, u16), Rc<Route>>>,
     /// The connections that this node has opened. Closed ones are removed when the next is added.
     dialed: RefCell<Vec<(PeerIdentity, Connection)>>,
-    /// The acceptor's settings for each secret and credential, with the sessions that dialers may resume.
+    /// The QUIC server settings for each pair of secret and credential, with the TLS sessions that dialers may resume.
     servers: RefCell<BTreeMap<Token, Arc<quinn::ServerConfig>>>,
     tasks: [AbortHandle; 2],
 }

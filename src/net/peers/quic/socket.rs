@@ -29,7 +29,7 @@ const QUEUED_MAX: usize = 2048;
 const DATAGRAM_BYTES_MAX: usize = 1500;
 /// Size of the receive buffer. The kernel may merge datagrams up to this size (GRO).
 const MERGED_BYTES_MAX: usize = 1 << 16;
-/// Maximum number of reads before other tasks run.
+/// Maximum number of socket reads before the task yields.
 const TURN_READS_MAX: usize = 16;
 
 /// A UDP socket for QUIC that queues gossip datagrams separately.
@@ -102,8 +102,8 @@ impl SharedSocket {
         std::future::poll_fn(|cx| self.received().gossip.poll_ready(cx)).await;
     }
 
-    /// Returns the length and sender of the next gossip datagram. If none is queued, reads from the socket, because
-    /// after a stall gossip must see all datagrams before its timers run.
+    /// Returns the length and sender of the next gossip datagram. If none is queued, reads from the socket, so that
+    /// gossip sees all waiting datagrams before its timers fire after a stall.
     pub fn receive_gossip(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         for _ in 0..QUEUED_MAX {
             if let Some(meta) = self.received().gossip.pop(buffer) {

@@ -1,9 +1,9 @@
 //! The dialer's initial QUIC connection id. The id proves that the dialer knows the cluster's secret.
 //!
 //! This module does no I/O. The id is 8 random bytes and a 12-byte MAC. The MAC covers the random bytes and the
-//! [`Credential`] number. An acceptor ignores all other ids, so a dialer without the secret causes no public-key work
-//! and sees no key. The id also selects the key that the acceptor presents. An eavesdropper can copy an id, but then
-//! fails in the TLS handshake.
+//! [`Credential`] number. An acceptor ignores ids without a valid MAC, so a dialer without the secret causes no
+//! public-key operations and never sees the acceptor's public key. The id also selects the key that the acceptor
+//! presents. An eavesdropper can copy an id, but then fails in the TLS handshake.
 
 use hmac::{Hmac, Mac as _};
 use quinn::ConnectionId;
@@ -14,7 +14,7 @@ use crate::auth::{Credential, NONCE_LEN, QUIC_TOKEN, Secret};
 const RANDOM_LEN: usize = 8;
 const TAG_LEN: usize = 12;
 
-/// The content of a valid id.
+/// The secret and credential that a valid connection id selects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Token {
     /// Index of the dialer's secret among the acceptor's secrets.

@@ -167,7 +167,7 @@ fn an_altered_record_ends_the_connection() {
     });
 }
 
-/// Replaces the secret, introduces a CA and replaces that too. New connections must work after each single change.
+/// Rotates the secret, introduces a CA, and then rotates the CA. New connections must work after every step.
 pub async fn rotate_everything(nodes: [&Echo; 2]) {
     let on_each = async |change: &dyn Fn(&Peers)| {
         for node in nodes {
@@ -214,7 +214,7 @@ fn removing_a_ca_ends_the_calls_of_its_nodes_in_both_directions() {
     });
 }
 
-/// This problem is known as nats-io/nats-server#8309.
+/// Guards against the problem described in nats-io/nats-server#8309.
 #[test]
 fn peers_that_are_reached_by_name_or_address_need_neither_in_their_certificate() {
     run(async {
