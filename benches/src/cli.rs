@@ -40,6 +40,8 @@ pub enum Command {
     Groups(GroupsArgs),
     /// Open connections one after the other, each with one request
     Connect(ConnectArgs),
+    /// What TLS adds to one record in flight: a TLS and a plain connection to one broker take turns
+    TlsCost(TlsCostArgs),
     /// What the machine itself can do: disk, TCP, a bare echo server
     #[command(subcommand)]
     Floor(Floor),
@@ -64,6 +66,19 @@ pub struct ConnectArgs {
     /// Keep all connections open until this long after the last one
     #[arg(long, value_parser = parse_duration)]
     pub hold: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub struct TlsCostArgs {
+    #[command(flatten)]
+    pub target: TargetArgs,
+    /// The address of the same broker's listener without TLS, IP:PORT
+    #[arg(long, requires = "tls_ca")]
+    pub plain: std::net::SocketAddr,
+    #[arg(long, short = 'd', default_value = "5s", value_parser = parse_duration)]
+    pub duration: Duration,
+    #[arg(long)]
+    pub json: bool,
 }
 
 #[derive(Clone, Debug, Args)]

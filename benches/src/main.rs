@@ -75,6 +75,7 @@ mod metadata;
 mod report;
 mod run;
 mod socket;
+mod tls_cost;
 mod units;
 
 use std::process::ExitCode;
@@ -107,6 +108,9 @@ fn execute(Cli { command, tls_ca, tls_name }: Cli) -> Result<bool> {
     }
     match command {
         Command::Connect(args) => connect::run(&args).map(|()| true),
+        Command::TlsCost(args) => {
+            floor::print(&tls_cost::measure(&args)?, "record", args.json).map(|()| true)
+        }
         Command::Produce(args) => conclude(&run::produce(&args, Mode::Produce)?, &args.output),
         Command::E2e(args) => conclude(&run::produce(&args, Mode::EndToEnd)?, &args.output),
         Command::Consume(args) => conclude(&run::consume(&args)?, &args.output),

@@ -74,12 +74,12 @@ pub fn deal(leaders: &BTreeMap<i32, SocketAddr>, connections: usize) -> (Vec<Sha
 }
 
 /// The topic's [`Directory`] and the leader of each partition. Both produce and consume runs need them.
-struct Prepared {
-    directory: Directory,
-    leaders: BTreeMap<i32, SocketAddr>,
+pub struct Prepared {
+    pub directory: Directory,
+    pub leaders: BTreeMap<i32, SocketAddr>,
 }
 
-fn prepare(target: &TargetArgs) -> Result<Prepared> {
+pub fn prepare(target: &TargetArgs) -> Result<Prepared> {
     let directory = Directory {
         brokers: target.brokers.clone(),
         client_id: target.client_id.clone(),

@@ -135,25 +135,30 @@ impl ProduceWire {
     fn is_idempotent(&self) -> bool {
         self.spec.batch.producer_id >= 0
     }
+}
 
-    /// Returns the error code of a complete answer, which must be for exactly one partition.
-    fn error_code(&self, ticket: &Ticket, frame: &[u8]) -> Result<i16, WireError> {
-        let mut cursor = Cursor::new(&frame[4..]);
-        let cut = || WireError::Malformed("a produce answer is too short");
-        let correlation = cursor.i32().ok_or_else(cut)?;
-        if correlation != ticket.correlation {
-            return Err(WireError::Correlation { expected: ticket.correlation, got: correlation });
-        }
-        let mut partition_error = || {
-            cursor.array(1).filter(|topics| *topics == 1)?;
-            cursor.string()?;
-            cursor.array(1).filter(|partitions| *partitions == 1)?;
-            cursor.i32()?;
-            cursor.i16()
-        };
-        partition_error()
-            .ok_or(WireError::Malformed("a produce answer is not for one topic and one partition"))
+/// Returns the error code of a complete answer, which must be for exactly one partition.
+pub fn error_code(expected: i32, frame: &[u8]) -> Result<i16, WireError> {
+    let mut cursor = Cursor::new(&frame[4..]);
+    let cut = || WireError::Malformed("a produce answer is too short");
+    let correlation = cursor.i32().ok_or_else(cut)?;
+    if correlation != expected {
+        return Err(WireError::Correlation { expected, got: correlation });
     }
+    let mut partition_error = || {
+        cursor.array(1).filter(|topics| *topics == 1)?;
+        cursor.string()?;
+        cursor.array(1).filter(|partitions| *partitions == 1)?;
+        cursor.i32()?;
+        cursor.i16()
+    };
+    partition_error().ok_or(WireError::Malformed("a produce answer is not for one topic and one partition"))
+}
+
+/// Encodes one whole request with the correlation id 0.
+pub fn request(spec: &ProduceSpec, partition: i32) -> Vec<u8> {
+    let payload = Payload::new(spec);
+    [&Frame::new(spec, &payload, partition).head, &payload.tail[..]].concat()
 }
 
 impl Wire for ProduceWire {
@@ -199,7 +204,7 @@ impl Wire for ProduceWire {
         _: &mut Vec<Arrival>,
     ) -> Result<Option<Reply>, WireError> {
         let Some(total) = whole_frame(bytes)? else { return Ok(None) };
-        let code = self.error_code(ticket, &bytes[..total])?;
+        let code = error_code(ticket.correlation, &bytes[..total])?;
         let answer = match judge(code, self.is_idempotent()) {
             Verdict::Success => Answer::Done,
             Verdict::Retry => Answer::Retry { code, moved: false },

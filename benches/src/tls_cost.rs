@@ -1,0 +1,77 @@
+//! `tls-cost`: measures what TLS adds to the latency of one record in flight, the client's encryption included.
+//!
+//! A shared machine changes its speed by more than that within a second, so separate runs cannot show it. Here a TLS
+//! and a plain connection take short turns, and both see the same machine.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::cli::TlsCostArgs;
+use crate::floor::FloorRow;
+use crate::kafka::batch::BatchSpec;
+use crate::kafka::produce::{self, ProduceSpec};
+use crate::kafka::{error_name, whole_frame};
+use crate::load::recorder::latency_histogram;
+use crate::run::{Prepared, prepare};
+use crate::socket::Socket;
+
+const RECORD_BYTES: usize = 1024;
+const REQUESTS_PER_TURN: usize = 20;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+pub fn measure(args: &TlsCostArgs) -> Result<[FloorRow; 2]> {
+    let Prepared { directory, leaders } = prepare(&args.target)?;
+    let (&partition, &leader) = leaders.first_key_value().context("the topic has no partition")?;
+    let timestamp_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
+    let spec = ProduceSpec {
+        version: directory.connect()?.version(produce::API_KEY, produce::VERSIONS, "Produce")?,
+        client_id: directory.client_id,
+        topic: directory.topic,
+        acks: -1,
+        timeout_ms: TIMEOUT.as_millis() as i32,
+        batch: BatchSpec {
+            records: 1,
+            value_bytes: RECORD_BYTES,
+            timestamp_ms,
+            producer_id: -1,
+            producer_epoch: -1,
+        },
+        stamp_run_id: None,
+    };
+    let request = produce::request(&spec, partition);
+    let plain = TcpStream::connect(args.plain).with_context(|| format!("--plain {}", args.plain))?;
+    plain.set_nodelay(true)?;
+    plain.set_read_timeout(Some(TIMEOUT))?;
+    let sockets = [("plain", plain.into()), ("TLS", Socket::connect(leader, TIMEOUT)?)];
+    let mut sides = sockets.map(|(name, socket)| (name, socket, latency_histogram()));
+    let began = Instant::now();
+    while began.elapsed() < args.duration {
+        for (name, socket, latencies) in &mut sides {
+            for _ in 0..REQUESTS_PER_TURN {
+                let sent = Instant::now();
+                call(socket, &request).with_context(|| format!("the {name} connection"))?;
+                latencies.saturating_record(sent.elapsed().as_nanos() as u64);
+            }
+        }
+    }
+    Ok(sides.map(|(name, _, latencies)| {
+        let rate = 1e9 / latencies.mean();
+        FloorRow::new(name.into(), rate, rate * RECORD_BYTES as f64).with_latency(&latencies)
+    }))
+}
+
+fn call(socket: &mut Socket, request: &[u8]) -> Result<()> {
+    socket.write_all(request)?;
+    let (mut answer, mut len) = ([0; 1024], 0);
+    while whole_frame(&answer[..len])?.is_none() {
+        let more = socket.read(&mut answer[len..])?;
+        ensure!(more > 0, "the broker gave no whole answer");
+        len += more;
+    }
+    let code = produce::error_code(0, &answer[..len])?;
+    ensure!(code == 0, "the record was refused with {}", error_name(code));
+    Ok(())
+}
