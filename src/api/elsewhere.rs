@@ -41,18 +41,19 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub fn start(node: NodeId, site: Arc<Site>, topic: Arc<str>, inbox: Arc<Inbox>) -> Self {
+    /// Returns `None` if the system refuses another thread.
+    pub fn start(node: NodeId, site: Arc<Site>, topic: Arc<str>, inbox: Arc<Inbox>) -> Option<Self> {
         let (jobs, queue) = mpsc::channel();
         let road = Road { node, site, topic, inbox, client: None };
         let started = std::thread::Builder::new().name("engine-link".into()).spawn(move || road.run(&queue));
-        if let Err(error) = started {
-            tracing::error!(%error, "the engine cannot start a thread for node {node}");
-        }
-        Self { jobs }
+        started
+            .inspect_err(|error| tracing::error!(%error, "the engine cannot start a thread for node {node}"))
+            .ok()?;
+        Some(Self { jobs })
     }
 
     pub fn send(&self, job: Job) {
-        // Without its thread the operation is not answered, and its handle gives up after its time.
+        // The thread runs for as long as the link exists.
         let _ = self.jobs.send(job);
     }
 }

@@ -41,7 +41,7 @@ impl Roads {
         }
     }
 
-    /// Sends an operation to the leader of a partition. Returns `false` if the partition has no leader.
+    /// Sends an operation to the leader of a partition. Returns `false` if no leader can be reached now.
     ///
     /// # Errors
     /// When the topic was deleted.
@@ -58,9 +58,11 @@ impl Roads {
             return Ok(true);
         }
         let mut elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
-        let start =
-            || Link::start(leader, Arc::clone(&self.site), Arc::clone(&self.topic), Arc::clone(&self.inbox));
-        elsewhere.entry(leader).or_insert_with(start).send(Job { index, token, op });
-        Ok(true)
+        if !elsewhere.contains_key(&leader) {
+            let link =
+                Link::start(leader, Arc::clone(&self.site), Arc::clone(&self.topic), Arc::clone(&self.inbox));
+            elsewhere.extend(link.map(|link| (leader, link)));
+        }
+        Ok(elsewhere.get(&leader).map(|link| link.send(Job { index, token, op })).is_some())
     }
 }

@@ -82,7 +82,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses records because its disk cannot keep up."
+          summary: "{{ $labels.instance }} refuses records for overload, usually of its disk."
           description: "Spread the load with `highwater cluster rebalance`, or add nodes."
       - alert: HighwaterSlowFlush
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(highwater_flush_seconds_bucket[5m]))) > 0.25

@@ -214,8 +214,7 @@ impl Leader {
     pub(in crate::cli) fn connect(&self, node: &NodeArgs) -> Result<Connection, Failure> {
         node.connect_to(&self.address).map_err(|failure| {
             let why = format!(
-                "{}; node {}, the leader of the partition, advertises this address \
-                 (`cluster.client_addr_advertised`)",
+                "{}; node {} advertises this address (`cluster.client_addr_advertised`)",
                 failure.message, self.id
             );
             Failure::new(failure.status, why)

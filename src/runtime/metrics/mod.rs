@@ -261,9 +261,11 @@ const SHARD: [Family<ShardStats>; 38] = [
     counter("appended_bytes_total", "Bytes of record batches appended.", |s| s.bytes_appended),
     counter("appended_batches_total", "Record batches appended.", |s| s.batches_appended),
     counter("appends_refused_total", "Appends that were refused.", |s| s.appends_refused),
-    counter("appends_overloaded_total", "Appends that were refused because the disk was too slow.", |s| {
-        s.appends_overloaded
-    }),
+    counter(
+        "appends_overloaded_total",
+        "Appends that were refused for overload, usually of the disk.",
+        |s| s.appends_overloaded,
+    ),
     counter("appends_throttled_total", "Appends whose producer was asked to pause.", |s| s.appends_throttled),
     counter("reads_total", "Reads of partitions.", |s| s.reads),
     counter("read_bytes_total", "Bytes of record batches read.", |s| s.bytes_read),
