@@ -1,10 +1,10 @@
 //! Splits a byte stream into frames. Each frame is preceded by its length as 4
 //! bytes, big-endian. Clients and peers both use this framing.
 //!
-//! Pure: it never touches a socket. A frame that lies whole within a received slice is copied once. Consecutive small
-//! frames share one allocation. One slice may hold hundreds of pipelined requests, and allocating for each would
-//! dominate the driver's work on them. If much of a large frame is still missing, the driver takes out the partial body
-//! ([`FrameAssembler::take_body`]), receives directly into it and puts it back. This avoids a second copy.
+//! This module is pure: it never touches a socket. A frame that lies whole within a received slice is copied once.
+//! Consecutive small frames share one allocation. One slice may hold hundreds of pipelined requests, and allocating for
+//! each would dominate the driver's work on them. If much of a large frame is still missing, the driver takes out the
+//! partial body ([`FrameAssembler::take_body`]), receives directly into it and puts it back. This avoids a second copy.
 //!
 //! The memory that a frame takes depends on the bytes received, never on the announced
 //! length: a body's capacity is at most 64 KiB or four times the bytes in it, whichever

@@ -1,8 +1,8 @@
 //! The interface between a shard and the client protocol that it serves.
 //!
-//! Pure. A shard keeps one session per client connection and passes frames, operation results and timeouts to it. The
-//! session responds with actions, through [`Cx`]. It lives on the core on which its connection arrived. It never
-//! touches a partition itself, but submits operations to the shard that owns the partition.
+//! This module is pure. A shard keeps one session per client connection and passes frames, operation results and
+//! timeouts to it. The session responds with actions, through [`Cx`]. It lives on the core on which its connection
+//! arrived. It never touches a partition itself, but submits operations to the shard that owns the partition.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -25,7 +25,7 @@ const RETRY: Duration = Duration::from_millis(20);
 pub enum Start {
     /// The oldest retained record.
     Earliest,
-    /// Only records written from now on. For a remote leader, "now" is when it receives the consumer's request.
+    /// Reads only records written from now on. For a remote leader, "now" is when it receives the consumer's request.
     Latest,
     /// The record with this offset.
     Offset(u64),

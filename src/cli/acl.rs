@@ -73,7 +73,7 @@ pub struct AclArgs {
     /// Treat the resource names as prefixes
     #[arg(long)]
     prefixed: bool,
-    /// Only for clients at this IP address
+    /// Apply only to clients at this IP address
     #[arg(long, value_name = "IP")]
     host: Option<IpAddr>,
     /// Deny instead of allow

@@ -46,7 +46,7 @@ pub enum ConfigCommand {
 /// Selects the running nodes that a `config` command acts on.
 #[derive(Debug, Args)]
 pub struct NodesArgs {
-    /// Only this node [default: all nodes of the cluster]
+    /// Use only this node [default: all nodes of the cluster]
     #[arg(long)]
     node: Option<u32>,
     #[command(flatten)]

@@ -53,10 +53,10 @@ pub struct ListArgs {
     /// Topics, or single partitions of them [default: all]
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
     targets: Vec<Target>,
-    /// Only partitions with a replica on this node
+    /// List only partitions with a replica on this node
     #[arg(long)]
     node: Option<u32>,
-    /// Only partitions that are offline, under-replicated or moving
+    /// List only partitions that are offline, under-replicated or moving
     #[arg(long)]
     unhealthy: bool,
     #[command(flatten)]

@@ -87,11 +87,11 @@ pub struct Config {
 /// A preset for a type of host or workload, embedded from `tuning/`. Its values override the built-in defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// For dedicated cores and small batches: idle shards spin before they sleep.
+    /// Suits dedicated cores and small batches. Idle shards spin before they sleep.
     Latency,
-    /// For large batches: uses more memory to make fewer, larger writes.
+    /// Suits large batches. It uses more memory to make fewer, larger writes.
     Throughput,
-    /// For a laptop or CI: one unpinned shard with little memory and disk. Durability is unchanged.
+    /// Suits a laptop or CI. It runs one unpinned shard with little memory and disk. Durability is unchanged.
     Dev,
 }
 

@@ -1,8 +1,8 @@
 //! The partition leadership lease: how long a node may act as a leader without contact with the controller.
 //!
-//! Control core, pure. Every node periodically requests a new lease from the controller, which leads the metadata log.
-//! A granted lease starts at the time of the *request*. Once its lease has expired, a node refuses all requests that
-//! only a leader may answer, so the clients of an isolated node turn to other nodes.
+//! This module runs on the control core and is pure. Every node periodically requests a new lease from the controller,
+//! which leads the metadata log. A granted lease starts at the time of the *request*. Once its lease has expired, a
+//! node refuses all requests that only a leader may answer, so the clients of an isolated node turn to other nodes.
 //!
 //! Two nodes may briefly act as leaders of one partition. The lease does not prevent this, and no guarantee depends on
 //! the lease. If gossip reports a node dead and the Raft leader has also lost contact with it, the node is replaced

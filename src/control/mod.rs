@@ -1,8 +1,8 @@
 //! The control plane of a node: cluster metadata, membership,
 //! failure detection, and the placement of partitions on shards.
 //!
-//! Control core, pure: it reads no clock and does no I/O; its
-//! driver stores and sends what it outputs. Start with [`Control`].
+//! This module runs on the control core and is pure: it reads no clock and does no I/O; its driver stores and sends
+//! what it outputs. Start with [`Control`].
 
 mod core;
 pub mod forming;

@@ -1,6 +1,7 @@
 //! Hands out producer ids from blocks that the metadata log reserved for this node.
 //!
-//! Control core, pure. A restart discards the rest of a block, so that no id is handed out twice.
+//! This module runs on the control core and is pure. A restart discards the rest of a block, so that no id is handed
+//! out twice.
 
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -1,6 +1,6 @@
 //! Distributes the partitions of this node over its shards.
 //!
-//! Control core, pure and deterministic.
+//! This module runs on the control core, and is pure and deterministic.
 
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId};
 

@@ -1,8 +1,8 @@
 //! One group of the classic protocol: its membership and rebalances.
 //!
-//! Pure. In a rebalance all members rejoin, and the group leader receives every subscription. The leader computes the
-//! assignments and sends them in its SyncGroup. The assignments are stored in the metadata log before any member
-//! receives them.
+//! This module is pure. In a rebalance all members rejoin, and the group leader receives every subscription. The leader
+//! computes the assignments and sends them in its SyncGroup. The assignments are stored in the metadata log before any
+//! member receives them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

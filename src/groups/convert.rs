@@ -1,6 +1,6 @@
 //! Converts a live group between the classic and consumer protocols, without stopping its members (KIP-848).
 //!
-//! Pure. A group uses the consumer protocol as long as at least one member does.
+//! This module is pure. A group uses the consumer protocol as long as at least one member does.
 
 use std::sync::Arc;
 

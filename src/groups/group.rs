@@ -1,6 +1,6 @@
 //! A group with either protocol, and its conversion from one to the other.
 //!
-//! Pure. An empty group adopts the protocol of the first member to join.
+//! This module is pure. An empty group adopts the protocol of the first member to join.
 
 use std::collections::BTreeSet;
 

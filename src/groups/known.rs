@@ -1,6 +1,6 @@
 //! A group, its committed offsets, and the progress of storing its state in the metadata log.
 //!
-//! Pure.
+//! This module is pure.
 
 use super::AskId;
 use super::group::Group;

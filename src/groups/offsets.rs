@@ -1,7 +1,7 @@
 //! A group's committed offsets: the in-memory table, and the record format in `__consumer_offsets`.
 //!
-//! Pure. The records have Kafka's format, so that tools can read the topic. A key names the group, the topic and the
-//! partition. The latest record for a key wins, and a record without a value removes the offset.
+//! This module is pure. The records have Kafka's format, so that tools can read the topic. A key names the group, the
+//! topic and the partition. The latest record for a key wins, and a record without a value removes the offset.
 
 use std::collections::BTreeMap;
 

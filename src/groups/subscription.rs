@@ -1,6 +1,6 @@
 //! The subscriptions and assignments that Kafka consumers embed in classic-protocol messages.
 //!
-//! Pure. New versions append fields, so a payload that ends early is from an older version.
+//! This module is pure. New versions append fields, so a payload that ends early is from an older version.
 
 use bytes::{Buf, BufMut, Bytes};
 

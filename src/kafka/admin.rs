@@ -1,7 +1,7 @@
 //! Translates CreateTopics, DeleteTopics and CreatePartitions into requests to the control core, and its replies into
 //! client responses. This module rejects only input that it cannot translate; the control core validates the rest.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The APIs that this node supports, the versions it advertises, and the headers around their messages.
 //!
-//! Pure. Only APIs that work are advertised. A new API needs a line in this file's table and a match arm in the
-//! session's dispatch.
+//! This module is pure. Only APIs that work are advertised. A new API needs a line in this file's table and a match arm
+//! in the session's dispatch.
 
 use bytes::Bytes;
 

@@ -1,7 +1,7 @@
 //! Requests that submit one change per topic or resource to the control core. Invalid changes are rejected locally. The
 //! results of the other changes are filled in from the control core's reply.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,7 @@
 //! the control core at the same time. The control core handles them in arrival order, and can batch several into one
 //! metadata log entry.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::collections::VecDeque;
 

@@ -4,7 +4,7 @@
 //! Cluster-wide defaults are stored under their topic config names. Clients see them under the corresponding broker
 //! config names, and may use either name.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! The consumer protocol (KIP-848): translates ConsumerGroupHeartbeat and ConsumerGroupDescribe into coordinator
 //! requests, and the coordinator's replies into responses.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //! leaders of an internal topic: one topic for groups, and one for transactions. Each topic is created by the first
 //! request that needs it.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::time::Duration;
 

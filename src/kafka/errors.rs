@@ -1,8 +1,8 @@
 //! Kafka's error codes. All of the node's own errors are mapped to them here, and nowhere else.
 //!
-//! Pure. The code of an error decides what clients do. Most clients retry after the
-//! retriable codes ([`ErrorCode::RequestTimedOut`], [`ErrorCode::NotLeaderOrFollower`],
-//! [`ErrorCode::KafkaStorageError`] …) and give up after the others.
+//! This module is pure. The code of an error decides what clients do. Most clients retry after the retriable codes
+//! ([`ErrorCode::RequestTimedOut`], [`ErrorCode::NotLeaderOrFollower`], [`ErrorCode::KafkaStorageError`] …) and give up
+//! after the others.
 
 use highwater_shards::mail::PartitionError;
 

@@ -2,7 +2,7 @@
 //! levels, which tell clients and tools how the cluster behaves. `highwater.version` is the cluster's own feature
 //! level, and can be raised.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Request, Why};

@@ -1,8 +1,8 @@
 //! Scatter-gather for requests that need one shard operation per partition. A request is answered once all of its
 //! operations have completed.
 //!
-//! Pure. Runs on the shard core that has the client's connection. The APIs that implement
-//! [`Gather`] define the operations and the responses.
+//! This module is pure and runs on the shard core that has the client's connection. The APIs that implement [`Gather`]
+//! define the operations and the responses.
 
 use std::fmt::Debug;
 

@@ -1,7 +1,7 @@
 //! Consumer groups: translates requests from members and tools into coordinator requests, and the coordinator's replies
 //! into responses. The coordinator runs on a node's control core.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

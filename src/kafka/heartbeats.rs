@@ -1,8 +1,8 @@
 //! Batches consumer group heartbeats when a shard receives many of them.
 //!
-//! Pure. An unbatched heartbeat wakes the control core, and its reply wakes the shard again. These wake-ups cost more
-//! than the heartbeat itself, so heartbeats are held briefly and sent together. A heartbeat is never held if a later
-//! request on the same connection is waiting.
+//! This module is pure. An unbatched heartbeat wakes the control core, and its reply wakes the shard again. These
+//! wake-ups cost more than the heartbeat itself, so heartbeats are held briefly and sent together. A heartbeat is never
+//! held if a later request on the same connection is waiting.
 
 use std::time::Duration;
 

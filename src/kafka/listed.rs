@@ -4,7 +4,7 @@
 //! coordinator, the client still waits minutes for it. If the broker stays listed instead, the client's connection
 //! attempt fails, and the client looks up the new coordinator. That is why a node stays listed while it restarts.
 //!
-//! Pure. Runs on each shard core.
+//! This module is pure and runs on each shard core.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

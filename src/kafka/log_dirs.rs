@@ -1,6 +1,6 @@
 //! The responses to DescribeLogDirs and AlterReplicaLogDirs (KIP-113). A node has one log directory.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 

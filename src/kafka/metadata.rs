@@ -1,7 +1,7 @@
 //! ApiVersions, Metadata and DescribeCluster, with which a client finds brokers and partitions. They are answered from
 //! the shard's copy of the cluster's metadata. Only the automatic creation of topics needs the control core.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

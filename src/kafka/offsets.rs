@@ -1,7 +1,7 @@
 //! ListOffsets, OffsetForLeaderEpoch and DeleteRecords: translates each request into shard operations, and builds the
 //! response from their results.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use highwater_shards::ids::{LeaderEpoch, Offset};
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError};

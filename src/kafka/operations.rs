@@ -1,7 +1,7 @@
 //! The APIs for node administration. DescribeQuorum and UnregisterBroker are here; the others are in [`log_dirs`] and
 //! [`features`]. Each request waits for one reply of the control core.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use highwater_metadata::image::Image;
 use highwater_metadata::operation::{NodeOperation, Quorum, QuorumMember, Report};

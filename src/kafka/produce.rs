@@ -2,7 +2,7 @@
 //! replied. It uses a dedicated codec instead of the tables in `messages`, so that records stay slices of the frame
 //! and nothing is allocated per record.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::time::Duration;
 

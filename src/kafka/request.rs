@@ -1,6 +1,6 @@
 //! The per-request context of the API handlers, and the protocol state that all sessions of a shard share.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::collections::BTreeMap;
 

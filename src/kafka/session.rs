@@ -1,7 +1,7 @@
 //! One client connection: its in-flight and queued requests, and the order of their responses.
 //!
-//! Pure. Runs on the shard core that has the client's connection. It never touches a partition: operations go to the
-//! owning shard by [`Cx::submit`], and changes of metadata go to the control core by [`Cx::ask`].
+//! This module is pure and runs on the shard core that has the client's connection. It never touches a partition:
+//! operations go to the owning shard by [`Cx::submit`], and changes of metadata go to the control core by [`Cx::ask`].
 //!
 //! Requests are answered in the order of their arrival, but some start before the previous ones are answered:
 //!

@@ -4,8 +4,8 @@
 //! Leaders push records to followers, so leaders enforce the follower throttle rates as well as their own. A follower's
 //! rate is divided among the leaders that replicate to it. Each leader divides its share among its sending shards.
 //!
-//! Pure. Runs on each shard core when the metadata changes. Topics are scanned only while some
-//! node has a throttle rate.
+//! This module is pure and runs on each shard core when the metadata changes. Topics are scanned only while some node
+//! has a throttle rate.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,7 +4,7 @@
 //! node by its first broker id. That way every node gives the same answer, and the replica list after a
 //! reassignment matches the requested list.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! Changes to the cluster's metadata, as stored in the metadata log.
 //!
-//! Control core, pure. These types are a file format: variants and fields are only ever added at the end, and a change
-//! of meaning is a new variant. A command contains everything that it needs, such as random ids and replica placements,
-//! so that applying it gives the same image on every node and at every replay.
+//! This module runs on the control core and is pure. These types are a file format: variants and fields are only ever
+//! added at the end, and a change of meaning is a new variant. A command contains everything that it needs, such as
+//! random ids and replica placements, so that applying it gives the same image on every node and at every replay.
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionEpoch, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The changes that one entry of the metadata log made. A [`Delta`] names
 //! the nodes and partitions that changed; their new values are in the image.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use std::collections::BTreeSet;
 

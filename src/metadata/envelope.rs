@@ -1,6 +1,6 @@
 //! The envelope around stored data. Its header lets a reader detect corruption, and data of the wrong kind or version.
 //!
-//! Pure. Bytes, little endian:
+//! This module is pure. Bytes, little endian:
 //!
 //! | at | size | what |
 //! |---|---|---|

@@ -1,7 +1,7 @@
 //! The immutable image of the cluster's committed metadata.
 //!
-//! Pure. The control core makes a new image for each change, which shares almost all memory with the old one. Shards
-//! receive the image in a message and answer Metadata requests from it.
+//! This module is pure. The control core makes a new image for each change, which shares almost all memory with the old
+//! one. Shards receive the image in a message and answer Metadata requests from it.
 
 use std::collections::BTreeMap;
 use std::fmt;

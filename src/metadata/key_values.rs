@@ -1,7 +1,7 @@
 //! The key-value space that an embedding program keeps in the cluster's metadata.
 //!
-//! Control core, pure. [`StoreOp`] is a file format. The size limits decide whether a logged write succeeds, so they
-//! must be the same on all nodes. Changing a limit requires a new feature level.
+//! This module runs on the control core and is pure. [`StoreOp`] is a file format. The size limits decide whether a
+//! logged write succeeds, so they must be the same on all nodes. Changing a limit requires a new feature level.
 
 use std::ops::Bound;
 

@@ -1,6 +1,6 @@
 //! The named listeners that a node advertises to Kafka clients.
 //!
-//! Control core, pure. [`Advertised`] is a file format.
+//! This module runs on the control core and is pure. [`Advertised`] is a file format.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! Defines and validates the node settings that can be changed at run time.
 //!
-//! Control core, pure. Client sessions use it too, to describe the settings.
+//! This module runs on the control core and is pure. Client sessions use it too, to describe the settings.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Client quotas (KIP-546): per-node rate limits for users, client ids and IP addresses.
 //!
-//! Control core, pure. These types are a file format: variants are only added at the end.
+//! This module runs on the control core and is pure. These types are a file format: variants are only added at the end.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! The stored form of the metadata image. A node that starts from it need not replay the whole metadata log.
 //!
-//! Control core, pure. These types are a file format: a new field needs a new schema number. The placement of
-//! partitions on this node's shards is not stored with the image.
+//! This module runs on the control core and is pure. These types are a file format: a new field needs a new schema
+//! number. The placement of partitions on this node's shards is not stored with the image.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

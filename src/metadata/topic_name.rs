@@ -1,6 +1,6 @@
 //! Checks topic names by Kafka's rules, which clients apply as well.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use crate::request::{Refusal, Why};
 

@@ -6,7 +6,7 @@
 //! protocol that carries the bodies has a version of its own, which is in the peer's hello
 //! ([`super::auth::PeerIdentity::version`]).
 //!
-//! Pure. The connection does not look into bodies.
+//! This module is pure. The connection does not look into bodies.
 
 pub use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 

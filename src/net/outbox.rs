@@ -1,7 +1,7 @@
 //! The send queues at one end of a connection: one queue of message bodies for each priority class. The most urgent
 //! class is sent first. Bodies are split into chunks when they are sent.
 //!
-//! Pure. Each queue is bounded, and a full one refuses further bodies.
+//! This module is pure. Each queue is bounded, and a full one refuses further bodies.
 
 use std::collections::VecDeque;
 

@@ -1,6 +1,6 @@
 //! Counts refused connections by reason and limits their log lines: at most one a minute for each address.
 //!
-//! Pure: the time is an argument.
+//! This module is pure: the time is an argument.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,6 +1,7 @@
 //! The frame of every datagram: its sender, receiver and sequence number, and the tag that authenticates all of it.
 //!
-//! Control core, pure. A "boot" is one run of a member's process, identified by a random id.
+//! This module runs on the control core and is pure. A "boot" is one run of a member's process, identified by a random
+//! id.
 //!
 //! | bytes | |
 //! |---|---|

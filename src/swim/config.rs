@@ -1,6 +1,6 @@
 //! The settings of a member, with their bounds.
 //!
-//! Control core, pure data.
+//! This module holds plain data for the control core.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The inputs and outputs of a [`Membership`](super::Membership), its events and its statistics.
 //!
-//! Control core, pure data.
+//! This module holds plain data for the control core.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Lifeguard's local health: a score that grows with each sign that the local member itself is slow.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! A member's id, incarnation and status, and its index in the member table.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use siphasher::sip::SipHasher13;
 

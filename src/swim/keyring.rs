@@ -1,8 +1,8 @@
 //! The keys of a cluster, and their rotation at run time. Incoming datagrams may use any installed key. Outgoing
 //! datagrams are sealed with the primary key.
 //!
-//! Control core, pure. To rotate keys, install the new secret on every member, then use it on every
-//! member. Remove the old one when [`Keyring::received`] shows that no more datagrams arrive under it.
+//! This module runs on the control core and is pure. To rotate keys, install the new secret on every member, then use
+//! it on every member. Remove the old one when [`Keyring::received`] shows that no more datagrams arrive under it.
 //!
 //! The keyring stores only the MAC state and cipher state derived from a secret, and zeroes both on drop. The secret
 //! itself is neither stored nor printed.

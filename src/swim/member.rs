@@ -1,6 +1,6 @@
 //! One member: its identity, the latest incarnation that is known, and its status.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

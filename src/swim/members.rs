@@ -1,6 +1,6 @@
-//! The table of members, with an index by id, the order of probing, and hashes by which two tables are compared.
+//! The table of members. It also keeps their probing order, and hashes for comparing two tables.
 //!
-//! Control core, pure. The first entry is this member itself.
+//! This module runs on the control core and is pure. The first entry is this member itself.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

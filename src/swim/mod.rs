@@ -2,8 +2,8 @@
 //! with Lifeguard (Dadgar, Phillips, Currey 2018), over authenticated datagrams.
 //! [`Keyring::with_encryption`] encrypts them as well.
 //!
-//! Control core, pure: datagrams, time and entropy are arguments, and the caller drains the datagrams
-//! to send. [`Membership`] does not depend on the rest of the system, so it can be used on its own:
+//! This module runs on the control core and is pure: datagrams, time and entropy are arguments, and the caller drains
+//! the datagrams to send. [`Membership`] does not depend on the rest of the system, so it can be used on its own:
 //!
 //! ```
 //! use highwater_gossip::{Entropy, Event, Input, Keyring, Membership, Output, SwimConfig};

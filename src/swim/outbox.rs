@@ -1,6 +1,7 @@
 //! Datagrams and events that wait to be drained.
 //!
-//! Control core, pure. The bytes of all datagrams are in one buffer, which is reused once it is drained.
+//! This module runs on the control core and is pure. The bytes of all datagrams are in one buffer, which is reused once
+//! it is drained.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

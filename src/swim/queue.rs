@@ -1,8 +1,8 @@
 //! The queue of membership updates to gossip, with at most one entry per member. Entries that were sent the fewest
 //! times come first. Ties go to the newest entry.
 //!
-//! Control core, pure. The queue is a binary heap with an index of the members' entries, so
-//! adding, replacing and taking an entry costs O(log n). Once it has grown, it allocates nothing.
+//! This module runs on the control core and is pure. The queue is a binary heap with an index of the members' entries,
+//! so adding, replacing and taking an entry costs O(log n). Once it has grown, it allocates nothing.
 
 use std::cmp::Reverse;
 

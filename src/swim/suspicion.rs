@@ -1,7 +1,8 @@
 //! The suspicion timeout: long with a single accuser, short once others confirm the suspicion (Lifeguard's
 //! local health aware suspicion).
 //!
-//! Control core, pure. Logarithms are in fixed point, so that simulations give identical results on every platform.
+//! This module runs on the control core and is pure. Logarithms are in fixed point, so that simulations give identical
+//! results on every platform.
 
 use std::time::Duration;
 

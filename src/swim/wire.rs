@@ -1,7 +1,8 @@
 //! The body of a datagram: one message, followed by membership updates ("news").
 //!
-//! Control core, pure. Reading borrows from the datagram and allocates nothing. A body that cannot be read to
-//! its end is malformed. Numbers are little endian, and `view` is a hash of the sender's table of members.
+//! This module runs on the control core and is pure. Reading borrows from the datagram and allocates nothing. A body
+//! that cannot be read to its end is malformed. Numbers are little endian, and `view` is a hash of the sender's table
+//! of members.
 //!
 //! | message | its fields after the kind (1 byte), with their lengths in bytes |
 //! |---|---|

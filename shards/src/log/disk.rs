@@ -1,7 +1,7 @@
 //! Disk operations as data: the operations that the log requests from a driver, and their results.
 //!
-//! Pure. Operations of one shard may complete in any order. Where order matters, the log waits for the event of one
-//! operation before it issues the next.
+//! This module is pure. Operations of one shard may complete in any order. Where order matters, the log waits for the
+//! event of one operation before it issues the next.
 //!
 //! A shard uses two folders. Its own folder holds the checkpoint and the journal files. Journal files are preallocated,
 //! and written in whole sectors with direct I/O. All shards of the node share the `partitions` folder, which has one

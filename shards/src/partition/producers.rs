@@ -1,8 +1,9 @@
 //! The idempotent producer state of one partition, used to detect duplicate and out-of-order batches.
 //!
-//! Pure; owned by the partition's shard. This module reads batch headers, never records. A checkpoint saves the state,
-//! and recovery replays the batches after the checkpoint. While a batch can still be truncated, an undo log keeps its
-//! producer's previous state. A truncation restores that state, so the producer state keeps matching the log.
+//! This module is pure and owned by the partition's shard. This module reads batch headers, never records. A checkpoint
+//! saves the state, and recovery replays the batches after the checkpoint. While a batch can still be truncated, an
+//! undo log keeps its producer's previous state. A truncation restores that state, so the producer state keeps matching
+//! the log.
 //!
 //! The rules are those of KIP-98, KIP-360 and Apache Kafka's `ProducerStateManager`. Kafka has no undo log, and instead
 //! rereads the log after a truncation.

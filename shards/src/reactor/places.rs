@@ -28,8 +28,8 @@ pub(super) struct Shares {
 }
 
 impl Shares {
-    /// Divides `limit` descriptors. `files` is the number of segments
-    /// and indexes that all shards together are configured to keep open.
+    /// Splits the process's `limit` of file descriptors between clients and everything else. `files` is the number
+    /// of segments and indexes that all shards together are configured to keep open.
     pub fn of(limit: usize, shards: usize, files: usize) -> Self {
         let files_of_shard = (limit / 4 / shards).max(FILES_MIN);
         let files = files.min(files_of_shard.saturating_mul(shards));

@@ -1,7 +1,8 @@
 //! The send queue of one partition: the batch being filled, the queued batches, and the batch in flight.
 //!
-//! Pure. Only one batch per partition is in flight, which keeps records in order; records that arrive meanwhile form
-//! the next batch. An idempotent batch keeps its sequence numbers on retry, so the log stores it only once.
+//! This module is pure. Only one batch per partition is in flight, which keeps records in order; records that arrive
+//! meanwhile form the next batch. An idempotent batch keeps its sequence numbers on retry, so the log stores it only
+//! once.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Proposes the ISR changes of this node's partition leaders to the metadata log.
 //!
-//! Control core, pure. Proposals that arrive while an entry is in flight go into the next entry together; only the
-//! latest proposal per partition is kept. A shard learns of a committed ISR from the metadata update. It gets a direct
-//! reply only if its proposal will definitely not be committed (rule R10 in `shards/README.md`).
+//! This module runs on the control core and is pure. Proposals that arrive while an entry is in flight go into the next
+//! entry together; only the latest proposal per partition is kept. A shard learns of a committed ISR from the metadata
+//! update. It gets a direct reply only if its proposal will definitely not be committed (rule R10 in
+//! `shards/README.md`).
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,9 @@
 //! The control core's state machine: it turns requests into proposals for the metadata log,
 //! applies committed entries to the image, and sends each shard the changes to its partitions.
 //!
-//! Control core, pure. At most one proposal is in flight; requests that arrive meanwhile share the next entry and its
-//! flush. Every node, leader or not, plans proposals against its own image (its copy of the metadata). Conflicts are
-//! resolved when entries are applied.
+//! This module runs on the control core and is pure. At most one proposal is in flight; requests that arrive meanwhile
+//! share the next entry and its flush. Every node, leader or not, plans proposals against its own image (its copy of
+//! the metadata). Conflicts are resolved when entries are applied.
 //!
 //! The node durably stores which shard owns a partition before it assigns the partition to that shard. A request is
 //! answered once the shards have applied its change. The exception is the shard that forwarded the request: that shard

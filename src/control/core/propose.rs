@@ -1,8 +1,8 @@
 //! Builds the next entry of the metadata log, and handles its outcome.
 //!
-//! Control core, pure. Commands are first applied to the draft, a copy of the image. Each request therefore sees the
-//! changes of earlier requests in the same entry. A request that changes nothing is answered without a log write.
-//! Results from the draft are valid only if the entry is committed with the predicted outcomes.
+//! This module runs on the control core and is pure. Commands are first applied to the draft, a copy of the image. Each
+//! request therefore sees the changes of earlier requests in the same entry. A request that changes nothing is answered
+//! without a log write. Results from the draft are valid only if the entry is committed with the predicted outcomes.
 //!
 //! In a cluster, the image may lack a change that another node has already acknowledged. So a request is answered from
 //! the image alone only after a read barrier. The barrier is any committed entry, even an empty one, that this node

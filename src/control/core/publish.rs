@@ -1,8 +1,8 @@
 //! Sends partition assignments to the shards: the full set at startup, then the changes from each committed entry.
 //!
-//! Control core, pure. The node durably stores a partition's placement (which shard owns it) before it assigns the
-//! partition to that shard. New changes are merged while that write is in flight, or while shards are still applying
-//! earlier changes. This bounds the backlog, and every shard still sees revisions in order.
+//! This module runs on the control core and is pure. The node durably stores a partition's placement (which shard owns
+//! it) before it assigns the partition to that shard. New changes are merged while that write is in flight, or while
+//! shards are still applying earlier changes. This bounds the backlog, and every shard still sees revisions in order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

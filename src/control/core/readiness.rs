@@ -1,6 +1,6 @@
 //! Explains to operators what keeps this node from serving clients.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use super::{Control, Phase};
 

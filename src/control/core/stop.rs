@@ -9,8 +9,8 @@
 //! node. librdkafka 2 then forgets the node and the partitions that it led, and waits a second before it looks up their
 //! new leaders.
 //!
-//! Control core, pure. Each step has a timeout. If a step is not committed in time, the other nodes complete the work
-//! by fencing the unresponsive node.
+//! This module runs on the control core and is pure. Each step has a timeout. If a step is not committed in time, the
+//! other nodes complete the work by fencing the unresponsive node.
 
 use std::time::Duration;
 

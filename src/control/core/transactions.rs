@@ -1,7 +1,8 @@
 //! Connects the transaction coordinator with clients, shards, the group coordinator and other nodes.
 //!
-//! Control core, pure. A node has two roles. As a coordinator, it handles producers' requests and sends markers. As a
-//! partition leader, it requests verifications and appends markers. A call to the node itself skips the network.
+//! This module runs on the control core and is pure. A node has two roles. As a coordinator, it handles producers'
+//! requests and sends markers. As a partition leader, it requests verifications and appends markers. A call to the node
+//! itself skips the network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

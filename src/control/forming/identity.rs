@@ -1,7 +1,7 @@
 //! Identities of nodes that are in no cluster yet.
 //!
-//! Pure. A node is identified by its id and its disk together, because a node that
-//! comes back with another disk has lost everything that it had acknowledged.
+//! This module is pure. A node is identified by its id and its disk together, because a node that comes back with
+//! another disk has lost everything that it had acknowledged.
 
 use std::hash::Hasher as _;
 

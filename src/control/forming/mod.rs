@@ -1,7 +1,7 @@
 //! Cluster formation: a node with an empty disk founds a cluster together with all other seeds, or joins one.
 //!
-//! Control core, pure: it resolves no names and opens no connections. It never founds a second cluster. [`Forming`]
-//! requests the seeds' identities in rounds, until one of three things is certain:
+//! This module runs on the control core and is pure: it resolves no names and opens no connections. It never founds a
+//! second cluster. [`Forming`] requests the seeds' identities in rounds, until one of three things is certain:
 //!
 //! - A seed is in a cluster: join it. If this node's current disk is among that cluster's founders, take part in
 //!   founding it, with the same members.

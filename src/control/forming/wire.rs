@@ -1,7 +1,7 @@
 //! The wire format of the messages for forming and joining a cluster.
 //!
-//! Pure. Every body is wrapped in an envelope (a header with kind, schema version and checksum). Input from peers is
-//! size-limited and validated before use.
+//! This module is pure. Every body is wrapped in an envelope (a header with kind, schema version and checksum). Input
+//! from peers is size-limited and validated before use.
 
 use highwater_shards::ids::NodeId;
 use serde::de::DeserializeOwned;

@@ -1,7 +1,7 @@
 //! Membership changes that an operator requests, and their responses. Both have a wire encoding, so that any node can
 //! forward a change to the leader.
 //!
-//! Pure.
+//! This module is pure.
 
 use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Plans changes to the settings of topics, nodes and the cluster, and to the quotas of clients.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use super::*;
 use highwater_metadata::node_config;

@@ -1,6 +1,6 @@
 //! Plans new topics and new partitions: ids, replicas and settings.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use highwater_shards::ids::TopicId;
 use rand_xoshiro::Xoshiro256PlusPlus;

@@ -1,7 +1,8 @@
 //! Turns a request into commands for the metadata log, and builds the reply from the commands' outcomes.
 //!
-//! Control core, pure. A plan is made against the image that its commands will be applied to, so most refusals
-//! are found here and never reach the log. A request that is too large for one entry becomes several steps.
+//! This module runs on the control core and is pure. A plan is made against the image that its commands will be applied
+//! to, so most refusals are found here and never reach the log. A request that is too large for one entry becomes
+//! several steps.
 
 mod configs;
 mod create;

@@ -1,6 +1,6 @@
 //! Plans reassignments and elections, partition by partition.
 //!
-//! Control core, pure. Whether a change is possible is decided when it is applied.
+//! This module runs on the control core and is pure. Whether a change is possible is decided when it is applied.
 
 use super::*;
 use highwater_metadata::command::{ElectLeaders, ElectionKind, NewReplicas, ReassignTopic};

@@ -1,6 +1,6 @@
 //! Computes the target assignment of a consumer-protocol group.
 //!
-//! Pure. Every partition of a topic goes to exactly one of its subscribers.
+//! This module is pure. Every partition of a topic goes to exactly one of its subscribers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! Classic-protocol members in a consumer-protocol group, during the migration between the two protocols.
 //!
-//! Pure. JoinGroup is answered at once, because the coordinator computes the assignment. When a member has partitions
-//! to revoke or receive, its next Heartbeat response tells it to rejoin.
+//! This module is pure. JoinGroup is answered at once, because the coordinator computes the assignment. When a member
+//! has partitions to revoke or receive, its next Heartbeat response tells it to rejoin.
 
 use highwater_shards::time::Instant;
 

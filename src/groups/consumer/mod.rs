@@ -1,11 +1,11 @@
 //! One group of the consumer protocol (KIP-848): the coordinator assigns partitions, and members
 //! reconcile independently.
 //!
-//! Pure. Members only send heartbeats. The group epoch is bumped when members, subscriptions or topic partitions
-//! change. The next heartbeat from any member then triggers the computation of a new target assignment. Each member
-//! reconciles through its heartbeats: it revokes the partitions outside its target, then receives new partitions once
-//! they are free. So a partition never has two owners, and members with unchanged assignments keep consuming. State is
-//! stored in the metadata log before it is sent to a member.
+//! This module is pure. Members only send heartbeats. The group epoch is bumped when members, subscriptions or topic
+//! partitions change. The next heartbeat from any member then triggers the computation of a new target assignment. Each
+//! member reconciles through its heartbeats: it revokes the partitions outside its target, then receives new partitions
+//! once they are free. So a partition never has two owners, and members with unchanged assignments keep consuming.
+//! State is stored in the metadata log before it is sent to a member.
 //!
 //! `assign.rs` computes targets, `topics.rs` looks up subscriptions, and `classic.rs` lets members with the classic
 //! protocol take part.

@@ -1,6 +1,6 @@
 //! The topics to which the members of a group are subscribed, by name or by pattern.
 //!
-//! Pure.
+//! This module is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! The groups that this node coordinates.
 //!
-//! Pure. The inputs are the latest metadata, requests, shard responses and results from the metadata
-//! log. The outputs are replies, shard operations and group changes. A group is created by its first
-//! member or first committed offset. When another node becomes the leader of a slot (a partition of the
-//! offsets topic), the slot's groups are dropped here.
+//! This module is pure. The inputs are the latest metadata, requests, shard responses and results from the metadata
+//! log. The outputs are replies, shard operations and group changes. A group is created by its first member or first
+//! committed offset. When another node becomes the leader of a slot (a partition of the offsets topic), the slot's
+//! groups are dropped here.
 
 mod removal;
 mod sessions;

@@ -1,9 +1,9 @@
 //! The transaction coordinator. It runs two-phase commits and logs their state in `__transaction_state`. Each node
 //! serves the partitions ("slots") that it leads in that topic.
 //!
-//! Pure; runs on the control core. `rules.rs` has the state transitions of one transactional id, and `stored.rs` has
-//! the record format. `progress.rs` sequences requests, log writes and markers. This file loads the slots and exchanges
-//! operations with the shards.
+//! This module is pure and runs on the control core. `rules.rs` has the state transitions of one transactional id, and
+//! `stored.rs` has the record format. `progress.rs` sequences requests, log writes and markers. This file loads the
+//! slots and exchanges operations with the shards.
 //!
 //! Once a slot is loaded, the state in memory runs ahead of the log: a failed write is retried with the newest state. A
 //! reply or marker is sent only after the state that it depends on is replicated.

@@ -6,8 +6,8 @@
 //! such a client, up to the follower's high watermark. If a follower rejects the fetch, the client falls back to the
 //! leader. A client without a rack reads from leaders only.
 //!
-//! Pure. Runs on the shard core that has the client's connection. With [`sessions`], a request reads only the partitions
-//! that may have changed.
+//! This module is pure and runs on the shard core that has the client's connection. With [`sessions`], a request reads
+//! only the partitions that may have changed.
 //!
 //! The client's limit for the whole response is a byte budget, spent on the partitions in request order. Each read
 //! reserves from the remaining budget and releases the bytes that it did not use. Once the budget is spent, partitions

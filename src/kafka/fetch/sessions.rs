@@ -4,7 +4,8 @@
 //! partition is not read again until the watch fires, the client changes its fetch parameters, or the metadata changes.
 //! So a request costs nothing for idle partitions.
 //!
-//! Pure. A session belongs to one connection. A client that reconnects is told that its session is gone, and opens another.
+//! This module is pure. A session belongs to one connection. A client that reconnects is told that its session is gone,
+//! and opens another.
 
 use highwater_metadata::topic_name::NAME_LEN_MAX;
 use highwater_shards::front::Cx;

@@ -1,6 +1,7 @@
 //! Kafka's messages as tables that read like their schemas (Apache Kafka 4.1, `common/message/*.json`).
 //!
-//! Pure. A line of a table is `name: Type [versions] = default, tag N;`, and only the name and the type are required:
+//! This module is pure. A line of a table is `name: Type [versions] = default, tag N;`, and only the name and the type
+//! are required:
 //!
 //! - `[versions]` are the versions of the message that have the field. Without them, all versions have it.
 //! - `= default` is the field's value in all other versions. Without it, this is the default of the type.

@@ -1,7 +1,7 @@
 //! Client quotas. This file has DescribeClientQuotas and AlterClientQuotas (KIP-546), [`meter`] charges a connection's
 //! requests to its quotas, and [`usage`] keeps the accounts of the whole node.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 mod meter;
 pub(super) mod usage;

@@ -1,7 +1,8 @@
 //! Authenticates one connection, either by its TLS certificate or by SaslHandshake and SaslAuthenticate (KIP-152). A
 //! SASL client re-authenticates before its login expires (KIP-368).
 //!
-//! Pure. An unauthenticated client is limited to a few small requests and one login attempt, within a deadline.
+//! This module is pure. An unauthenticated client is limited to a few small requests and one login attempt, within a
+//! deadline.
 
 use std::fmt;
 use std::net::SocketAddr;

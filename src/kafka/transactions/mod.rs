@@ -1,7 +1,7 @@
 //! Producer ids and transactions: translates producer requests into control core requests, and the control core's
 //! replies into responses. Requests from operator tools are in `tools.rs`.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 mod tools;
 

@@ -1,7 +1,7 @@
 //! The requests with which operators find and abort transactions (KIP-664): ListTransactions, DescribeTransactions,
 //! DescribeProducers and WriteTxnMarkers.
 //!
-//! Pure. Runs on the shard core that has the client's connection.
+//! This module is pure and runs on the shard core that has the client's connection.
 
 use std::sync::Arc;
 

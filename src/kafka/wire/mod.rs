@@ -1,9 +1,10 @@
 //! The primitive types of the Kafka protocol: a bounded [`Reader`], a [`Writer`], and [`Wire`],
 //! which a type implements to be used in message tables.
 //!
-//! Pure; used on every shard core and by clients of the protocol (the command line, tests). Two checks keep a small
-//! frame from causing a large allocation. Declared lengths and counts are compared with the remaining bytes before
-//! anything is allocated, and one message has at most [`ELEMENTS_MAX`] array elements.
+//! This module is pure and used on every shard core and by clients of the protocol (the command line, tests). Two
+//! checks
+//! keep a small frame from causing a large allocation. Declared lengths and counts are compared with the remaining
+//! bytes before anything is allocated, and one message has at most [`ELEMENTS_MAX`] array elements.
 //!
 //! Source: the Kafka protocol guide, "Protocol Primitive Types", and KIP-482 (flexible versions).
 

@@ -1,6 +1,6 @@
 //! The types that can be used in message tables, and how each is read and written.
 //!
-//! Pure. [`super`] describes how memory is limited while messages are read.
+//! This module is pure. [`super`] describes how memory is limited while messages are read.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Applies [`AlterIsr`]: ISR changes that a leader proposes, each accepted or refused on its own (rule R9 in
 //! `shards/README.md`).
 //!
-//! Control core, pure and deterministic.
+//! This module runs on the control core, and is pure and deterministic.
 
 use highwater_shards::ids::{PartitionId, TopicId};
 

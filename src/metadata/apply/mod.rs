@@ -1,7 +1,8 @@
 //! Applies one entry of the metadata log to the in-memory metadata (the image).
 //!
-//! Control core, pure and deterministic: the same entries must give the same image on every node and at every replay.
-//! This module therefore never reads the clock, this node's config file or its partition-to-shard mapping.
+//! This module runs on the control core, and is pure and deterministic: the same entries must give the same image on
+//! every node and at every replay. This module therefore never reads the clock, this node's config file or its
+//! partition-to-shard mapping.
 
 mod isr;
 mod nodes;

@@ -1,6 +1,6 @@
 //! Applies the commands about nodes, the controller and the feature level.
 //!
-//! Control core, pure and deterministic.
+//! This module runs on the control core, and is pure and deterministic.
 
 use std::sync::Arc;
 

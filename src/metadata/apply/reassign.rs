@@ -1,7 +1,8 @@
 //! Starts, changes and cancels reassignments of replicas (KIP-455). New replicas are added
 //! first; the old ones leave once all new ones are in sync.
 //!
-//! Control core, pure and deterministic. [`settle`] completes a reassignment when the new replicas come in sync.
+//! This module runs on the control core, and is pure and deterministic. [`settle`] completes a reassignment when the
+//! new replicas come in sync.
 
 use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 

@@ -2,8 +2,8 @@
 //! nodes change. ELR members are outside the ISR but may still be elected. See KIP-455, and rules R1 and R25 to R28 in
 //! `shards/README.md`.
 //!
-//! Control core, pure: a function of the old state, the target and the committed image. Every change of leader, ISR or
-//! replicas goes through [`settle`], so these invariants hold for every partition:
+//! This module runs on the control core and is pure: a function of the old state, the target and the committed image.
+//! Every change of leader, ISR or replicas goes through [`settle`], so these invariants hold for every partition:
 //!
 //! - `isr` and `elr` are disjoint subsets of the replicas, without duplicates, and the leader is in `isr`
 //! - while fewer than `isr_min` replicas are in sync, nothing is acknowledged; a replica that leaves the ISR then still

@@ -1,6 +1,6 @@
 //! Tracks each node's load, remaining capacity and rack during replica placement.
 //!
-//! Control core, pure. A node is represented by a small index, in the order of node ids.
+//! This module runs on the control core and is pure. A node is represented by a small index, in the order of node ids.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Chooses the preferred leader of each partition, so that leaders are spread evenly over nodes.
 //!
-//! Control core, pure. The first node of a replica set is its preferred leader.
+//! This module runs on the control core and is pure. The first node of a replica set is its preferred leader.
 
 use std::collections::{BTreeMap, VecDeque};
 

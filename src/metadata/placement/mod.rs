@@ -1,8 +1,8 @@
 //! Assigns partition replicas to nodes. Places new partitions by a configurable strategy, and plans the fewest replica
 //! moves when nodes join, leave or die.
 //!
-//! Control core, pure and deterministic: the same nodes, load and request give the same answer. The module does not
-//! depend on the metadata image, so it can be used on its own:
+//! This module runs on the control core, and is pure and deterministic: the same nodes, load and request give the same
+//! answer. The module does not depend on the metadata image, so it can be used on its own:
 //!
 //! ```
 //! use highwater_metadata::placement::{Change, Load, NewPartitions, NodeView, Placement, Strategy};

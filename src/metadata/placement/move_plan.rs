@@ -1,7 +1,7 @@
 //! A plan that moves replicas between nodes. It can be previewed, and then executed in steps.
 //!
-//! Control core, pure data. Within one plan, no node both gains and loses replicas. So if the final state respects
-//! every node's capacity, each intermediate step does too.
+//! This module holds plain data for the control core. Within one plan, no node both gains and loses replicas. So if the
+//! final state respects every node's capacity, each intermediate step does too.
 
 use std::fmt;
 

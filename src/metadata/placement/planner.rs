@@ -1,7 +1,7 @@
 //! Plans the fewest replica reassignments when nodes join, leave or are replaced.
 //!
-//! Control core, pure. A plan starts from where the replicas are, not from where a fresh placement would put them. This
-//! keeps the number of moves low.
+//! This module runs on the control core and is pure. A plan starts from where the replicas are, not from where a fresh
+//! placement would put them. This keeps the number of moves low.
 
 use std::collections::{BTreeMap, BinaryHeap};
 

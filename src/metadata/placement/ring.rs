@@ -1,6 +1,7 @@
 //! A hash ring of virtual nodes (Karger et al., "Consistent Hashing and Random Trees", 1997).
 //!
-//! Control core, pure. The points of a node depend only on its id, so a node that comes back gets the same points.
+//! This module runs on the control core and is pure. The points of a node depend only on its id, so a node that comes
+//! back gets the same points.
 
 use highwater_shards::ids::NodeId;
 

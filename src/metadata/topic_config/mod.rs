@@ -1,7 +1,8 @@
 //! Defines and validates topic settings, and derives each partition's config from them.
 //!
-//! Control core, pure. Client sessions use it too, to describe the settings. A value is accepted in only three cases:
-//! the node implements it, it matches the node's fixed behavior, or the setting's `doc` says that it has no effect.
+//! This module runs on the control core and is pure. Client sessions use it too, to describe the settings. A value is
+//! accepted in only three cases: the node implements it, it matches the node's fixed behavior, or the setting's `doc`
+//! says that it has no effect.
 
 mod table;
 
@@ -190,7 +191,7 @@ enum Allowed {
     ListOf(&'static [&'static str]),
     /// A comma-separated list of `partition:broker` pairs, or `*`.
     Replicas,
-    /// Only this value, because the node cannot behave in any other way. `instead` describes the node's behavior.
+    /// Allows one value, because the node cannot behave in any other way. `instead` describes the node's behavior.
     Only {
         value: &'static str,
         instead: &'static str,

@@ -1,7 +1,7 @@
 //! Both ends of the handshake as state machines, which take the other end's messages and return the reply. This file
 //! also has the rules for refusing an authenticated peer.
 //!
-//! Pure. Nothing is allocated before the other end is authenticated.
+//! This module is pure. Nothing is allocated before the other end is authenticated.
 
 use highwater_shards::ids::NodeId;
 use hmac::Mac;

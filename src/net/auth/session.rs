@@ -1,8 +1,8 @@
 //! The keys of one connection, and the tag at the end of each of its frames.
 //!
-//! Pure. A tag is the first [`TAG_LEN`] bytes of HMAC-SHA256 over the frame's number (8 bytes, little endian, counted
-//! from 0 in each direction) and its bytes. So a frame is rejected if it was modified, replayed or reordered, if an
-//! earlier frame is missing, or if it belongs to another connection or to the other direction.
+//! This module is pure. A tag is the first [`TAG_LEN`] bytes of HMAC-SHA256 over the frame's number (8 bytes, little
+//! endian, counted from 0 in each direction) and its bytes. So a frame is rejected if it was modified, replayed or
+//! reordered, if an earlier frame is missing, or if it belongs to another connection or to the other direction.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;

@@ -1,7 +1,7 @@
 //! The terms that two nodes agree on for the traffic after their handshake: encryption, TLS credential and QUIC port.
 //!
-//! Pure. Both ends compute the terms from the two hellos. The proofs cover the hellos, so nobody without the secret can
-//! weaken the terms.
+//! This module is pure. Both ends compute the terms from the two hellos. The proofs cover the hellos, so nobody without
+//! the secret can weaken the terms.
 
 use hmac::Mac as _;
 

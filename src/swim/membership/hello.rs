@@ -1,8 +1,8 @@
 //! The handshake by which a newly started peer process (a "boot") proves that it is live: it echoes a challenge. This
 //! module also sends join requests to the seeds.
 //!
-//! Control core, pure. Like a SYN cookie, a challenge is computed from the sender's identity, a local secret and the
-//! time. So no state is kept for senders that never answer.
+//! This module runs on the control core and is pure. Like a SYN cookie, a challenge is computed from the sender's
+//! identity, a local secret and the time. So no state is kept for senders that never answer.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

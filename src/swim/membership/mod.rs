@@ -1,6 +1,6 @@
 //! [`Membership`]: the state of one member, and the dispatch of its inputs.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 mod hello;
 mod probe;

@@ -1,7 +1,7 @@
 //! Probes one member in each interval: directly first, and then
 //! through other members. Also probes members on behalf of others.
 //!
-//! Control core, pure.
+//! This module runs on the control core and is pure.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Applies membership updates ("news") from other members, and gossips them on.
 //!
-//! Control core, pure. An accusation (a claim that a member is suspect, dead or has left) applies only if it names that
-//! member's known incarnation. If it names an older incarnation, the local member replies with the known one. If it
-//! names a newer incarnation, the local member only requests the accused's record from the sender. Applying that
-//! accusation would be unsafe, because a forged, very high incarnation could override all future updates from the
-//! accused.
+//! This module runs on the control core and is pure. An accusation (a claim that a member is suspect, dead or has left)
+//! applies only if it names that member's known incarnation. If it names an older incarnation, the local member replies
+//! with the known one. If it names a newer incarnation, the local member only requests the accused's record from the
+//! sender. Applying that accusation would be unsafe, because a forged, very high incarnation could override all future
+//! updates from the accused.
 
 use std::time::Duration;
 

@@ -1,9 +1,10 @@
 //! Detects that this member receives no datagrams at all, which suggests a local fault.
 //!
-//! Control core, pure. A member whose network is gone, or whose reads hang while its timers run, would accuse all
-//! others and finally declare them dead. So a member that receives nothing accuses nobody. It holds back only for a
-//! limited time, because the last live member of a cluster has to find out that all others have crashed. The rule does
-//! not apply with only one other member, because silence then does not show which side has failed.
+//! This module runs on the control core and is pure. A member whose network is gone, or whose reads hang while its
+//! timers run, would accuse all others and finally declare them dead. So a member that receives nothing accuses nobody.
+//! It holds back only for a limited time, because the last live member of a cluster has to find out that all others
+//! have crashed. The rule does not apply with only one other member, because silence then does not show which side has
+//! failed.
 
 use std::time::Duration;
 

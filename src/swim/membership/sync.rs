@@ -1,9 +1,9 @@
 //! Anti-entropy: compares the local member table with those of peers, page by page, until they agree.
 //!
-//! Control core, pure. Every ping and ack carries one hash of the sender's table. If two tables differ, one member
-//! sends the hashes of 64 buckets, and the other lists its members in the buckets that differ. The initiator then
-//! requests the records that it lacks, and sends those that the other lacks. Deaths are not exchanged in this way: the
-//! dead member itself is notified, so that it can refute its death if it is alive.
+//! This module runs on the control core and is pure. Every ping and ack carries one hash of the sender's table. If two
+//! tables differ, one member sends the hashes of 64 buckets, and the other lists its members in the buckets that
+//! differ. The initiator then requests the records that it lacks, and sends those that the other lacks. Deaths are not
+//! exchanged in this way: the dead member itself is notified, so that it can refute its death if it is alive.
 
 use std::time::Duration;
 

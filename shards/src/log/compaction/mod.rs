@@ -1,6 +1,7 @@
 //! Compaction of one log, which keeps only the newest record of each key.
 //!
-//! Pure. The storage of the owning shard runs one [`Cleaning`] at a time and performs its disk operations.
+//! This module is pure. The storage of the owning shard runs one [`Cleaning`] at a time and performs its disk
+//! operations.
 //!
 //! A job takes whole closed segments and goes through them in two passes:
 //!

@@ -1,7 +1,7 @@
 //! The files of a running journal: which are needed, which can be reused, and which is created next.
 //!
-//! Pure; owned by the writer. File numbers only grow. At any time, at most one file is being created and one removed. A
-//! file goes through these states:
+//! This module is pure and owned by the writer. File numbers only grow. At any time, at most one file is being created
+//! and one removed. A file goes through these states:
 //! - *ready*: chunks may be written to it.
 //! - *begun*: it holds a chunk.
 //! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.

@@ -1,8 +1,9 @@
 //! The journal of one shard: one sequence of chunks for all its partitions, in preallocated files.
 //!
-//! Pure; owned by its shard. It opens no file and reads no clock: it issues disk operations ([`DiskOp`]) and handles
-//! their results ([`DiskEvent`]). It reports nothing as flushed before the disk has confirmed it, and after a failed
-//! write or sync it reports only [`JournalEvent::Fatal`].
+//! This module is pure and owned by its shard. It opens no file and reads no clock: it issues disk operations
+//! ([`DiskOp`])
+//! and handles their results ([`DiskEvent`]). It reports nothing as flushed before the disk has confirmed it, and after
+//! a failed write or sync it reports only [`JournalEvent::Fatal`].
 //!
 //! Ordering: `flushed <= sealed <= appended`, counted in chunks ([`Marker`]). Appended batches gather in the open
 //! chunk. `poll_op` is the group commit point, where the open chunk is sealed and written (`writer.rs`). `chunk.rs`

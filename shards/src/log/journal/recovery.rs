@@ -1,6 +1,6 @@
 //! Journal recovery: finds where the log begins and ends in the journal files, and replays what lies between.
 //!
-//! Pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
+//! This module is pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
 //!
 //! Recovery accepts chunks as long as they are complete, their sequences are consecutive and their incarnations never
 //! decrease. It continues in the next file if that file begins with the expected chunk. The log ends at the first chunk

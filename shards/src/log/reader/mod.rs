@@ -1,8 +1,8 @@
 //! Reads batches that are no longer in memory from segment files.
 //!
-//! Pure; each shard's storage owns one [`Reader`]. A read first finds its position in the segment: from the sparse
-//! index, or from a *cursor*, which remembers where an earlier read ended. Then it reads the file in *windows* of up to
-//! a MiB and checks their frames one by one. The returned batches share the memory of the windows.
+//! This module is pure; each shard's storage owns one [`Reader`]. A read first finds its position in the segment: from
+//! the sparse index, or from a *cursor*, which remembers where an earlier read ended. Then it reads the file in
+//! *windows* of up to a MiB and checks their frames one by one. The returned batches share the memory of the windows.
 //!
 //! For a sequential reader, the next window is fetched before it is requested. Reads of windows yield to writes
 //! (`pace.rs`) unless they are urgent. Small disk reads do not queue behind these large ones. Windows are read in the

@@ -1,7 +1,7 @@
 //! A segment's sparse index: maps an offset or a timestamp to the position in the segment where reading begins.
 //!
-//! Pure. The index is a hint. If it is incomplete or missing, readers only begin at an earlier position. Readers check
-//! the frame at an indexed position like any other, and rebuild an index that does not lead to a frame.
+//! This module is pure. The index is a hint. If it is incomplete or missing, readers only begin at an earlier position.
+//! Readers check the frame at an indexed position like any other, and rebuild an index that does not lead to a frame.
 //!
 //! An index file begins with its segment's header (`format.rs`), except that the magic is `HWIX` and the append time is
 //! zero. Entries of this form follow, strictly ascending:

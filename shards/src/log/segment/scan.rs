@@ -1,9 +1,9 @@
 //! Reads the frames of a segment in place, beginning at the position of any frame.
 //!
-//! Pure; copies nothing and allocates nothing. [`Scanner`] works on a window: the bytes that one read returned,
-//! starting at a known position in the segment. It returns the next frame, or how many bytes it needs, or why the bytes
-//! are not a frame. It checks each frame on its own. Callers that read a segment from its beginning use [`Order`] to
-//! check that the frames follow each other correctly.
+//! This module is pure. It copies nothing and allocates nothing. [`Scanner`] works on a window: the bytes that one read
+//! returned, starting at a known position in the segment. It returns the next frame, or how many bytes it needs, or why
+//! the bytes are not a frame. It checks each frame on its own. Callers that read a segment from its beginning use
+//! [`Order`] to check that the frames follow each other correctly.
 //!
 //! A position from an index is only a hint. If no valid frame begins at this position, the index may be wrong and the
 //! segment intact. The caller must then start again at the segment's first frame.

@@ -1,7 +1,7 @@
 //! The log of one shard: it stores the batches of all its partitions, first in the journal, then in segments.
 //!
-//! Pure; owned by its shard. It reads no clock and touches no file: it issues disk operations and handles their
-//! results. Three rules keep records safe:
+//! This module is pure and owned by its shard. It reads no clock and touches no file: it issues disk operations and
+//! handles their results. Three rules keep records safe:
 //!
 //! - An entry is reported as durable only once the journal is flushed.
 //! - Only flushed entries are written to segments.
@@ -20,8 +20,8 @@
 //! ```text
 //! checkpointed <= moved <= flushed <= appended      for each log, as positions in the journal
 //! replay point <= the first entry of any log that is not checkpointed
-//! segment and folder synced -> log encoded -> journal flushed that far -> checkpoint replaced -> journal files released
-//! note flushed -> files truncated or removed -> later batches written
+//! segment and folder synced -> log encoded -> journal flushed that far -> checkpoint replaced -> journal files
+//! released note flushed -> files truncated or removed -> later batches written
 //! ```
 
 mod adoption;

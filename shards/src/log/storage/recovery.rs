@@ -63,8 +63,8 @@ impl Recovery {
         self.holes.entry(slot).or_default().push(hole);
     }
 
-    /// Updates the known gaps of a log after a truncation or deletion ([`Note`]) was replayed. Gaps that a truncation
-    /// or a drop deletes no longer count.
+    /// Updates the known gaps of a log after a truncation or deletion ([`Note`]) was replayed. A gap in the removed
+    /// range is forgotten.
     fn mend(&mut self, slot: Slot, note: Note) {
         let Some(holes) = self.holes.get_mut(&slot) else { return };
         match note {

@@ -30,7 +30,7 @@ use crate::reactor::places::Place;
 use crate::shard::{ClientInput, Input, Machine, PeerInput};
 use crate::time::Instant;
 
-/// If at least this many bytes of a frame are missing, they are received directly into the frame's body.
+/// If at least this many bytes of a frame are missing, they are received in bulk.
 const BULK: usize = 64 * 1024;
 /// Maximum size in bytes of the buffer that receives a large frame's TLS records. It is small enough for the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;

@@ -175,7 +175,7 @@ impl Replication {
         Ok(Ok(()))
     }
 
-    /// Returns the partition of a subscription over stream `conn`. The result is `None` if the subscription has ended.
+    /// Returns the partition that `handle` names on the stream `conn`, or `None` if that subscription has ended.
     fn asked(&self, conn: ConnId, handle: Handle) -> Option<Slot> {
         let following = &self.following;
         let &slot = following.by_handle.get(&handle)?;
