@@ -218,6 +218,21 @@ def reauthenticates(cluster, case, seconds):
     return count(cluster, logins) > before[0] and count(cluster, closes) == before[1]
 
 
+def check_large_records(cluster, checks):
+    """Requests of sizes around the node's receive buffers follow each other on one connection."""
+    with checks.check("small and large records over TLS"):
+        cluster.create_topics(topic := "ANONYMOUS.large")
+        settings = confluent_settings(Case(cluster.addresses[0]["SSL"], "SSL", "", "", "", "", topic))
+        sent = [os.urandom(size) for size in (900_000, 1, 65_400, 65_536, 262_000, 262_144, 16_384, 300_000, 300_000, 1) * 2]
+        producer = confluent_kafka.Producer(settings | {"enable.idempotence": True, "batch.num.messages": 1})
+        for value in sent:
+            producer.produce(topic, value)
+        producer.flush()
+        with contextlib.closing(confluent_kafka.Consumer(settings | {"group.id": topic})) as consumer:
+            consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
+            assert [message.value() for message in consumer.consume(len(sent), 120)] == sent, "other records came back"
+
+
 def check_all(cluster, checks, chosen):
     wait_for("the nodes to be ready", lambda: all(node.is_ready() for node in cluster.nodes))
     cluster.run("user create --new-password-file /dev/stdin", USER, given=PASSWORD)
@@ -249,6 +264,7 @@ def check_all(cluster, checks, chosen):
                     assert answer == "ok", answer
         if name == "confluent":
             check_tokens(cluster, checks)
+            check_large_records(cluster, checks)
 
 
 def main():

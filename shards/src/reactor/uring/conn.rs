@@ -126,7 +126,7 @@ pub(super) struct Conn {
     pub cancelled: bool,
     /// Whether the state machine lets this connection receive, see [`crate::shard::Output::Receive`].
     pub receive_on: bool,
-    /// Whether the last frame was large, so that the next one is expected to be large too.
+    /// Whether the current or the last frame is large, so that the next one is expected to be large too.
     pub bulky: bool,
     /// The number of bytes that are reserved at the shard's [`Intake`] for the frame that is being received.
     pub reserved: usize,
@@ -286,7 +286,8 @@ impl Conn {
     pub fn start_receive(&mut self, ring: &mut Ring, with: RecvWith<'_>) {
         let fd = types::Fd(self.socket.as_raw_fd());
         let missing = self.frames.missing();
-        let is_bulk = missing >= BULK || (self.bulky && missing > 0);
+        self.bulky |= missing >= BULK;
+        let is_bulk = self.bulky && missing > 0;
         let entry = if is_bulk && self.tls.is_some() {
             // The extra room takes the records' overhead, and the start of the next frame.
             let mut records = Vec::with_capacity(RECORDS_BYTES_MAX.min(missing + 2 * with.buffer_bytes));
