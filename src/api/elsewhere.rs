@@ -41,14 +41,16 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Returns `None` if the system refuses another thread.
+    /// Returns `None` if the system refuses another thread. Callers retry, so only the first refusal is logged.
     pub fn start(node: NodeId, site: Arc<Site>, topic: Arc<str>, inbox: Arc<Inbox>) -> Option<Self> {
         let (jobs, queue) = mpsc::channel();
         let road = Road { node, site, topic, inbox, client: None };
         let started = std::thread::Builder::new().name("engine-link".into()).spawn(move || road.run(&queue));
-        started
-            .inspect_err(|error| tracing::error!(%error, "the engine cannot start a thread for node {node}"))
-            .ok()?;
+        if let Err(error) = started {
+            static LOGGED: std::sync::Once = std::sync::Once::new();
+            LOGGED.call_once(|| tracing::error!(%error, "the engine cannot start a thread for node {node}"));
+            return None;
+        }
         Some(Self { jobs })
     }
 

@@ -22,7 +22,8 @@ use crate::kafka::messages::groups::{
 };
 use crate::runtime::NodeClient;
 
-/// Timeout for a request to a node.
+/// The range of timeouts for a request to a node.
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff before retrying coordinator discovery.
 const RETRY: Duration = Duration::from_millis(100);
@@ -63,6 +64,9 @@ pub(super) struct Member {
     pub news: events::UnboundedSender<News>,
     membership: Membership,
     coordinator: Option<NodeClient>,
+    /// Timeout of requests to the coordinator. It follows the heartbeat interval, so that the member gives up on a
+    /// silent coordinator before its session expires at the next one.
+    timeout: Duration,
     /// When the next heartbeat is due.
     due: Instant,
     commits: BTreeMap<u32, u64>,
@@ -119,6 +123,7 @@ impl Member {
             news,
             membership: Membership::default(),
             coordinator: None,
+            timeout: TIMEOUT,
             due: Instant::now(),
             commits: BTreeMap::new(),
             waiting: Vec::new(),
@@ -246,7 +251,8 @@ impl Member {
                 self.site.connect(self.site.node, TIMEOUT)?.call_up_to(1, 3, &asked)?;
                 return Err(Refused::Elsewhere);
             };
-            self.coordinator = Some(self.site.connect(slot.coordinator.ok_or(Refused::Elsewhere)?, TIMEOUT)?);
+            self.coordinator =
+                Some(self.site.connect(slot.coordinator.ok_or(Refused::Elsewhere)?, self.timeout)?);
         }
         self.coordinator.as_mut().ok_or(Refused::Elsewhere)
     }
@@ -274,8 +280,14 @@ impl Member {
         let answer = self.coordinator()?.call(0, &request)?;
         check(answer.error_code, answer.error_message.as_deref())?;
         self.membership.is_news = false;
-        let pause = u64::try_from(answer.heartbeat_interval_ms).unwrap_or_default().max(10);
-        self.due = Instant::now() + Duration::from_millis(pause);
+        let pause =
+            Duration::from_millis(u64::try_from(answer.heartbeat_interval_ms).unwrap_or_default().max(10));
+        self.due = Instant::now() + pause;
+        let timeout = (2 * pause).clamp(TIMEOUT_MIN, TIMEOUT);
+        if std::mem::replace(&mut self.timeout, timeout) != timeout {
+            // A connection keeps the timeout with which it was opened.
+            self.coordinator = None;
+        }
         let target = answer.assignment.map(|assignment| {
             let own = assignment.topic_partitions.iter().filter(|of| Some(of.topic_id) == topic);
             own.flat_map(|of| &of.partitions).filter_map(|p| u32::try_from(*p).ok()).collect()
