@@ -73,7 +73,7 @@ pub struct TlsCostArgs {
     #[command(flatten)]
     pub target: TargetArgs,
     /// The address of the same broker's listener without TLS, IP:PORT
-    #[arg(long, requires = "tls_ca")]
+    #[arg(long)]
     pub plain: std::net::SocketAddr,
     #[arg(long, short = 'd', default_value = "5s", value_parser = parse_duration)]
     pub duration: Duration,

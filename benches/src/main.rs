@@ -105,6 +105,8 @@ fn execute(Cli { command, tls_ca, tls_name }: Cli) -> Result<bool> {
             "`groups` and `floor` do not use TLS: leave --tls-ca out"
         );
         socket::use_tls(&ca_file, tls_name)?;
+    } else {
+        anyhow::ensure!(!matches!(command, Command::TlsCost(_)), "`tls-cost` needs --tls-ca");
     }
     match command {
         Command::Connect(args) => connect::run(&args).map(|()| true),
