@@ -366,9 +366,7 @@ fn a_closed_port_and_a_bad_address_say_what_to_do() {
     let leader = Leader { id: 7, address: address.clone() };
     let failure = leader.connect(&node_args(false)).err().unwrap();
     assert!(
-        failure
-            .message
-            .starts_with(&format!("nothing listens on {address}; node 7, the leader of the partition")),
+        failure.message.starts_with(&format!("nothing listens on {address}; node 7 advertises this address")),
         "{failure}"
     );
     let failure = connect("localhost").unwrap_err();

@@ -208,9 +208,9 @@ pub(super) const KEYS: &[Key] = &[
         words::<crate::config::AdminAccess>(),
         |c| c.admin.access,
         [
-            "`login`: TLS (security.tls) and the password of a superuser. `open`: everybody may read. `auto`: on loopback, open",
-            "unless the node has ACLs, or SASL and a superuser; elsewhere, login if clients have TLS, SASL or ACLs, and otherwise",
-            "only /metrics, /cluster and /members.",
+            "`login`: TLS (security.tls) and the password of a superuser. `open`: everybody may read. `auto`: on loopback,",
+            "open unless the node has ACLs, or SASL and a superuser; elsewhere, login if clients have TLS, SASL or ACLs,",
+            "and otherwise only /metrics, /cluster and /members.",
         ]
     ),
     key!(
