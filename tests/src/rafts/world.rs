@@ -497,6 +497,11 @@ impl World {
                 5 => Order::Learner(to),
                 _ => Order::Probe { entries: self.rng.range(1..200), bytes: self.rng.index(2000) },
             };
+            if matches!(order, Order::Probe { .. }) && self.rng.flip() {
+                // Few other entries span several sectors, so this is where a power loss can tear a record.
+                let (at, ops) = (*self.rng.pick(&running), self.rng.range(1..12));
+                self.nodes[at].disk.crash_after(ops);
+            }
             self.order(leader, order);
         }
         let again = Duration::from_millis(self.rng.range(100..4000));
