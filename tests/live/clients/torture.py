@@ -9,6 +9,9 @@ again although its commit had succeeded, or when a group does not settle after t
 A member owns a partition from its assign callback to the end of its revoke callback, but no longer than its session. The callback
 alone can come too late: librdkafka cannot call it while the process is paused or blocked in a commit. So a member reports when it
 sent each commit that succeeded, and its ownership ends one session timeout after the last of these.
+
+With `group.protocol=consumer` only heartbeats renew a session, and the client does not report them. Two commits that succeed 1 to 3 s
+apart have a heartbeat between them, so the session counts from the first of the two. A lone commit proves only its own moment.
 """
 
 import argparse
@@ -122,8 +125,7 @@ class Member:
         with log.open("wb") as out:
             self.process = subprocess.Popen(command, stdout=out)
         PROCESSES.append(self.process)
-        # With `group.protocol=consumer` a commit does not renew the session, which runs from an earlier heartbeat.
-        self.session_s = SESSION_S / 2 if kind == "consumer" else SESSION_S
+        self.commits_renew = kind != "consumer"
         self.ended, self.hung = None, False
 
     def end(self, how):
@@ -156,10 +158,13 @@ class Member:
 
     def times(self):
         """When the member had a partition, as (partition, from, until). The time is empty if no session is known to cover it."""
-        has, session_end = {}, 0
+        has, session_end, confirmed = {}, 0, collections.deque(maxlen=100)
         for at, what, partition, _ in self.words():
             if what == "confirmed":
-                session_end = at + self.session_s
+                in_touch = [before for before in confirmed if 1 <= at - before <= SESSION_S / 2]
+                renewed = at if self.commits_renew or not confirmed else max(in_touch, default=0)
+                session_end = max(session_end, at, renewed + SESSION_S)
+                confirmed.append(at)
             elif what == "has":
                 has[partition] = at
             elif what == "gives" and partition in has:
