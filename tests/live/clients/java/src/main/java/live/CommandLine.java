@@ -164,7 +164,8 @@ final class CommandLine {
         var input = System.in;
         System.setIn(new ByteArrayInputStream("a:1\nb:2\nc:3\n".getBytes(StandardCharsets.UTF_8)));
         try {
-            succeed(ConsoleProducer::main, "--topic", name,
+            // By default the tool drops a record after four attempts of 1.5 s each, which a slow disk can outlast.
+            succeed(ConsoleProducer::main, "--topic", name, "--request-timeout-ms", "30000",
                 "--reader-property", "parse.key=true", "--reader-property", "key.separator=:");
         } finally {
             System.setIn(input);

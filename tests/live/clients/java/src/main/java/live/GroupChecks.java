@@ -180,6 +180,8 @@ final class GroupChecks {
             members.add(new Member(staticSettings(topic, instance), topic));
         }
         waitFor(() -> members.get(0).assigned().size() == 2 && members.get(1).assigned().size() == 2);
+        // With the protocol `consumer`, a member learns its new epoch only after it has given up partitions.
+        waitFor(() -> members.get(0).generation() == members.get(1).generation());
         for (int restarted = 0; restarted < 2; restarted++) {
             var stays = members.get(1 - restarted);
             var before = members.get(restarted).assigned();

@@ -1,15 +1,15 @@
 package live;
 
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Collection;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentLinkedQueue;
-import java.util.concurrent.ConcurrentSkipListSet;
-import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.function.Function;
 import org.apache.kafka.clients.consumer.ConsumerRebalanceListener;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
@@ -21,10 +21,17 @@ import org.apache.kafka.common.serialization.StringDeserializer;
  * partitions are taken from it, as careful applications do.
  */
 final class Member implements AutoCloseable, ConsumerRebalanceListener {
+    private record Partitions(Set<Integer> assigned, List<Integer> revoked) {
+        Partitions {
+            assigned = Set.copyOf(assigned);
+            revoked = List.copyOf(revoked);
+        }
+    }
+
     private final KafkaConsumer<String, String> consumer;
     private final Thread thread;
-    private final Set<Integer> assigned = new ConcurrentSkipListSet<>();
-    private final List<Integer> revoked = new CopyOnWriteArrayList<>();
+    /** Each callback replaces the whole snapshot, so that no check sees half of a change. Only the member's thread writes it. */
+    private volatile Partitions snapshot = new Partitions(Set.of(), List.of());
     private final ConcurrentLinkedQueue<String> read = new ConcurrentLinkedQueue<>();
     /** What checks want to do with the consumer, which is only for its own thread. */
     private final ConcurrentLinkedQueue<Runnable> asked = new ConcurrentLinkedQueue<>();
@@ -71,31 +78,40 @@ final class Member implements AutoCloseable, ConsumerRebalanceListener {
 
     @Override
     public void onPartitionsAssigned(Collection<TopicPartition> partitions) {
+        var assigned = new HashSet<>(snapshot.assigned());
         partitions.forEach(each -> assigned.add(each.partition()));
+        snapshot = new Partitions(assigned, snapshot.revoked());
     }
 
     @Override
     public void onPartitionsRevoked(Collection<TopicPartition> partitions) {
         consumer.commitSync();
+        var revoked = new ArrayList<>(snapshot.revoked());
         partitions.forEach(each -> revoked.add(each.partition()));
-        partitions.forEach(each -> assigned.remove(each.partition()));
+        snapshot = new Partitions(assignedWithout(partitions), revoked);
     }
 
     @Override
     public void onPartitionsLost(Collection<TopicPartition> partitions) {
+        snapshot = new Partitions(assignedWithout(partitions), snapshot.revoked());
+    }
+
+    private Set<Integer> assignedWithout(Collection<TopicPartition> partitions) {
+        var assigned = new HashSet<>(snapshot.assigned());
         partitions.forEach(each -> assigned.remove(each.partition()));
+        return assigned;
     }
 
     /** The partitions that it has now. */
     Set<Integer> assigned() {
         checkAlive();
-        return Set.copyOf(assigned);
+        return snapshot.assigned();
     }
 
     /** All partitions that were taken from it so far, in order. */
     List<Integer> revoked() {
         checkAlive();
-        return List.copyOf(revoked);
+        return snapshot.revoked();
     }
 
     /** The places of all records that it has read, in order. */

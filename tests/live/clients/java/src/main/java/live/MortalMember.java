@@ -3,6 +3,7 @@ package live;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
+import org.apache.kafka.clients.consumer.CommitFailedException;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
@@ -36,7 +37,11 @@ final class MortalMember {
             consumer.subscribe(List.of(arguments[3]));
             while (true) {
                 if (!consumer.poll(Duration.ofMillis(100)).isEmpty()) {
-                    consumer.commitSync();
+                    try {
+                        consumer.commitSync();
+                    } catch (CommitFailedException expired) {
+                        // A pause can outlast the short session. The member then rejoins and reads the records again.
+                    }
                 }
             }
         }

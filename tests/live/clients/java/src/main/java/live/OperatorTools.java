@@ -61,7 +61,13 @@ record OperatorTools(CommandLine line, Cluster cluster) {
     private void logDirs() throws Exception {
         var name = cluster.topic("sizes", 2);
         cluster.append(name, 1, 100);
-        var text = run(LogDirsCommand::main, "--describe --topic-list " + name).text();
+        // A node answers REQUEST_TIMED_OUT when a shard is slow to report its sizes, and the tool does not retry.
+        Output output;
+        do {
+            output = line.run(LogDirsCommand::main, "--describe", "--topic-list", name);
+        } while (output.status() != 0 && output.text().contains("TimeoutException"));
+        var text = output.text();
+        same(output.status(), 0, "exit status with the output " + text);
         require(text.contains(name + "-1\",\"size\":0,") && text.matches("(?s).*-0\",\"size\":\\d{4},.*"), text);
     }
 

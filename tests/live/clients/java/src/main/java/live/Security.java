@@ -82,6 +82,15 @@ record Security(String bootstrap, String protocol, String mechanism, String user
         }
     }
 
+    private boolean isLoginRefused() throws Exception {
+        try (var consumer = new KafkaConsumer<>(settings(), new StringDeserializer(), new StringDeserializer())) {
+            consumer.listTopics();
+            return false;
+        } catch (SaslAuthenticationException why) {
+            return true;
+        }
+    }
+
     private CommandLine.Output run(CommandLine.Program program, String words) throws Exception {
         var output = CommandLine.runAt(bootstrap, program, ("--command-config admin.properties " + words).split(" "));
         same(output.status(), 0, "exit status with the output " + output.text());
@@ -103,6 +112,8 @@ record Security(String bootstrap, String protocol, String mechanism, String user
         run(ConfigCommand::main, "--alter --user bob --delete-config SCRAM-SHA-512");
         run(AclCommand::main, "--remove" + acls);
         waitFor(() -> !run(AclCommand::main, list).text().contains("User:bob"));
+        // Another node may have given that answer, while the bootstrap node still knows the user.
+        waitFor(bob::isLoginRefused);
         refused(SaslAuthenticationException.class, bob::writeAndRead);
     }
 }

@@ -10,14 +10,17 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.stream.IntStream;
+import org.apache.kafka.clients.admin.LogDirDescription;
 import org.apache.kafka.clients.admin.NewTopic;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
+import org.apache.kafka.common.errors.TimeoutException;
 import org.apache.kafka.common.quota.ClientQuotaAlteration;
 import org.apache.kafka.common.quota.ClientQuotaEntity;
 import org.apache.kafka.common.serialization.StringDeserializer;
@@ -81,8 +84,21 @@ record SettingChecks(Cluster cluster) {
                 waitFor(() -> read.addAll(consumer.poll(Duration.ofMillis(100)).records(partition)));
                 require(read.get(0).value().equals(VALUE) && read.get(0).timestamp() == sent.timestamp(), read);
                 int leader = producer.partitionsFor(partition.topic()).get(0).leader().id();
-                var dir = cluster.admin.describeLogDirs(List.of(leader)).descriptions().get(leader).get().values().iterator().next();
+                var dir = logDir(leader);
                 same(dir.replicaInfos().get(partition).size() < VALUE.length(), line.contains("compression"), "compressed " + partition);
+            }
+        }
+    }
+
+    /** A node answers REQUEST_TIMED_OUT when a shard is slow to report its sizes, and the admin client does not retry. */
+    private LogDirDescription logDir(int node) throws Exception {
+        while (true) {
+            try {
+                return cluster.admin.describeLogDirs(List.of(node)).descriptions().get(node).get().values().iterator().next();
+            } catch (ExecutionException why) {
+                if (!(why.getCause() instanceof TimeoutException)) {
+                    throw why;
+                }
             }
         }
     }
