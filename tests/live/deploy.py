@@ -9,6 +9,7 @@ import contextlib
 import ctypes
 import json
 import os
+import random
 import re
 import socket
 import subprocess
@@ -36,8 +37,13 @@ def run(*command, status=0, env=None, **options):
 
 
 def free_addresses(count):
-    with contextlib.ExitStack() as held:
-        return ["%s:%d" % held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname() for _ in range(count)]
+    """Returns addresses below the ephemeral ports, so that the kernel gives none of them away before the node binds it."""
+    found, ports = [], iter(random.sample(range(15_000, 31_000), 16_000))
+    while len(found) < count:
+        port = next(ports)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            found.append(f"127.0.0.1:{port}")
+    return found
 
 
 class Comparison(ctypes.Structure):

@@ -56,8 +56,12 @@ class Member:
 
 
 def share(*members):
-    is_shared = lambda: sorted(partition for member in members for partition in member.assigned) == list(PARTITIONS)
-    wait_for("each member to have its share", lambda: is_shared() and all(member.assigned for member in members))
+    def is_shared():
+        # Other threads replace the assignments, so both conditions use one reading of them.
+        shares = [member.assigned for member in members]
+        return all(shares) and sorted(sum(shares, [])) == list(PARTITIONS)
+
+    wait_for("each member to have its share", is_shared)
 
 
 def produce(name):

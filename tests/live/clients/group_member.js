@@ -3,7 +3,8 @@
 const { Kafka, logLevel } = require(`${process.env.LIVE_NODE_MODULES}/kafkajs`)
 
 const [bootstrap, topic] = process.argv.slice(2)
-const kafka = new Kafka({ brokers: [bootstrap], logLevel: logLevel.NOTHING })
+// The connection timeout also limits the first request, and its default is 1 s.
+const kafka = new Kafka({ brokers: [bootstrap], logLevel: logLevel.NOTHING, connectionTimeout: 30000 })
 const consumer = kafka.consumer({ groupId: topic, sessionTimeout: 15000, heartbeatInterval: 500, maxWaitTimeInMs: 500 })
 const say = (...event) => console.log(JSON.stringify(event))
 

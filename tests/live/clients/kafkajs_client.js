@@ -9,7 +9,8 @@ const lz4 = require(`${modules}/lz4js`)
 const { ZstdCodec } = require(`${modules}/zstd-codec`)
 
 const [bootstrap, run, first] = process.argv.slice(2)
-const kafka = new Kafka({ clientId: 'kafkajs', brokers: [bootstrap], logLevel: logLevel.NOTHING, retry: { retries: 3 } })
+// The connection timeout also limits the first request, and its default is 1 s.
+const kafka = new Kafka({ clientId: 'kafkajs', brokers: [bootstrap], logLevel: logLevel.NOTHING, connectionTimeout: 30000, retry: { retries: 3 } })
 
 // Codecs are plugged in. The framing that Kafka's own Java client writes for snappy is optional; every reader takes raw.
 CompressionCodecs[CompressionTypes.Snappy] = () => ({

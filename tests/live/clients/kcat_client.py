@@ -20,7 +20,8 @@ def kcat(*arguments, feed=None, output=None):
         open(output, "wb") if output else contextlib.nullcontext() as stdout,
     ):
         done = subprocess.run(
-            ["kcat", "-b", BOOTSTRAP, *arguments],
+            # Without -m, kcat fails when metadata takes more than 5 s.
+            ["kcat", "-b", BOOTSTRAP, "-m", "120", *arguments],
             stdin=stdin,
             stdout=stdout or subprocess.PIPE,
             stderr=subprocess.PIPE,

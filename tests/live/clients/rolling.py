@@ -10,6 +10,7 @@ records took to be acknowledged before the restarts and during them.
 """
 
 import argparse
+import contextlib
 import os
 import pathlib
 import random
@@ -22,7 +23,7 @@ import threading
 import time
 import urllib.request
 
-from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 TOPIC, PARTITIONS = "rolled", 12
@@ -139,6 +140,7 @@ class Load:
 
     def take(self):
         """How long each record took that was acknowledged since the last time, in order."""
+        wait_for("a record to be acknowledged", lambda: self.took)
         took, self.took = self.took, []
         return sorted(took)
 
@@ -147,6 +149,15 @@ def told(what, took):
     share = lambda part: took[int((len(took) - 1) * part)] * 1000
     print(f"{what}: {len(took)} records, p50 {share(0.5):.2f} ms, p99 {share(0.99):.2f} ms, max {took[-1] * 1000:.1f} ms")
     return share(0.99)
+
+
+def create_topic(admin, topic):
+    def exists():
+        # Nodes that have only just started take no replicas yet. An attempt that timed out may still create the topic.
+        failure = admin.create_topics([topic], operation_timeout=60)[topic.topic].exception()
+        return failure is None or failure.args[0].code() == KafkaError.TOPIC_ALREADY_EXISTS
+
+    wait_for("the topic to be created", exists)
 
 
 def are_in_sync(admin):
@@ -159,7 +170,13 @@ def read_all(bootstrap):
     # It has no offsets to commit: without a group's coordinator, closing it would wait for one.
     consumer = Consumer({"bootstrap.servers": bootstrap, "group.id": "rolled", "enable.auto.commit": False})
     tops = [TopicPartition(TOPIC, partition, 0) for partition in range(PARTITIONS)]
-    ends = {top.partition: consumer.get_watermark_offsets(top)[1] for top in tops}
+
+    def find_ends():
+        # The client does not ask again when a partition's leader has just changed.
+        with contextlib.suppress(KafkaException):
+            return {top.partition: consumer.get_watermark_offsets(top)[1] for top in tops}
+
+    ends = wait_for("the end offsets", find_ends)
     consumer.assign(tops)
     found, at = set(), dict.fromkeys(ends, 0)
     end = time.monotonic() + PATIENCE_S
@@ -217,13 +234,7 @@ def roll(nodes, binary, rounds, rate):
         wait_for("a node to be ready", node.is_ready)
     bootstrap = ",".join(f"127.0.0.1:{node.client}" for node in nodes)
     admin = AdminClient({"bootstrap.servers": bootstrap})
-    topic = NewTopic(TOPIC, PARTITIONS, 3, config={"min.insync.replicas": "2"})
-
-    def is_created():
-        # Nodes that have only just started take no replicas yet.
-        return admin.create_topics([topic])[TOPIC].exception() is None
-
-    wait_for("the topic to be created", is_created)
+    create_topic(admin, NewTopic(TOPIC, PARTITIONS, 3, config={"min.insync.replicas": "2"}))
     wait_for("all replicas in sync", lambda: are_in_sync(admin))
     has_groups = subprocess.run([binary, "group", "--help"], capture_output=True).returncode == 0
     wants_member, member = has_groups and nodes[0].command[0] != binary, None

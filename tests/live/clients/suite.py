@@ -226,7 +226,8 @@ def exercise(adapter, bootstrap):
 
     with checks.check("a compacted topic takes keys only, keeps the last of each and deletes nothing on request"):
         name = topic("compacted", 1, {"cleanup.policy": "compact", "segment.bytes": "4096", "min.cleanable.dirty.ratio": "0"})
-        last = [message for message in messages(34) if message.key and message.value]
+        # Each key occurs once in a round. A client may split the last round into batches, and all but the last can be compacted.
+        last = [message for message in messages(17) if message.key and message.value]
         for _ in range(20):
             adapter.produce(name, last)
         error = adapter.error_of(lambda: adapter.produce(name, [type(last[0])(None, b"no key", FIRST_TIMESTAMP)]))

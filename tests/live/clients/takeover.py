@@ -16,9 +16,11 @@ import time
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from rolling import PATIENCE_S, Node, free_ports, wait_for
+from rolling import PATIENCE_S, Node, create_topic, free_ports, wait_for
 
 TOPIC, GROUP, PARTITIONS, MEMBERS = "taken", "readers", 6, 2
+# The members commit each record, so on a slow machine they read less than the producer can write.
+UNREAD_MAX = 500
 
 
 class Member:
@@ -81,22 +83,21 @@ def take_over(nodes):
     # Without the client's lines about lost connections, which there must be.
     servers = {"bootstrap.servers": ",".join(f"127.0.0.1:{node.client}" for node in nodes), "log_level": 2}
     admin = AdminClient(servers)
-    topic = NewTopic(TOPIC, PARTITIONS, 3)
-    # Nodes that have only just started take no replicas yet.
-    wait_for("the topic to be created", lambda: admin.create_topics([topic])[TOPIC].exception() is None)
+    create_topic(admin, NewTopic(TOPIC, PARTITIONS, 3))
 
     producer, sent, goes_on = Producer(servers), [0], [True]
+    # In the order in which they were read: a partition changes its reader while the members join.
+    seen = {partition: [] for partition in range(PARTITIONS)}
 
     def produce():
         while goes_on[0]:
-            producer.produce(TOPIC, b"record", partition=sent[0] % PARTITIONS)
-            sent[0] += 1
+            if sent[0] - sum(map(len, seen.values())) < UNREAD_MAX:
+                producer.produce(TOPIC, b"record", partition=sent[0] % PARTITIONS)
+                sent[0] += 1
             producer.poll(0.01)
 
     load = threading.Thread(target=produce, daemon=True)
     load.start()
-    # In the order in which they were read: a partition changes its reader while the members join.
-    seen = {partition: [] for partition in range(PARTITIONS)}
     members = [Member(servers, seen) for _ in range(MEMBERS)]
     share = PARTITIONS // MEMBERS
     wait_for("each member to have its share", lambda: all(len(member.assigned) == share for member in members))

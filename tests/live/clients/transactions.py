@@ -27,7 +27,7 @@ import traceback
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from rolling import PATIENCE_S, Node, free_ports, wait_for
+from rolling import PATIENCE_S, Node, create_topic, free_ports, wait_for
 
 EVENTS, TABLE, PARTITIONS, WRITERS = "events", "table", 4, 3
 END = b"end"
@@ -154,8 +154,8 @@ def torture(nodes, options):
     wait_for("three brokers", lambda: len(admin.list_topics(timeout=PATIENCE_S).brokers) == 3)
     compacted = {"cleanup.policy": "compact", "segment.ms": "5000", "delete.retention.ms": "60000"}
     topics = [NewTopic(EVENTS, PARTITIONS, 3, config=quorum), NewTopic(TABLE, 1, 3, config=quorum | compacted)]
-    for created in admin.create_topics(topics, operation_timeout=60).values():
-        created.result()
+    for topic in topics:
+        create_topic(admin, topic)
 
     writers = {f"writer-{n}": Writer(settings, f"writer-{n}", WRITERS / options.rate) for n in range(WRITERS)}
     pool, over = concurrent.futures.ThreadPoolExecutor(WRITERS + 1), threading.Event()

@@ -169,7 +169,10 @@ const checks = {
     await once(victim, 'exit');
     // However slow the machine is, the second poll knows. The first one may have been sent before.
     await page.waitForRequest(/api\/overview/);
-    const { problems } = await (await (await page.waitForRequest(/api\/overview/)).response()).json();
+    // The page aborts a poll that takes too long, and such a poll has no response.
+    let response;
+    await until('an answered poll', async () => (response = await (await page.waitForRequest(/api\/overview/)).response()));
+    const { problems } = await response.json();
     assert(problems.some(problem => /^Node 3 (does not answer|is down)/.test(problem.title)));
     const ms = await named;
     assert(!options.timed || ms < 2000, `${ms} ms`);
