@@ -27,6 +27,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const KEEP_RETRY: Duration = Duration::from_secs(1);
 /// Grace period after the shutdown deadline. A shard that is still running after this period is reported as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
+/// The wait for shards to stop is counted in steps of this length. A pause of the process uses up one step at most.
+pub const STOP_STEP: Duration = Duration::from_millis(100);
 /// How long requests wait for a leader of the metadata log; about two elections. After that, they are
 /// refused until a leader is elected.
 pub const LEADER_WAIT: Duration = Duration::from_secs(4);

@@ -54,6 +54,27 @@ fn a_clean_stop_counts_after_a_life_that_was_not_registered() {
     }
 }
 
+/// A node is paused right after it has told its shards to stop, and for longer than they may take. They must still get their
+/// time to flush.
+#[test]
+fn a_node_that_is_paused_while_it_stops_flushes_when_it_runs_again() {
+    let ms = Duration::from_millis;
+    for seed in 0..10 {
+        let config = Config {
+            nodes: 1,
+            shards: vec![2],
+            topics: vec![Topic { partitions: 2, replicas: 1, isr_min: 1, durability: Durability::Fsync }],
+            duration: ms(8000),
+            fault_lasts: ms(5000)..ms(5000),
+            script: vec![(ms(1500), Fault::Stop(0)), (ms(1500) + Duration::from_nanos(1), Fault::Pause(0))],
+            ..config::with(seed, Features::default())
+        };
+        let Outcome { violation, counts, .. } = World::new(config, ClusterBuilder, false).run();
+        assert_eq!(violation, None, "seed {seed}");
+        assert_eq!((counts.stops, counts.pauses), (1, 1), "seed {seed}: the situation was not reached");
+    }
+}
+
 #[test]
 fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let mut counts = Counts::default();

@@ -147,6 +147,8 @@ pub struct Control {
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
+    /// How much longer the node waits for its shards to stop, after the step that [`Timer::Stop`] ends.
+    stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
     /// Requests with a number below this one have passed their read barrier: the image includes everything that was
@@ -273,6 +275,7 @@ impl Control {
             load: ShardLoad::of(&image, config.shards),
             shards: (0..config.shards).map(|_| Shard::default()).collect(),
             stop: None,
+            stop_wait: Duration::ZERO,
             requests: BTreeMap::new(),
             request_next: RequestNo(0),
             barrier: RequestNo(0),
@@ -732,7 +735,7 @@ impl Control {
                 Timer::Balance => self.on_balance(),
                 Timer::Keep => self.keep_again(),
                 Timer::Leave => self.stop_shards(),
-                Timer::Stop => self.on_all_stopped(),
+                Timer::Stop => self.wait_for_shards(),
                 Timer::Depart => self.end(),
             }
         }

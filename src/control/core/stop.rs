@@ -19,7 +19,7 @@ use highwater_shards::mail::FromControl;
 
 use super::{Control, Phase, Timer};
 use crate::io::Output;
-use crate::limits::{DEPART_MAX, LEAVE_MAX, LINGER, STOP_GRACE};
+use crate::limits::{DEPART_MAX, LEAVE_MAX, LINGER, STOP_GRACE, STOP_STEP};
 
 impl Control {
     pub(super) fn on_stop(&mut self, deadline: Duration) {
@@ -63,10 +63,20 @@ impl Control {
         for shard in self.shard_ids() {
             self.outputs.push_back(Output::ToShard { shard, message: FromControl::Stop { deadline } });
         }
-        self.timers.set(Timer::Stop, self.now + deadline + STOP_GRACE);
-        if self.shards.iter().all(|s| s.stopped) {
-            self.on_all_stopped();
+        self.stop_wait = deadline + STOP_GRACE;
+        self.wait_for_shards();
+    }
+
+    /// Waits one more step for the shards, unless all have stopped or their time is over.
+    ///
+    /// The wait is counted in steps, because the clock goes on while the process is paused and the shards do not.
+    pub(super) fn wait_for_shards(&mut self) {
+        if self.stop_wait.is_zero() || self.shards.iter().all(|s| s.stopped) {
+            return self.on_all_stopped();
         }
+        let step = self.stop_wait.min(STOP_STEP);
+        self.stop_wait -= step;
+        self.timers.set(Timer::Stop, self.now + step);
     }
 
     pub(super) fn on_all_stopped(&mut self) {

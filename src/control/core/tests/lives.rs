@@ -123,8 +123,21 @@ fn stopping_waits_for_every_shard_and_names_the_late_ones() {
     let mut world = World::serving(2);
     world.input(Input::Stop { deadline: SECOND });
     world.shard_says(0, ToControl::Stopped);
-    world.pass(SECOND + STOP_GRACE);
+    for _ in 0..(SECOND + STOP_GRACE).as_millis() {
+        assert_eq!(world.stopped, None);
+        world.pass(Duration::from_millis(1));
+    }
     assert_eq!(world.stopped, Some((vec![ShardId(1)], false)), "what it did not flush is gone");
+}
+
+#[test]
+fn time_for_which_the_process_is_paused_does_not_make_a_shard_late() {
+    let mut world = World::serving(1);
+    world.input(Input::Stop { deadline: SECOND });
+    world.pass(60 * SECOND);
+    assert_eq!(world.stopped, None);
+    world.shard_says(0, ToControl::Stopped);
+    assert_eq!(world.stopped, Some((vec![], true)));
 }
 
 #[test]
