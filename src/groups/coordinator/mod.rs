@@ -127,6 +127,8 @@ pub struct Coordinator {
     active: BTreeSet<PartitionIndex>,
     /// The latest cluster metadata; empty while this node is not participating in the cluster.
     image: Image,
+    /// When `image` arrived.
+    image_at: Instant,
     /// The partition count of the offsets topic.
     slot_count: usize,
     groups: BTreeMap<String, Known>,
@@ -163,6 +165,7 @@ impl Coordinator {
             slots: BTreeMap::new(),
             active: BTreeSet::new(),
             image: Image::default(),
+            image_at: Instant::ZERO,
             slot_count: 0,
             groups: BTreeMap::new(),
             uncommitted: Uncommitted::default(),
@@ -235,7 +238,7 @@ impl Coordinator {
                 Slot::new(partition, epoch)
             });
         }
-        self.image = image.clone();
+        (self.image, self.image_at) = (image.clone(), self.now);
         if !self.slots.is_empty() {
             self.timers.set_at_latest(Timer::Expire, self.now + EXPIRE_EVERY);
         }
@@ -407,7 +410,7 @@ impl Coordinator {
                 }
             }
             GroupRequest::FetchOffsets(fetch) | GroupRequest::FetchStableOffsets(fetch) => {
-                match check(self, &fetch.group).and_then(|()| self.may_fetch(&fetch)) {
+                match self.check_fetch(&fetch.group, leads).and_then(|()| self.may_fetch(&fetch)) {
                     Ok(()) => {
                         let index = slot_of(&fetch.group, self.slot_count);
                         let after = self.slots[&index].ends_of(&fetch.group);

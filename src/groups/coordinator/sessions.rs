@@ -1,10 +1,15 @@
-//! Prevents member sessions from expiring while the coordinator itself is unavailable. Pure.
+//! Keeps members in their groups, and reading, while the coordinator itself is unavailable. Pure.
+
+use std::time::Duration;
 
 use highwater_metadata::groups::request::{Caller, GroupError};
 use highwater_metadata::groups::slots::slot_of;
 use highwater_shards::time::Instant;
 
 use super::Coordinator;
+
+/// How long after its last contact with the controller a node without a lease expects to get one again.
+const LEASE_EXPECTED_FOR: Duration = Duration::from_secs(10);
 
 impl Coordinator {
     /// Sets the expiry of this node's leadership lease; `None` means no limit. Call it after [`Self::set_time`].
@@ -22,6 +27,19 @@ impl Coordinator {
 
     pub(super) fn has_lease(&self) -> bool {
         self.lease_until.is_none_or(|until| until > self.now)
+    }
+
+    /// Checks that this node may answer an OffsetFetch request of the group.
+    ///
+    /// librdkafka repeats the request after `Loading`. After `NotCoordinator` it gives up, and does not read its new
+    /// partitions until the next rebalance. A new controller commits waiting assignments before it grants leases, so
+    /// their members would all stop. A node that is cut off for longer says `NotCoordinator`, so that clients move on.
+    pub(super) fn check_fetch(&self, group: &str, leads: bool) -> Result<(), GroupError> {
+        let contact = self.lease_until.map_or(self.image_at, |until| until.max(self.image_at));
+        if !leads && self.now >= contact + LEASE_EXPECTED_FOR {
+            return Err(GroupError::NotCoordinator);
+        }
+        self.check(group).and(if leads { Ok(()) } else { Err(GroupError::Loading) })
     }
 
     /// Handles a classic-protocol heartbeat for a group that this node coordinates.

@@ -63,6 +63,8 @@ struct World {
     /// Whether the simulated shards and metadata log respond to the coordinator.
     answers: bool,
     refuse_append: Option<PartitionError>,
+    /// Whether the node may act as a coordinator.
+    leads: bool,
 }
 
 fn image(leader: NodeId, epoch: u32) -> Image {
@@ -102,6 +104,7 @@ impl World {
             draw: Count(0),
             last: 0,
             replies: VecDeque::new(),
+            leads: true,
             answers: true,
             refuse_append: None,
         };
@@ -222,7 +225,7 @@ impl World {
         self.last += 1;
         let ask = AskId(self.last);
         self.wind();
-        self.groups.handle(&mut self.draw, ask, request, true);
+        self.groups.handle(&mut self.draw, ask, request, self.leads);
         self.work();
         ask
     }

@@ -58,3 +58,40 @@ fn a_rebalance_does_not_time_out_while_the_coordinator_has_no_lease() {
     world.pass(1);
     assert_eq!(world.heartbeat(1, &all[0].member), Err(GroupError::Rebalancing));
 }
+
+#[test]
+fn a_member_that_is_assigned_before_the_lease_returns_is_told_to_repeat_its_offset_fetch() {
+    let mut world = World::new();
+    let all = world.stable(1);
+    assert_eq!(world.commit(1, &all[0].member, 5), Ok(()));
+    world.pass(5);
+    let ask = world.join(member(&all[0].member));
+    let joined = world.joined(ask).unwrap().unwrap();
+    world.answers = false;
+    let ask = world.sync(&joined, &[(&joined.member, "share")]);
+
+    // The metadata log has no leader for a minute. The next leader commits the assignment before it grants a lease.
+    world.groups.set_lease(Some(world.now));
+    world.leads = false;
+    world.pass(9);
+    assert_eq!(world.committed(), Err(GroupError::Loading));
+    world.pass(51);
+    assert_eq!(world.committed(), Err(GroupError::NotCoordinator), "the node may be cut off");
+    world.answers = true;
+    world.work();
+    assert_eq!(world.synced(ask), Some(Ok(Bytes::from_static(b"share"))));
+    assert_eq!(world.committed(), Err(GroupError::Loading));
+
+    world.groups.set_lease(None);
+    world.leads = true;
+    assert_eq!(world.committed(), Ok(Some(5)));
+}
+
+#[test]
+fn a_deposed_coordinator_sends_an_offset_fetch_to_its_successor() {
+    let mut world = World::new();
+    world.stable(1);
+    world.leads = false;
+    world.elect(OTHER, 2);
+    assert_eq!(world.committed(), Err(GroupError::NotCoordinator));
+}
