@@ -3,11 +3,13 @@
 tests/live/clients/takeover.py BINARY
 
 Fails when a member lost or got a partition, when a committed offset went back, or when a record was not read. Prints the
-longest time between two commits of a member.
+longest time between two commits of a member. Then a member joins while the metadata log has no majority, and must read once it has.
 """
 
+import contextlib
 import os
 import pathlib
+import signal
 import sys
 import tempfile
 import threading
@@ -77,6 +79,36 @@ def main():
                 node.process.wait()
 
 
+def coordinator_of(admin, group):
+    try:
+        return admin.describe_consumer_groups([group])[group].result(timeout=PATIENCE_S).coordinator
+    except KafkaException:
+        # The client still asks the node that is gone.
+        return None
+
+
+def join_without_majority(nodes, servers, admin, group):
+    """The member gets its partitions before its coordinator has a lease again. Returns whether it then reads."""
+    consumer = Consumer(servers | {"group.id": group, "group.protocol": "consumer"})
+
+    def commits():
+        with contextlib.suppress(KafkaException):
+            return consumer.commit(offsets=[TopicPartition(TOPIC, 0, 0)], asynchronous=False)
+
+    wait_for("the group's first commit", commits)
+    before = wait_for("a coordinator", lambda: coordinator_of(admin, group))
+    others = [node.process for node in nodes if node.client != before.port]
+    for process in others:
+        process.send_signal(signal.SIGSTOP)
+    consumer.subscribe([TOPIC])
+    time.sleep(2)
+    for process in others:
+        process.send_signal(signal.SIGCONT)
+    (message,) = wait_for("a record or an error", lambda: consumer.consume(1, 0.1))
+    consumer.close()
+    return message.error() is None
+
+
 def take_over(nodes):
     for node in nodes:
         wait_for("a node to be ready", node.is_ready)
@@ -103,11 +135,7 @@ def take_over(nodes):
     wait_for("each member to have its share", lambda: all(len(member.assigned) == share for member in members))
 
     def coordinator():
-        try:
-            return admin.describe_consumer_groups([GROUP])[GROUP].result(timeout=PATIENCE_S).coordinator
-        except KafkaException:
-            # The client still asks the node that is gone.
-            return None
+        return coordinator_of(admin, GROUP)
 
     def all_commit():
         before = [member.commits for member in members]
@@ -148,6 +176,11 @@ def take_over(nodes):
         assert not strays, f"partition {partition} was not read once and in order: {strays[:5]} of {len(offsets)}"
         assert committed[partition].offset == len(offsets), f"{committed[partition]} of {len(offsets)}"
     print(f"ok      {sent[0]} records were read once, and all of them are committed")
+
+    # One round may fail with any broker: librdkafka also gives up if the coordinator really moves at that moment.
+    rounds = (join_without_majority(nodes, servers, admin, f"late-{number}") for number in range(3))
+    assert any(rounds), "a member that joined during an election got an error instead of records"
+    print("ok      a member that joined while the metadata log had no majority reads")
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ from confluent_kafka import Consumer, ConsumerGroupState, KafkaError, KafkaExcep
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from network import Network
-from rolling import PATIENCE_S, Node, wait_for
+from rolling import PATIENCE_S, Node, create_topic, wait_for
 
 TOPIC, PARTITIONS, MEMBERS_MAX, RECORDS_PER_SECOND = "tortured", 6, 8, 3
 # The session timeout of all members.
@@ -50,7 +50,7 @@ KINDS = {
 
 
 def member(servers, group, kind, name):
-    """Reads records and commits each one. Writes a line for each partition that it gets or gives back, and each record."""
+    """Reads records and commits each one. Writes a line for each assignment, revocation, record and error."""
     ends, has, done = [], set(), {}
     signal.signal(signal.SIGTERM, lambda *_: ends.append(True))
 
@@ -107,6 +107,7 @@ def member(servers, group, kind, name):
     while not ends and os.getppid() == parent:
         message = consumer.poll(1)
         if message is not None and message.error():
+            say("error", -1, message.error().code())
             end_if_fenced(message.error())
         elif message is not None:
             say("read", message.partition(), message.offset())
@@ -276,8 +277,7 @@ def torture(nodes, network, home, given):
     bootstrap = ",".join(f"{node.host}:{node.client}" for node in nodes)
     servers = {"bootstrap.servers": bootstrap, "log_level": 0}
     admin = AdminClient(servers)
-    topic = NewTopic(TOPIC, PARTITIONS, 3)
-    wait_for("the topic to be created", lambda: admin.create_topics([topic])[TOPIC].exception() is None)
+    create_topic(admin, NewTopic(TOPIC, PARTITIONS, 3))
     goes_on, sent = [True], [0]
 
     def produce():

@@ -1,7 +1,7 @@
 // Three nodes on loopback, with topics, producers and consumer groups for the page to show.
 
 const { execFile, spawn } = require('node:child_process');
-const { randomBytes } = require('node:crypto');
+const { randomBytes, randomInt } = require('node:crypto');
 const { once } = require('node:events');
 const fs = require('node:fs');
 const net = require('node:net');
@@ -20,11 +20,16 @@ async function until(what, check) {
   }
 }
 
+// The ports are below the ephemeral ones, so that the kernel gives none of them away before a node binds it.
 async function freeAddresses(count) {
-  const servers = Array.from({ length: count }, () => net.createServer().listen(0, '127.0.0.1'));
-  await Promise.all(servers.map(server => once(server, 'listening')));
-  const addresses = servers.map(server => `127.0.0.1:${server.address().port}`);
-  await Promise.all(servers.map(server => once(server.close(), 'close')));
+  const addresses = [];
+  for (let port = randomInt(15_000, 30_000); addresses.length < count; port++) {
+    const server = net.createServer().listen(port, '127.0.0.1');
+    if (await once(server, 'listening').catch(() => false)) {
+      await once(server.close(), 'close');
+      addresses.push(`127.0.0.1:${port}`);
+    }
+  }
   return addresses;
 }
 
