@@ -67,6 +67,14 @@ impl Socket {
             tls: Some(Box::new(Tls { session, received: vec![0; CHUNK_BYTES], unread: 0..0, writing: 0 })),
         })
     }
+
+    /// Encrypts ahead of the next write, which must begin with the same bytes.
+    pub fn encrypt(&mut self, parts: &[IoSlice<'_>]) -> io::Result<()> {
+        if let Some(tls) = self.tls.as_mut().filter(|tls| tls.writing == 0) {
+            tls.writing = tls.session.writer().write_vectored(parts)?;
+        }
+        Ok(())
+    }
 }
 
 impl From<TcpStream> for Socket {
@@ -104,10 +112,8 @@ impl Write for Socket {
     }
 
     fn write_vectored(&mut self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.encrypt(parts)?;
         let Some(tls) = &mut self.tls else { return self.tcp.write_vectored(parts) };
-        if tls.writing == 0 {
-            tls.writing = tls.session.writer().write_vectored(parts)?;
-        }
         while tls.session.wants_write() {
             tls.session.write_tls(&mut self.tcp)?;
         }

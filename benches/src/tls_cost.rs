@@ -1,9 +1,12 @@
-//! `tls-cost`: measures what TLS adds to the latency of one record in flight, the client's encryption included.
+//! `tls-cost`: measures what TLS adds to the latency of one record in flight.
 //!
 //! A shared machine changes its speed by more than that within a second, so separate runs cannot show it. Here a TLS
 //! and a plain connection take short turns, and both see the same machine.
+//!
+//! Each connection has two rows. The first is what a producer sees. The second, "on the wire", leaves out the client's
+//! own encryption: it runs from sending the encrypted request until the first byte of the answer.
 
-use std::io::{Read as _, Write as _};
+use std::io::{IoSlice, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -22,7 +25,7 @@ const RECORD_BYTES: usize = 1024;
 const REQUESTS_PER_TURN: usize = 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub fn measure(args: &TlsCostArgs) -> Result<[FloorRow; 2]> {
+pub fn measure(args: &TlsCostArgs) -> Result<Vec<FloorRow>> {
     let Prepared { directory, leaders } = prepare(&args.target)?;
     let (&partition, &leader) = leaders.first_key_value().context("the topic has no partition")?;
     let timestamp_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
@@ -46,25 +49,36 @@ pub fn measure(args: &TlsCostArgs) -> Result<[FloorRow; 2]> {
     plain.set_nodelay(true)?;
     plain.set_read_timeout(Some(TIMEOUT))?;
     let sockets = [("plain", plain.into()), ("TLS", Socket::connect(leader, TIMEOUT)?)];
-    let mut sides = sockets.map(|(name, socket)| (name, socket, latency_histogram()));
+    let mut sides = sockets.map(|(name, socket)| (name, socket, [latency_histogram(), latency_histogram()]));
     let began = Instant::now();
     while began.elapsed() < args.duration {
         for (name, socket, latencies) in &mut sides {
             for _ in 0..REQUESTS_PER_TURN {
-                let sent = Instant::now();
-                call(socket, &request).with_context(|| format!("the {name} connection"))?;
-                latencies.saturating_record(sent.elapsed().as_nanos() as u64);
+                let times = call(socket, &request).with_context(|| format!("the {name} connection"))?;
+                for (latencies, time) in latencies.iter_mut().zip(times) {
+                    latencies.saturating_record(time.as_nanos() as u64);
+                }
             }
         }
     }
-    Ok(sides.map(|(name, _, latencies)| {
-        let rate = 1e9 / latencies.mean();
-        FloorRow::new(name.into(), rate, rate * RECORD_BYTES as f64).with_latency(&latencies)
-    }))
+    let rows = ["", ", on the wire"].into_iter().enumerate().flat_map(|(at, span)| {
+        sides.iter().map(move |(name, _, latencies)| {
+            let rate = 1e9 / latencies[at].mean();
+            FloorRow::new(format!("{name}{span}"), rate, rate * RECORD_BYTES as f64)
+                .with_latency(&latencies[at])
+        })
+    });
+    Ok(rows.collect())
 }
 
-fn call(socket: &mut Socket, request: &[u8]) -> Result<()> {
+/// Sends the request and reads its answer. Returns the whole time, and the time on the wire.
+fn call(socket: &mut Socket, request: &[u8]) -> Result<[Duration; 2]> {
+    let began = Instant::now();
+    socket.encrypt(&[IoSlice::new(request)])?;
+    let sent = Instant::now();
     socket.write_all(request)?;
+    socket.tcp.peek(&mut [0])?;
+    let on_the_wire = sent.elapsed();
     let (mut answer, mut len) = ([0; 1024], 0);
     while whole_frame(&answer[..len])?.is_none() {
         let more = socket.read(&mut answer[len..])?;
@@ -73,5 +87,5 @@ fn call(socket: &mut Socket, request: &[u8]) -> Result<()> {
     }
     let code = produce::error_code(0, &answer[..len])?;
     ensure!(code == 0, "the record was refused with {}", error_name(code));
-    Ok(())
+    Ok([began.elapsed(), on_the_wire])
 }
