@@ -187,6 +187,8 @@ fn partitions_that_other_nodes_lead_are_written_and_read_too() {
             ("cluster.seeds", format!("[{}]", peers.join(","))),
             ("security.cluster_secret", "a secret of the unit tests".into()),
             ("cores.shard_count", "1".into()),
+            // A node that other tests starve for a second is not fenced.
+            ("cluster.raft.election_timeout_ms", "2000".into()),
         ];
         let builder = builder(&folder.join(id.to_string()));
         let builder = settings.iter().fold(builder, |mut builder, (key, value)| {

@@ -273,14 +273,18 @@ fn keys_change_on_running_nodes_one_after_the_other() {
     println!("deaths while keys were changed: {:?}", homes.iter().map(deaths).collect::<Vec<_>>());
     wait_for_members(&homes, 3);
     let admin = homes[2].admin.to_string();
-    let (ok, said) = highwater(&["members", "--admin", &admin]);
-    assert!(ok && said.lines().count() == 4 && said.matches("alive").count() == 3, "{said}");
+    // One missed probe makes a member suspect for a moment.
+    wait_for("three living members in the list", || {
+        let (ok, said) = highwater(&["members", "--admin", &admin]);
+        assert!(ok, "{said}");
+        (said.lines().count() == 4 && said.matches("alive").count() == 3).then_some(())
+    });
     for node in nodes.iter().flatten() {
         assert!(!node.log_text().contains(NEW));
     }
-    // The metrics count all members as alive.
-    let (status, body) = http_get(homes[0].admin, "/metrics").unwrap();
-    assert!(status == 200 && body.contains("highwater_members{status=\"alive\"} 3"), "{body}");
+    wait_for("three living members in the metrics", || {
+        http_get(homes[0].admin, "/metrics").unwrap().1.find("highwater_members{status=\"alive\"} 3")
+    });
 }
 
 #[test]

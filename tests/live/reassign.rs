@@ -59,6 +59,10 @@ fn fill_bulk(clients: &[SocketAddr]) {
     for partition in 0..partitions() {
         let leader = wait_for("a leader", || leader_of(clients, BULK, partition));
         let mut conn = Conn::open(leader).unwrap();
+        // Another node may have named the leader before the leader knew of the topic.
+        wait_for("the leader to serve", || {
+            (conn.list_offset(BULK, partition, crate::wire::LATEST).unwrap().0 == NONE).then_some(())
+        });
         for number in 0..bulk_records() {
             let value = bulk_value(partition, number);
             let batch = batch(1_700_000_000_000, Producer::NOBODY, &[(None, Some(&value))]);

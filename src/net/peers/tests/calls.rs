@@ -74,10 +74,13 @@ fn a_call_without_an_answer_ends_at_its_deadline_and_gives_its_place_back() {
         let (a, mut b) = two(Config { limits, ..Config::default() }).await;
         let short = Duration::from_millis(20);
         for _ in 0..3 {
-            let lost = a.peers.call(NodeId(2), Class::Append, 1, Bytes::new(), short).await;
-            assert_eq!(lost, Err(CallError::TimedOut));
+            let mut lost = std::pin::pin!(a.peers.call(NodeId(2), Class::Append, 1, Bytes::new(), short));
+            // One poll queues the call. It is not polled again until it has arrived, so it cannot be given up earlier.
+            tokio::select! { biased; _ = &mut lost => panic!("the call ended at once"), () = async {} => {} }
+            let held = b.incoming.recv().await.unwrap();
+            assert_eq!(lost.await, Err(CallError::TimedOut));
             // The call is answered, because the next one would be above the other end's limit otherwise.
-            b.incoming.recv().await.unwrap().answer(Bytes::new());
+            held.answer(Bytes::new());
         }
         assert_eq!(a.peers.stats().peers[0].classes[1].timed_out, 3);
         echo(b.incoming);

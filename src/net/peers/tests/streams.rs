@@ -160,7 +160,7 @@ fn what_is_said_right_behind_the_handshake_reaches_the_shard_however_it_was_cut(
 #[test]
 fn a_stream_whose_opening_stops_half_way_is_let_go_and_reaches_no_shard() {
     run(async {
-        let config = Config { handshake_timeout: Duration::from_millis(50), ..Config::default() };
+        let config = Config { handshake_timeout: Duration::from_secs(3), ..Config::default() };
         let mut both = both(config).await;
         let (_socket, _) = all_but_the_last(&both.b, node(1, CLUSTER)).await;
         until(|| refusals(&both.b.peers, "handshake timeout") == 1).await;

@@ -132,12 +132,9 @@ fn a_silent_peer_stays_while_an_idle_client_goes() {
     let mut running = run(&Options { link, ..Options::default() });
     let mut peer = adopt(&mut running, false);
     peer.echo(b"once");
-    let mut idle = running.connect();
-    idle.echo(b"once");
-    assert!(idle.is_closed());
-    let mut another = running.connect();
-    another.echo(b"once");
-    assert!(another.is_closed());
+    assert!(running.connect().is_closed());
+    assert!(running.connect().is_closed());
+    running.until("two idle clients to go", |seen| seen.closed == [CloseReason::Idle; 2]);
     peer.echo(b"still there");
     assert_eq!(running.seen[0].lock().unwrap().peers_closed, []);
 }
