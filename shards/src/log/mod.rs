@@ -1,8 +1,8 @@
 //! The log of one shard: a pure state machine that issues [`disk`] operations and handles their results.
 //!
-//! Owned by its shard. Start reading at [`storage`], which the shard calls: it appends to the [`journal`], copies
-//! batches into the partitions' [`segment`] files, writes a [`checkpoint`], reads through [`reader`] and compacts
-//! with [`compaction`]. High-volume partitions skip the copy: full journal files are hard-linked as their
+//! Owned by its shard. The entry point is [`storage`], which the shard calls. That module appends to the [`journal`],
+//! copies batches into the partitions' [`segment`] files, writes a [`checkpoint`], reads through [`reader`] and
+//! compacts with [`compaction`]. High-volume partitions skip the copy: full journal files are hard-linked as their
 //! segments ([`adopted`]).
 //!
 //! The table lists the versions of the on-disk formats. The last column names the commit that introduced each version.

@@ -12,13 +12,13 @@ use crate::log::disk::SECTOR;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// A new chunk starts in a fresh block if the current block has fewer free bytes than this and the chunk may need more.
-/// This avoids undersized chunks.
+/// Minimum free space, in bytes, for starting a chunk in the current block. With less, the chunk starts in a fresh
+/// block, unless its maximum length still fits. This avoids undersized chunks.
 const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of used-up blocks kept for reuse. Mapping the pages of a new block costs more than filling it with
 /// batches, and reuse avoids that cost.
 const USED_MAX: usize = 1024;
-/// Size above which the reuse pool shrinks, in blocks. Each switch to a new block then frees one unreferenced block.
+/// While more than this many blocks are kept for reuse, each switch to a new block frees one unreferenced block.
 const FREE_MAX: usize = 32;
 /// Maximum number of used-up blocks to check for reuse, oldest first. If only the oldest were checked, one slow reader
 /// that holds it would prevent all reuse.
@@ -30,7 +30,8 @@ pub(super) struct Blocks {
     current: BytesMut,
     /// Size that was requested for the block `current`, in bytes.
     current_bytes: usize,
-    /// The used-up blocks, oldest first. Each is represented by its empty tail, which keeps the block allocated.
+    /// The used-up blocks, oldest first. Each element is the empty `BytesMut` that remained after the last split; it
+    /// keeps the block allocated.
     used: VecDeque<BytesMut>,
 }
 

@@ -1,4 +1,4 @@
-//! The journal's bytes: writes and checks file headers, chunk headers and entries.
+//! The journal's on-disk format: encodes and validates file headers, chunk headers and entries.
 //!
 //! Pure functions over bytes. All numbers are big-endian; a chunk begins at a multiple of [`SECTOR`].
 //!
@@ -248,8 +248,8 @@ pub(super) fn put_batch_header(out: &mut BytesMut, before: u32, partition: Parti
     put_entry_header(out, before, KIND_BATCH, partition, len);
 }
 
-/// Computes the CRC of a batch's complete entry, stores it in the entry and returns it. The next
-/// entry's CRC starts from it.
+/// Computes the CRC of `entry` (an entry header followed by its batch) and stores it in the header. Returns this CRC,
+/// which seeds the next entry's CRC.
 pub(super) fn close_batch(entry: &mut [u8]) -> u32 {
     close_entry(entry, BATCH_COVERED_BYTES)
 }

@@ -22,8 +22,8 @@ pub enum OnDamage {
 pub struct JournalConfig {
     /// The shard that owns the journal.
     pub shard: ShardId,
-    /// The id for a newly created journal. The driver draws a number that clients cannot guess. Recovery uses the id to
-    /// reject another journal's files, and client data that imitates a chunk.
+    /// The id for a newly created journal. The driver picks it at random so that clients cannot guess it. Recovery
+    /// checks the id to reject files of another journal and record data that looks like a chunk.
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,
@@ -40,7 +40,7 @@ pub struct JournalConfig {
     /// flushes without delay, and [`over_backlog`](super::Journal::over_backlog)
     /// returns `true`. At [`OVERLOAD_FACTOR`] times the limit, appends are refused.
     pub backlog_bytes_max: usize,
-    /// Maximum number of files that are kept for recycling once they are no longer needed.
+    /// Maximum number of obsolete journal files that are kept for recycling.
     pub spare_files_max: usize,
     /// Whether recovery fails or truncates the journal when flushed bytes are damaged.
     pub on_damage: OnDamage,

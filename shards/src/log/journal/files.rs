@@ -7,8 +7,8 @@
 //! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.
 //!
 //! A file that is hard-linked as a segment (*adopted*) is unlinked instead of recycled, so the segment keeps its data.
-//! When retention deletes the segment, the file may come back as a spare under its old number. Links made before a
-//! restart are not known here, so the driver also refuses to recycle a file with another hard link.
+//! When retention deletes the segment, the file may come back as a spare under its old number. This module does not
+//! know about links made before a restart, so the disk driver also refuses to recycle a file with another hard link.
 //!
 //! Each file header records the oldest file that was needed when the header was written. Recovery without a checkpoint
 //! starts at that oldest file. So a spare is recycled or removed only once a durable header records a later file as the
@@ -26,8 +26,8 @@ use crate::time::Instant;
 /// Delay after a failure before the next attempt to create a journal file.
 const MAKE_RETRY: Duration = Duration::from_secs(1);
 
-/// Sentinel size for a file that must not be written again. Like any file of the wrong size, the file is then
-/// removed or replaced.
+/// A fake file size that marks a file as never to be written again. The mark works because every file of the wrong size
+/// is removed or replaced.
 pub(super) const UNUSABLE: u64 = 0;
 
 /// A journal file that holds at least one chunk.
@@ -68,7 +68,7 @@ pub(super) struct Files {
     begun: VecDeque<(Begun, u64)>,
     /// Total size of the files in `begun` except the last one, in bytes.
     full_bytes: u64,
-    /// The oldest file that was not released. No earlier file is in `ready` or `begun`.
+    /// The oldest file that recovery still needs. Earlier files have been released and are not in `ready` or `begun`.
     oldest: FileNo,
     /// Files before `oldest`, which recovery no longer needs, with their sizes in bytes.
     spares: BTreeMap<FileNo, u64>,
@@ -77,8 +77,8 @@ pub(super) struct Files {
     /// Released files below this number may be reused or removed. Recovery never starts before this file, even without
     /// a checkpoint.
     free_below: FileNo,
-    /// File numbers that an unusable file may occupy. Only [`DiskOp::Prepare`] can replace such a file, because
-    /// recycling is a rename that must not overwrite an existing file.
+    /// File numbers under which an unusable file may already exist on disk. Such a file must be replaced with
+    /// [`DiskOp::Prepare`]. Recycling cannot replace it, because the rename must not overwrite an existing file.
     misfits: BTreeSet<FileNo>,
     making: Option<Making>,
     removing: Option<(OpNo, FileNo)>,
@@ -167,7 +167,8 @@ impl Files {
         *self.ready.get_mut(&file).expect("a file is adopted before it is released") = UNUSABLE;
     }
 
-    /// Whether a former journal file can be taken back for recycling: the pool has room and the number `file` is free.
+    /// Whether a deleted segment's file can become a spare again under its old journal file number, `file`. This
+    /// requires that the number is unused and that there is room for another spare.
     pub fn wants_back(&self, file: FileNo) -> bool {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
@@ -208,8 +209,8 @@ impl Files {
     }
 
     /// Returns the file where recovery must start in order to replay chunk `sequence`. Only files whose first chunk is
-    /// durable qualify. Picks the last one that begins at or before `sequence`, or else the oldest one. Returns `None`
-    /// if no file qualifies.
+    /// durable qualify. Among them, picks the last file that begins at or before `sequence`; if all begin later, picks
+    /// the oldest. Returns `None` if no file qualifies.
     pub fn resume_from(&self, sequence: u64, flushed: u64) -> Option<Resume> {
         let begins = |max: u64| self.begun.iter().rev().find(|(b, _)| b.sequence <= max);
         let oldest = || self.begun.front().filter(|(b, _)| b.sequence <= flushed);
@@ -298,8 +299,9 @@ impl Files {
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 
-    /// Whether a spare file will become recyclable as soon as a pending file header is durable. Only headers of files
-    /// before `wanted` count, since later headers cannot be written until `wanted` exists.
+    /// Whether a spare will soon be recyclable as the file `wanted`. This is the case if a file header that is not
+    /// durable yet marks the spare as obsolete. Only headers of files before `wanted` count, since later headers cannot
+    /// be written until `wanted` exists.
     fn frees_soon(&self, wanted: FileNo) -> bool {
         let on_its_way = self.announced.iter().rev().find(|begun| begun.file < wanted);
         on_its_way

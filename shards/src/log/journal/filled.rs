@@ -6,7 +6,8 @@ use std::ops::{Range, RangeInclusive};
 use super::LogPosition;
 use crate::log::disk::{FileNo, SECTOR};
 
-/// The chunk positions in one journal file. Only files begun since the last restart are tracked.
+/// The chunk positions in one journal file. A file is tracked only if its first chunk was written after the last
+/// restart.
 #[derive(Debug)]
 pub(in crate::log) struct FilledFile {
     pub file: FileNo,

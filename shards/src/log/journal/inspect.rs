@@ -1,7 +1,7 @@
 //! The parts of the journal format that inspection tools may read. Pure.
 //!
-//! Chunks and entries are not exposed. A tool feeds the files to a [`super::Journal`] instead, which reports
-//! what recovery would find at a start.
+//! Chunks and entries are not exposed. To see them, a tool passes the files to a [`super::Journal`], which reports what
+//! recovery would find at startup.
 
 use super::chunk::{BadFileHeader, FILE_MAGIC, FileHeader};
 use crate::ids::ShardId;
@@ -17,8 +17,8 @@ pub struct JournalFile {
     pub shard: ShardId,
     /// Journal id, drawn once when the journal was created.
     pub journal: u64,
-    /// The file's number when the header was written. If the file was recycled and not written to afterwards,
-    /// this number differs from the one in the file's name, and all of the file's content is out of date.
+    /// The file's number when the header was written. If it differs from the number in the file's name, the file was
+    /// recycled and not written to since, so all its content is stale.
     pub file: FileNo,
     /// The oldest file that was still needed when the header was written.
     pub oldest: FileNo,

@@ -11,7 +11,7 @@ use crate::log::{FatalReason, Lsn, Note};
 /// Where the recovery of a journal begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum JournalStart {
-    /// There is no checkpoint, so recovery replays all files that had not been released.
+    /// There is no checkpoint, so recovery replays all journal files except those already released for recycling.
     Begin,
     /// Recovery begins at the position that a checkpoint recorded.
     At {
@@ -156,11 +156,12 @@ pub enum CutReason {
     FileHeader,
     /// The bytes are not a valid chunk header. They may be a torn or damaged one, or old content of a recycled file.
     ChunkHeader,
-    /// The chunk's header names another journal, file or position, or a length that does not fit.
+    /// The chunk's header names another journal, file or position, or its length is too large for the file or the
+    /// format.
     Misplaced,
     /// The chunk's sequence does not follow that of the chunk before.
     Sequence,
-    /// The chunk has a lower incarnation than the preceding chunk. It is stale data that an earlier recovery discarded.
+    /// The chunk is stale data that an earlier recovery discarded: its incarnation is lower than the preceding chunk's.
     EarlierLife,
     /// An entry of the chunk is damaged.
     Entry,

@@ -1,9 +1,8 @@
 //! The journal of one shard: one sequence of chunks for all its partitions, in preallocated files.
 //!
 //! This module is pure and owned by its shard. It opens no file and reads no clock: it issues disk operations
-//! ([`DiskOp`])
-//! and handles their results ([`DiskEvent`]). It reports nothing as flushed before the disk has confirmed it, and after
-//! a failed write or sync it reports only [`JournalEvent::Fatal`].
+//! ([`DiskOp`]) and handles their results ([`DiskEvent`]). It reports nothing as flushed before the disk has confirmed
+//! it, and after a failed write or sync it reports only [`JournalEvent::Fatal`].
 //!
 //! Ordering: `flushed <= sealed <= appended`, counted in chunks ([`Marker`]). Appended batches gather in the open
 //! chunk. `poll_op` is the group commit point, where the open chunk is sealed and written (`writer.rs`). `chunk.rs`
@@ -67,7 +66,7 @@ enum Phase {
 }
 
 impl Journal {
-    /// Creates a journal that begins with its recovery. The first disk operation lists the journal files.
+    /// Creates a journal and starts its recovery. The first disk operation lists the journal files.
     ///
     /// # Panics
     /// If the sizes in `config` contradict each other. User settings are validated earlier, so they cannot cause this
@@ -160,9 +159,9 @@ impl Journal {
         self.is_replay_paused = pause;
     }
 
-    /// Returns the next disk operation. This is the group commit point: after every batch of inputs, drain the events,
-    /// then the operations. Recovery issues no operation until the pending events are drained, so the event queue stays
-    /// bounded.
+    /// Returns the next disk operation. Group commits are formed in this call. After each round of inputs, the caller
+    /// must drain `poll_event` first and this method second. Recovery issues no operation until the pending events are
+    /// drained, so the event queue stays bounded.
     pub fn poll_op(&mut self, now: Instant) -> Option<DiskOp> {
         match &mut self.phase {
             Phase::Recovering(recovery) if self.events.is_empty() && !self.is_replay_paused => {
@@ -243,8 +242,8 @@ impl Journal {
         }
     }
 
-    /// Returns the size of the unreleased journal in bytes, from the start of its oldest file to the position of the
-    /// next entry.
+    /// Returns the journal's size in bytes, from the start of the oldest unreleased file to the position of the next
+    /// entry.
     pub fn live_bytes(&self) -> u64 {
         self.writer.as_ref().map_or(0, |writer| writer.live_bytes())
     }
@@ -295,8 +294,8 @@ impl Journal {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())
     }
 
-    /// Returns the next journal file that has become full. Files that were begun before the last restart are never
-    /// returned.
+    /// Returns the next journal file that has become full. A file is returned only if its first chunk was written after
+    /// the last restart.
     pub(super) fn poll_full_file(&mut self) -> Option<FilledFile> {
         self.running()?.take_full_file()
     }

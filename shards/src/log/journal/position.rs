@@ -1,4 +1,4 @@
-//! Types for positions in the journal, which its writer, its recovery and the checkpoint share. Pure.
+//! Journal position types, shared by the writer, recovery and the checkpoint. Pure.
 
 use crate::log::disk::FileNo;
 

@@ -29,9 +29,9 @@
 //!   incarnations in these headers, in the file headers and in the checkpoint.
 //! - The new incarnation first writes an empty chunk at the end, the *barrier*, and writes nothing else until the
 //!   barrier is durable. Any old chunk after the new ones therefore has a lower incarnation, and replay stops there.
-//!   This holds even if later writes happen to supply the missing bytes of a torn old chunk. The barrier is always
-//!   written, since recovery cannot tell what unrecognized bytes once were. Only a journal without any file needs no
-//!   barrier.
+//!   This holds even if later writes happen to supply the missing bytes of a torn old chunk. The barrier is needed even
+//!   if recovery found no old chunk, since unrecognized bytes may be part of one. Only a journal without any file needs
+//!   no barrier.
 //! - A chunk after a gap does not have the expected sequence.
 //!
 //! A torn write cannot turn a leftover into a chunk of this file either. The CRC of a chunk's header covers the file
@@ -40,16 +40,16 @@
 //! After a clean stop, nothing past the end has to be read. The incarnation that stopped had made all its chunks
 //! durable, and every other chunk in the files had an earlier incarnation. So the checkpoint records the highest
 //! incarnation on disk. A later incarnation writes its barrier exactly at the end, and writes nothing else until the
-//! barrier is durable. A torn barrier is written again with the same bytes. If there is anything at the end other than
-//! zeros, a leftover or a whole barrier, the barrier may be damaged, and recovery reads everything after it as usual.
-//! This is rare, since a clean stop writes zeros after its last chunk.
+//! barrier is durable. A torn barrier is written again with the same bytes. Recovery therefore expects zeros, a
+//! leftover or a whole barrier at the end. Anything else may be a damaged barrier, so recovery then scans all later
+//! bytes as usual. This is rare, since a clean stop writes zeros after its last chunk.
 //!
 //! Recovery itself writes nothing. So a crash during recovery, or before the barrier is durable, changes nothing.
 //!
 //! Damage: a chunk after the end of the log proves that flushed bytes were lost if all of this is true:
 //! - It carries its file's current number.
-//! - It has the incarnation of the last good chunk or a later one. A chunk of an earlier incarnation proves nothing. It
-//!   refers to chunks that a previous recovery truncated before the last good chunk was written.
+//! - It has the incarnation of the last good chunk or a later one. A chunk of an earlier incarnation proves nothing:
+//!   its header describes old chunks, which a previous recovery truncated before the last good chunk was written.
 //! - Its header says that the missing chunk was already durable.
 //!
 //! Flushed bytes were also lost if the starting file or chunk that the checkpoint references is missing.
@@ -74,7 +74,7 @@ use super::{
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, SECTOR};
 use crate::log::{FatalReason, Lsn};
 
-/// Size of the reads with which recovery goes through the log, in bytes.
+/// Size of recovery's sequential disk reads, in bytes.
 const READ_BYTES: u64 = 1024 * 1024;
 /// Size of a read that probes a single position, in bytes. At the start of a file, it covers the file header and the
 /// first chunk's header.
@@ -118,10 +118,10 @@ pub(super) struct Recovery {
     first: FileNo,
     /// Files that hold a chunk of the log.
     begun: Vec<Begun>,
-    /// Header of the file that recovery entered most recently.
+    /// Header of the last file that recovery began to replay.
     entered: Option<FileHeader>,
     state: State,
-    /// The next disk operation to issue. `state` waits for its result.
+    /// The next disk operation to issue. Recovery cannot advance until it completes.
     wanted: Option<Wanted>,
     /// Identifies the disk operation in progress.
     asked: Option<OpNo>,
@@ -154,8 +154,8 @@ pub(super) struct Recovery {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Listing,
-    /// Without a checkpoint, recovery reads all file headers, last file first. The number is an index into `files`: the
-    /// headers of that file and all later files have been read.
+    /// Without a checkpoint, recovery reads all file headers, last file first. With `Headers(n)`, the headers of
+    /// `files[n..]` have been read.
     Headers(usize),
     /// After a clean stop, recovery reads the start of the first file, then skips to the given end of the log.
     Front(LogPosition),
@@ -570,8 +570,8 @@ impl Recovery {
         self.entries = entries;
     }
 
-    /// Whether a file's first chunk was written together with the file's header. After a torn write, either the chunk
-    /// or the header may be left over from an earlier incarnation.
+    /// Whether the current file's first chunk, described by `header`, came from the same write as the file header.
+    /// After a torn write, one of the two may be left over from an earlier incarnation.
     fn begins_file(&self, header: &ChunkHeader) -> bool {
         let file = self.entered.expect("a file is entered by its header");
         (file.first, file.incarnation) == (header.sequence, header.incarnation)
@@ -632,8 +632,9 @@ impl Recovery {
         self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
     }
 
-    /// Called when `place` holds no valid chunk. Recovery then checks whether the log continues in the next file. If
-    /// `place` is already in that next file and no chunk was valid there, the log ends in the previous file.
+    /// Handles a `place` that holds no valid chunk. Recovery goes on to check whether the log continues in the next
+    /// file. If that file does not begin with a valid chunk either, this method is called again and ends the log at the
+    /// first `place`.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0

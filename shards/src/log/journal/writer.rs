@@ -3,11 +3,11 @@
 //! A chunk goes open -> sealed -> writing -> written -> syncing -> durable; a write with sync goes from writing
 //! straight to durable. Chunks become durable in any order, but are reported in the order of their sequence.
 //!
-//! Group commit: the chunks up to the sequence `wanted` must become durable. When no group commit is in progress, these
-//! chunks form the next group (`group`). The open chunk is sealed if it belongs to that group. Later entries wait for
-//! the next group, so groups grow with the load and no entry waits forever. If only one chunk of the group is
-//! unwritten, it is written with sync. Several unwritten chunks are written without sync and then synced together.
-//! Chunks that were written before the group was formed are synced in the same way.
+//! Group commit: `wanted` is the sequence of the last chunk whose flush was requested. When no group commit is in
+//! progress, the unflushed chunks up to `wanted` form the next group (`group`). The open chunk is sealed if it belongs
+//! to that group. Later entries wait for the next group, so groups grow with the load and no entry waits forever. If
+//! only one chunk of the group is unwritten, it is written with sync. Several unwritten chunks are written without sync
+//! and then synced together. Chunks that were written before the group was formed are synced in the same way.
 //!
 //! The first chunk of an incarnation, the *barrier*, is empty, and no other chunk is written until it is durable;
 //! `recovery.rs` explains why. The barrier is written only once an entry is appended, so an incarnation that
@@ -17,9 +17,9 @@
 //! the same position every second, and appends are refused until it succeeds. Meanwhile the chunk is missing or torn on
 //! disk, as after a crash. That is safe, because neither this chunk nor any later one was reported flushed.
 //!
-//! Entries with [`Urgency::Lazy`] are written without sync once they add up to [`LAZY_WRITE_BYTES`]. They must become
-//! durable when the oldest has waited for `flush_interval`, when they fill a group, or when the backlog exceeds
-//! its limit.
+//! Entries with [`Urgency::Lazy`] are written without sync once they add up to [`LAZY_WRITE_BYTES`]. Their flush starts
+//! when the oldest has waited for `flush_interval`, when they fill a whole group commit, or when the unflushed bytes
+//! exceed `backlog_bytes_max`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -65,7 +65,8 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// The `(position, chunk sequence)` at which recovery must start while no unreleased file has a durable chunk.
+    /// The fallback starting point for recovery, as `(position, chunk sequence)`. It applies as long as none of the
+    /// files in use holds a durable chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
     /// into the file. At position 0, the file's header has to be written first.
@@ -76,7 +77,7 @@ pub(super) struct Writer {
     open: Option<Open>,
     /// The sealed chunks that were not reported durable yet. Their sequences are consecutive.
     chunks: VecDeque<Chunk>,
-    /// Index into `chunks`. The writes of all earlier chunks have been issued.
+    /// Number of chunks at the front of `chunks` whose writes have been issued.
     issued: usize,
     /// When to retry a write that failed because the disk was full; `None` while there is space.
     room_at: Option<Instant>,
@@ -95,7 +96,8 @@ pub(super) struct Writer {
     stop: Stop,
     /// Whether the last non-empty chunk is unconfirmed: no later chunk header says that it is durable.
     unconfirmed: bool,
-    /// Whether the barrier still has to be opened. The barrier is the empty chunk that is written first after recovery.
+    /// Whether the barrier still has to be created. The barrier is the empty chunk that is written first after
+    /// recovery.
     barrier_due: bool,
     /// Sequence of the empty chunk that is written first after recovery. Later chunks are not written
     /// until it is durable.
@@ -108,7 +110,7 @@ enum Stop {
     No,
     /// The appended entries are being flushed.
     Draining,
-    /// The final chunk is being written. It is empty and records for recovery that all earlier chunks are durable.
+    /// The final chunk is being written. It is empty; its header tells recovery that all earlier chunks are durable.
     Closing,
     Done,
 }
@@ -197,7 +199,7 @@ impl Writer {
         Ok(self.open.as_ref().expect("room was made in it").last_crc)
     }
 
-    /// Adds an entry to the open chunk. In memory, its bytes already follow those of the previous entry.
+    /// Adds `entry` to the open chunk. The caller must already have encoded it directly after the chunk's bytes.
     fn add(&mut self, entry: Bytes, crc: u32, urgency: Urgency) -> Lsn {
         let open = self.open.as_mut().expect("room was made in it");
         let need = entry.len();
@@ -214,7 +216,8 @@ impl Writer {
         lsn
     }
 
-    /// Makes room for `need` more bytes in the open chunk, or seals it and opens another one.
+    /// Ensures that the open chunk has room for `need` more bytes. If they do not fit, seals the chunk and opens
+    /// another.
     fn make_room(&mut self, now: Instant, need: usize, kept: u64) -> Result<(), AppendRefused> {
         let fits = self.open.as_ref().is_some_and(|open| open.len + need <= open.len_max);
         // A file that is still being created is waited for. If it could not be created, the append is refused.
@@ -235,8 +238,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether the ready files have room for `need` more bytes plus a reserve of `kept` bytes. `fits` is true if the
-    /// entry goes into the open chunk, and false if it starts a new chunk.
+    /// Whether the files created so far have room for `need` more bytes plus a reserve of `kept` bytes. `fits` is true
+    /// if the entry goes into the open chunk, and false if it starts a new chunk.
     fn has_place(&self, fits: bool, need: usize, kept: u64) -> bool {
         let (at, len) = match &self.open {
             Some(open) if fits => (open.at, open.len + need),

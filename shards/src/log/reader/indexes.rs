@@ -1,8 +1,8 @@
 //! Keeps the indexes of segments in memory, within a budget. Pure.
 //!
 //! A cached index can gain entries that its file lacks: `note_moved` adds entries for newly written frames, and reads
-//! add the frames that they scan. Ordinary reads thus rebuild a missing or wrong index, and no frame is scanned twice
-//! for that purpose.
+//! add the frames that they scan. A missing or wrong index is thus rebuilt as a side effect of ordinary reads, without
+//! a separate scan.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -80,7 +80,7 @@ impl Indexes {
         }
     }
 
-    /// Whether the index of `name` is still waiting for the disk read with the serial number `wanted`.
+    /// Whether the index of `name` is still being loaded, and `wanted` is the serial number of that disk read.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }
@@ -125,8 +125,8 @@ impl Indexes {
     }
 
     /// Extends the cached index with a frame that a read has scanned. `max_timestamp_ms` is an upper bound for the
-    /// frame's record timestamps. Returns `true` if the frame was added, which requires that it directly follows the
-    /// indexed part.
+    /// frame's record timestamps. The frame is added only if it begins exactly where the indexed part of the segment
+    /// ends. Returns whether it was added.
     pub fn note_frame(&mut self, name: SegmentName, frame: &Frame, max_timestamp_ms: i64) -> bool {
         let Some(State::Ready(known)) = self.all.get_mut(&name) else { return false };
         if known.covered != frame.position {

@@ -29,11 +29,11 @@ use crate::log::Slot;
 pub(super) const SEGMENTS_MAX: usize = 4;
 /// A segment up to this size is scanned from its start, and its index is not loaded.
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
-/// Minimum number of bytes to prefetch. If less is left at the end of a segment, nothing is prefetched, since the
-/// segment may still grow.
+/// Minimum number of bytes to prefetch. A shorter tail of a segment is not prefetched, since the segment may still
+/// grow.
 const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 
-/// State that all jobs of a reader share: cached knowledge about the files, window sizes and counters.
+/// State shared by all jobs of a reader: disk read sizes, cached file data, indexes, cursors and counters.
 #[derive(Debug)]
 pub(super) struct Known {
     /// Number of bytes that a non-urgent sequential job currently fetches per disk read.
@@ -164,7 +164,7 @@ impl Job {
         SegmentName { partition: self.partition, base: segment.base, generation: segment.generation }
     }
 
-    /// Whether the job may read this segment.
+    /// Whether `name` is one of the segments that this job may have to read.
     pub fn needs(&self, name: SegmentName) -> bool {
         self.partition == name.partition && self.segments.iter().any(|s| self.name(s) == name)
     }
@@ -468,7 +468,7 @@ impl Job {
 
     /// Returns an upper bound for the timestamps of a frame's records:
     /// - the max timestamp in the batch header, if it is set;
-    /// - otherwise, if the records may match the search, their largest timestamp;
+    /// - otherwise, if this job is a timestamp search that the frame may match, the largest timestamp in the records;
     /// - otherwise the largest timestamp of the segment.
     ///
     /// Returns `None` if the records must be examined but `window` does not hold all of them.
@@ -514,7 +514,8 @@ impl Job {
         Next::Elsewhere
     }
 
-    /// Decides whether the index entry in `doubted` is wrong, using a frame that the restarted scan has found.
+    /// Checks the suspect index entry in `doubted` against `frame`, which the restarted scan has found. If the entry
+    /// proves wrong, drops it and all later entries.
     fn settle_doubt(&mut self, known: &mut Known, name: SegmentName, frame: &Frame, is_before: bool) {
         let Some(doubted) = self.doubted else { return };
         let is_right = frame.position == doubted.position && frame.base == doubted.offset;

@@ -1,12 +1,12 @@
-//! Reads batches that are no longer in memory from segment files.
+//! The segment reader: serves batches that are no longer in memory by reading the segment files.
 //!
 //! This module is pure; each shard's storage owns one [`Reader`]. A read first finds its position in the segment: from
 //! the sparse index, or from a *cursor*, which remembers where an earlier read ended. Then it reads the file in
-//! *windows* of up to a MiB and checks their frames one by one. The returned batches share the memory of the windows.
+//! *windows* of up to a MiB and checks each *frame* (a batch with its length and CRC). The returned batches share the
+//! memory of the windows.
 //!
-//! For a sequential reader, the next window is fetched before it is requested. Reads of windows yield to writes
-//! (`pace.rs`) unless they are urgent. Small disk reads do not queue behind these large ones. Windows are read in the
-//! order in which they were requested.
+//! For a sequential reader, the next window is prefetched. Large disk reads that are not urgent yield to writes
+//! (`pace.rs`). Small disk reads do not queue behind them. Windows are read in the order in which they were requested.
 //!
 //! The reader never writes. It never returns a batch with a bad checksum, from a removed file, or from the truncated
 //! part of a file. Windows and indexes never exceed their memory budgets.
@@ -51,8 +51,8 @@ pub struct ReaderConfig {
     /// Size in bytes of a *window*, the part of a file that a sequential
     /// reader fetches with one disk read. A larger batch is read as a whole.
     pub read_bytes: u32,
-    /// Disk read size in bytes while the shard is writing. It should be below `read_bytes`, since a write may queue
-    /// behind one such read. Urgent reads still use `read_bytes`.
+    /// Disk read size in bytes while the shard is writing. It should be below `read_bytes`, because a write may have to
+    /// wait for one such read to finish. Urgent reads still use `read_bytes`.
     pub read_bytes_beside_writes: u32,
     /// A non-urgent disk read of at least this many bytes is a *bulk read*, which yields to writes.
     pub bulk_bytes_min: u32,
@@ -100,7 +100,7 @@ pub struct SegmentRead<'a> {
     pub from: Offset,
     /// Only batches that end at or before this offset are returned.
     pub below: Offset,
-    /// Maximum total size of the returned batches, in bytes, except as `first_whole` allows.
+    /// Maximum total size of the returned batches, in bytes. With `first_whole`, the first batch may exceed it.
     pub bytes_max: usize,
     /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
     pub first_whole: bool,
@@ -136,10 +136,10 @@ pub struct ReadOutput {
     /// search finds at most one.
     pub batches: Vec<Bytes>,
     /// Offset at which to continue, right after the last of `batches`. If `batches` is empty, nothing matches before
-    /// this offset, and its value says why:
-    /// - `below`: nothing in the segments matches.
-    /// - `from`: the next batch ends after `below` or is larger than `bytes_max`.
-    /// - An offset in between: the search is incomplete. Retry the request from this offset.
+    /// this offset, and comparing it with the request tells why:
+    /// - Equal to `below`: nothing in the segments matches.
+    /// - Equal to `from`: the next batch ends after `below` or is larger than `bytes_max`.
+    /// - In between: the search is incomplete. Retry the request from this offset.
     pub next: Offset,
 }
 
@@ -234,7 +234,7 @@ pub struct Reader {
     /// Queued bulk reads, which have a lower priority than writes.
     asked_bulk: VecDeque<Fetch>,
     pace: Pace,
-    /// Queued prefetches, within the memory budget.
+    /// Queued prefetches for non-urgent readers. Their memory is already charged to the budget.
     asked_ahead: VecDeque<Fetch>,
     /// The disk reads in flight, at most `reads_in_flight_max`.
     in_flight: Map<OpNo, Fetch>,
@@ -387,7 +387,7 @@ impl Reader {
         true
     }
 
-    /// Returns the next disk operation, if there is one. `number` provides the operation's number.
+    /// Returns the next disk operation, if there is one. Calls `number` to allocate its `OpNo`.
     pub fn poll_op(&mut self, now: Instant, number: impl FnOnce() -> OpNo) -> Option<DiskOp> {
         self.size_reads(now);
         let (fetch, file, position, len) = self.next_fetch(now)?;

@@ -7,7 +7,8 @@
 //! recent one. A disk that is busy with writes makes reads slow, so bulk reads then become rare.
 //!
 //! While the shard is behind in copying batches from the journal to the segments, each pause has the maximum length, so
-//! reads slow down but never stop. While there are no writes, only the reader's limits apply.
+//! reads slow down but never stop. While there are no writes, bulk reads are not paced; only the limits in
+//! `ReaderConfig` apply.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ const WRITES_GO_ON: Duration = Duration::from_millis(5);
 /// Ratio of the pause after a bulk read to the read's duration. A read slower than the fastest recent read gets a
 /// longer pause.
 const PAUSE_FACTOR: u32 = 2;
-/// Decay of the minimum read duration: each bulk read raises the recorded minimum by up to 1 / `FASTEST_FADES` of its
-/// value. An old minimum thus ages out after a few hundred reads.
+/// Controls how quickly `Pace::fastest`, the shortest recent read duration, ages out. Each bulk read raises that
+/// duration by up to 1 / `FASTEST_FADES` of its value, so an old minimum is forgotten after a few hundred reads.
 const FASTEST_FADES: u32 = 64;
 
 #[derive(Debug)]

@@ -1,11 +1,11 @@
 //! The windows of segment files that are being read or kept in memory, within a budget. Pure.
 //!
 //! A *window* is the part of a segment file that one disk read returns. It begins at a frame. When memory is needed,
-//! windows that their readers have finished are dropped first, then the least recently used ones.
+//! fully consumed windows are evicted first, then the least recently used ones.
 //!
-//! A prefetched window is protected from eviction for a while. If there are more sequential readers than the budget has
-//! windows, some readers therefore get no prefetch. Without the protection, the readers would evict each other's
-//! windows before using them.
+//! A prefetched window is protected from eviction for a while. Otherwise sequential readers would evict each other's
+//! windows before using them. The cost is that some readers get no prefetch when the budget cannot hold one window for
+//! each.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -59,7 +59,8 @@ struct Here {
     is_unread: bool,
 }
 
-/// Eviction order of a window, lowest first: `(still needed by its reader, access counter at its last use)`.
+/// A window's eviction key; the lowest key is evicted first. The `bool` is `true` while a reader still needs the
+/// window. The `u64` is the value of the access counter when the window was last used.
 type Age = (bool, u64);
 
 /// The result of [`Windows::find`].
@@ -77,7 +78,7 @@ pub(super) enum Found {
 pub(super) struct Windows {
     all: BTreeMap<Place, Window>,
     by_age: BTreeMap<Age, Place>,
-    /// The bytes that each log's windows count against the memory budget.
+    /// For each log, the bytes charged to the memory budget for its windows.
     per_log: BTreeMap<PartitionId, usize>,
     uses: u64,
     bytes: usize,
@@ -129,7 +130,7 @@ impl Windows {
     }
 
     /// Whether a cached or pending window contains `position`. `through` is the window that the reader has just
-    /// finished; it counts only if it starts exactly at `position`.
+    /// consumed. That window is ignored unless it starts exactly at `position`.
     pub fn has(&self, (name, position): Place, through: Option<Place>) -> bool {
         let before = self.all.range((name, 0)..=(name, position)).next_back();
         before.is_some_and(|(place, window)| {
@@ -138,8 +139,8 @@ impl Windows {
         })
     }
 
-    /// Registers a pending window read that `job` waits for. Any existing window at `place` is too short for the job
-    /// and is replaced.
+    /// Registers a pending window read that `job` waits for. If a window already exists at `place`, it was too short
+    /// for the job, so it is replaced.
     pub fn expect(&mut self, place: Place, serial: u64, len: u32, job: JobId) {
         self.remove(place);
         let coming = Coming { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
@@ -177,8 +178,8 @@ impl Windows {
         (!coming.is_issued).then_some((coming.serial, coming.len))
     }
 
-    /// Completes a window read and returns the jobs that waited for it. `bytes` is `None` if the read failed; otherwise
-    /// the bytes are cached if the budget has room.
+    /// Completes a window read and returns the jobs that waited for it. `bytes` is `None` if the read failed or was
+    /// short. Otherwise the bytes are cached if the budget has room.
     pub fn arrive(&mut self, place: Place, bytes: Option<&Bytes>) -> Vec<JobId> {
         let Some(Window::Coming(coming)) = self.all.remove(&place) else {
             unreachable!("only what is on its way arrives")

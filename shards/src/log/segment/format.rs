@@ -1,4 +1,4 @@
-//! A segment's bytes: its header, and the frame header in front of each batch.
+//! The on-disk format of a segment: its header, and the frame header in front of each batch.
 //!
 //! Pure functions over bytes. All numbers are big-endian. A segment file is a header, then frames one after the other
 //! without padding; `scan.rs` reads them.
@@ -27,10 +27,10 @@
 //! | 4 | 4 | length of the batch, in bytes |
 //! | 8 | | the batch as it is stored, with its base offset and leader epoch |
 //!
-//! The frame's CRC covers the batch's whole header. The batch's own CRC covers everything but the first 21 bytes of
-//! this header. So the two CRCs together cover every bit, and a reader that looks for an offset can trust the headers
-//! and skip the records. The seed is made from the segment's name, so a frame is rejected if it lies in another file or
-//! in another generation of its segment.
+//! The frame's CRC covers the batch's whole header. The batch's own CRC covers the whole batch except its first 21
+//! bytes. So the two CRCs together cover every bit, and a reader that looks for an offset can trust the headers and
+//! skip the records. The seed is made from the segment's name, so a frame is rejected if it lies in another file or in
+//! another generation of its segment.
 
 use bytes::BufMut;
 

@@ -1,10 +1,11 @@
 //! A segment's sparse index: maps an offset or a timestamp to the position in the segment where reading begins.
 //!
-//! This module is pure. The index is a hint. If it is incomplete or missing, readers only begin at an earlier position.
-//! Readers check the frame at an indexed position like any other, and rebuild an index that does not lead to a frame.
+//! This module is pure. The index is a hint. If it is incomplete or missing, readers merely start scanning earlier in
+//! the segment. Readers validate the frame at an indexed position like any other frame. If an entry does not point to a
+//! frame, they rebuild the index.
 //!
 //! An index file begins with its segment's header (`format.rs`), except that the magic is `HWIX` and the append time is
-//! zero. Entries of this form follow, strictly ascending:
+//! zero. The entries follow in strictly ascending order, each with this layout:
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|
@@ -280,7 +281,7 @@ impl Index {
         self.entries.truncate(kept);
     }
 
-    /// Returns the length of the index file that has these entries, in bytes.
+    /// Returns the size of this index when written as a file, in bytes.
     pub fn file_bytes(&self) -> u64 {
         (INDEX_HEADER_BYTES + self.entries.len() * INDEX_ENTRY_BYTES) as u64
     }

@@ -42,7 +42,8 @@ impl File {
 #[derive(Clone, Debug)]
 pub struct InFlight {
     pub op: DiskOp,
-    /// Number of the last write (`Layer`) when the operation was issued. A sync makes the writes up to it durable.
+    /// The `Layer::no` of the latest write at the time this operation was issued. If the operation is a sync, it makes
+    /// all writes up to that number durable.
     covers: u64,
 }
 
@@ -51,7 +52,7 @@ pub struct Disk {
     pub files: BTreeMap<FileNo, File>,
     /// Removed files whose removal is not durable yet.
     removed: BTreeMap<FileNo, File>,
-    /// How often a file was recycled.
+    /// Total number of times that files were recycled.
     pub recycled: usize,
     /// Files that have another hard link. Replacing a file removes it from this list.
     pub linked: Vec<FileNo>,
@@ -166,7 +167,7 @@ impl Disk {
         }
     }
 
-    /// Ends a write because the disk has no space. None of its bytes are in the file.
+    /// Fails the write at `index` as if the disk were full. No bytes are written.
     pub fn find_no_room(&mut self, index: usize) -> DiskEvent {
         match self.in_flight.swap_remove(index).op {
             DiskOp::Write { op, parts, .. } => DiskEvent::Unwritten { op, parts },
@@ -241,12 +242,12 @@ impl Disk {
         }
     }
 
-    /// Ends the process while the machine keeps running.
+    /// Simulates a process crash while the machine keeps running.
     pub fn kill(&mut self, random: &mut Random) {
         self.end_in_flight(random);
     }
 
-    /// Ends the process and the machine. Unsynced writes are lost, kept or torn, and removed files may reappear.
+    /// Simulates a power failure. Unsynced writes are lost, kept or torn, and removed files may reappear.
     pub fn lose_power(&mut self, random: &mut Random) {
         self.end_in_flight(random);
         for (no, file) in std::mem::take(&mut self.removed) {

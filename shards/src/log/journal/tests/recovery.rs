@@ -445,7 +445,8 @@ fn spare_of_another_size_is_prepared_again() {
 }
 
 /// Flips one bit in each byte of a journal, and runs recovery after each flip. After a clean stop, recovery must either
-/// fail or, if the bit is unused, replay all batches unchanged. Without a clean stop, it may also drop the last chunk.
+/// fail or, if the bit is unused, replay all batches unchanged. Without a clean stop, recovery may also drop the last
+/// chunk.
 #[test]
 fn every_flipped_byte_is_noticed_or_means_nothing() {
     for closed in [true, false] {

@@ -388,8 +388,8 @@ impl Rig {
         self.others.clear();
     }
 
-    /// Checks a finished recovery. The replay must run from the checkpoint at least to the last flushed entry. Without
-    /// a checkpoint, it must begin at or before the oldest unreleased chunk.
+    /// Checks a finished recovery. The replay must start at the checkpoint and include every flushed entry after it.
+    /// Without a checkpoint, the replay must begin at or before the oldest unreleased chunk.
     pub fn settle_life(&mut self) {
         let report = self.report.unwrap();
         let first_of = |sequence| self.log.partition_point(|l| l.lsn.chunk < sequence);

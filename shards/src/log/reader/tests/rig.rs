@@ -143,8 +143,8 @@ pub struct Rig {
     pub done: BTreeMap<u64, Result<ReadOutput, ReadFault>>,
     /// Tickets in the order in which their reads ended.
     pub order: Vec<u64>,
-    /// Results of the odd-numbered reads in flight, captured when each read was issued. Even-numbered reads see the
-    /// files as they are at completion.
+    /// Results of the in-flight reads with an odd `OpNo`. These reads see the files as they were when the read was
+    /// issued. Reads with an even `OpNo` see the files as they are at completion.
     pub found: BTreeMap<OpNo, Result<Bytes, DiskError>>,
     /// All bytes that disk reads have returned to the reader.
     pub given: Vec<Bytes>,
@@ -297,7 +297,7 @@ impl Rig {
     }
 }
 
-/// Checks that `stretch` is a correct answer to the read `ask` of this log.
+/// Checks that `stretch` is a correct result for the read request `ask` on `log`.
 pub fn check_answer(log: &Log, ask: Ask, stretch: &ReadOutput) {
     let first = log.batches.partition_point(|b| b.end.0 <= ask.from);
     let expected = &log.batches[first..];
