@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crate::ids::Map;
 
-/// A point in time, in nanoseconds of a monotonic clock. The clock
-/// begins at a point that the driver chose, such as its start.
+/// A point in time on a monotonic clock, in nanoseconds. The I/O driver chooses the clock's origin, such as the time
+/// when the driver started.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Instant(u64);
 
@@ -66,7 +66,7 @@ pub struct LogLimit {
 impl LogLimit {
     const QUIET: Duration = Duration::from_secs(60);
 
-    /// Whether the line may be logged now. If so, it may be logged again only a minute later.
+    /// Whether the line may be logged now. After returning true, this returns false for one minute.
     pub fn is_due(&mut self, now: Instant) -> bool {
         let is_due = self.quiet_until.is_none_or(|until| until <= now);
         if is_due {

@@ -1,4 +1,4 @@
-//! Runs small delayed jobs for the engine's handles, on one thread per engine.
+//! Runs small delayed jobs for API handles such as producers and consumers, on one thread per engine.
 
 #![expect(clippy::disallowed_methods, reason = "driver: a thread that sleeps")]
 
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// All clones share one thread, which exits when the last clone is dropped.
+/// Schedules delayed jobs. All clones share one thread, which exits when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Alarm(mpsc::Sender<(Instant, Job)>);
 

@@ -1,4 +1,4 @@
-//! Reads the records of a topic, all of its partitions at once.
+//! An in-process consumer that reads all partitions of a topic concurrently.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -54,7 +54,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how many bytes may be read ahead of the program. The default is 32 MiB.
+    /// Sets how many bytes the consumer may prefetch. The default is 32 MiB.
     pub fn ahead_bytes(mut self, bytes: usize) -> Self {
         self.ahead_bytes = bytes;
         self
@@ -190,7 +190,8 @@ impl Consumer {
         self.change(partition, State::Starting(to))
     }
 
-    /// Starts reading a partition assigned by the coordinator. The partition may not be in this node's metadata yet.
+    /// Starts reading a partition assigned by the coordinator. This works even if the partition is not in this node's
+    /// metadata yet.
     pub(super) fn take(&mut self, partition: u32, from: Start) -> Result<()> {
         let count = self.lanes.len().max(partition as usize + 1);
         self.lanes.resize(count, Lane { state: self.state_of_new, changes: 0 });

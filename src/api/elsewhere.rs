@@ -41,7 +41,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Returns `None` if the system refuses another thread. Callers retry, so only the first refusal is logged.
+    /// Starts the link's thread. Returns `None` if the thread cannot be spawned. Only the first such failure is logged,
+    /// because callers keep retrying.
     pub fn start(node: NodeId, site: Arc<Site>, topic: Arc<str>, inbox: Arc<Inbox>) -> Option<Self> {
         let (jobs, queue) = mpsc::channel();
         let road = Road { node, site, topic, inbox, client: None };
@@ -235,8 +236,8 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     Ok(ReadOut { high_watermark, log_start, watching: true, ..super::record::fetched(told) })
 }
 
-/// Like `check`, for a read. `StorageFull` and `StorageFailed` share a Kafka error code, which for a
-/// read always means `StorageFailed`.
+/// Like `check`, for a read. `StorageFull` and `StorageFailed` share one Kafka error code. For a read, that code always
+/// means `StorageFailed`.
 fn check_read(code: i16) -> Result<(), PartitionError> {
     check(code).map_err(|error| {
         if error == PartitionError::StorageFull { PartitionError::StorageFailed } else { error }

@@ -1,4 +1,5 @@
-//! Carries the responses to a handle's operations from the engine's threads to the program's threads.
+//! The response queue of a producer or consumer. It carries responses from the engine's threads to the program's
+//! threads.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -13,7 +14,7 @@ pub(super) trait Owner: Send + Sync {
     fn on_answers(&self);
 }
 
-/// Queues the responses to one handle's operations until the handle processes them.
+/// Queues responses until the producer or consumer that sent the requests processes them.
 pub(super) struct Inbox {
     answers: SegQueue<(Token, Answer)>,
     has_ended: AtomicBool,
@@ -33,7 +34,7 @@ impl Inbox {
         self.answers.is_empty()
     }
 
-    /// Whether a shard has stopped, so that some responses may never arrive.
+    /// Whether a shard has stopped. If so, some responses may never arrive.
     pub fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::SeqCst)
     }

@@ -123,7 +123,7 @@ pub trait Settings {
     /// When a value is not valid, or values contradict each other.
     fn checked(self) -> Result<Loaded, Failure>;
 
-    /// Returns the program's extensions that run on the node's cores.
+    /// Returns what the program adds to the node's cores: custom protocols, per-core state and executors.
     fn on_cores(&self) -> OnCores {
         OnCores::default()
     }

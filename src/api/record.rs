@@ -31,12 +31,13 @@ impl<'a> Record<'a> {
         Self { value: Some(value.as_ref()), ..Self::default() }
     }
 
-    /// Deletes `key` from a compacted topic.
+    /// Returns a tombstone: a record without a value, which deletes `key` from a compacted topic.
     pub fn tombstone(key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         Self { key: Some(key.as_ref()), ..Self::default() }
     }
 
-    /// Sets the key. Records with the same key go to the same partition, which is the one that Kafka's clients choose.
+    /// Sets the key. Records with the same key go to the same partition. Kafka's Java client chooses that partition
+    /// too.
     #[must_use]
     pub fn key(mut self, key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         self.key = Some(key.as_ref());

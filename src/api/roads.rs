@@ -1,5 +1,5 @@
-//! Routes a handle's operations to partition leaders: to local shards without a socket, and to other
-//! nodes over their cluster port.
+//! Routes the operations of a producer or consumer to the partition leaders. Local shards are reached without a socket,
+//! and other nodes over their cluster port.
 
 #![expect(clippy::disallowed_types, reason = "driver: several threads may open a way to the same node")]
 
@@ -16,7 +16,7 @@ use super::site::Site;
 use crate::handle::{Error, Result};
 use crate::metadata::image::Topic;
 
-/// Sends the operations of one handle on one topic.
+/// Routes the operations of one producer or consumer for a single topic.
 pub(super) struct Roads {
     topic: Arc<str>,
     /// Distinguishes the topic from a recreated topic of the same name, which has different offsets.

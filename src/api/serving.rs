@@ -26,7 +26,7 @@ pub struct Serving {
     on_cores: OnCores,
 }
 
-/// The program's extensions that run on a node's cores.
+/// What the program adds to a node's cores: custom protocols, per-core state and executors.
 #[derive(Clone, Default)]
 pub struct OnCores {
     protocols: Vec<Protocol>,
@@ -69,7 +69,7 @@ impl Config {
     ///
     /// Nothing on such an executor may block on the engine, because that would also block the shard that has to
     /// respond. So start the engine on another thread, await handles through a [`Relay`](crate::glommio::Relay), and
-    /// stop it with [`Engine::shutdown`](super::Engine::shutdown).
+    /// stop the engine with [`Engine::shutdown`](super::Engine::shutdown).
     ///
     /// ```
     /// use highwater::glommio::runtime::{LocalExecutorBuilder, spawn_local};

@@ -1,4 +1,4 @@
-//! The state shared by all handles of one engine.
+//! The state shared by all API handles of one engine, such as its producers and consumers.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -54,7 +54,8 @@ impl Site {
         self.images.has_changed().is_err()
     }
 
-    /// Opens a Kafka connection to a node, which may be this one. It blocks, and `timeout` limits each step.
+    /// Opens a Kafka connection to any node, including the local node. The call blocks. `timeout` applies separately to
+    /// each network operation.
     pub fn connect(&self, node: NodeId, timeout: Duration) -> std::result::Result<NodeClient, Failure> {
         let route = block_on(ask(&self.client.commands, |reply| Command::Connect { node, reply }));
         route.unwrap_or_else(|| KafkaRoute::Failed("this node has stopped".into())).into_client(node, timeout)

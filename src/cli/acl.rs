@@ -32,7 +32,7 @@ A deny overrides every allow.
 /// The subcommands of `highwater acl`.
 #[derive(Debug, Subcommand)]
 pub enum AclCommand {
-    /// Allow or deny each operation on each resource to each principal
+    /// Create an allow or deny ACL for each combination of principal, operation and resource
     #[command(mut_arg("principal", |arg| arg.required(true)), mut_arg("operation", |arg| arg.required(true)))]
     #[command(group(ArgGroup::new("resource").args(["topic", "group", "transactional_id", "cluster"]).multiple(true).required(true)))]
     Create(AclArgs),

@@ -24,7 +24,7 @@ pub struct Messages<'a, M> {
 }
 
 impl<'a, M> Messages<'a, M> {
-    /// Begins with the first message. `frame` is the body of a frame, without its length field.
+    /// Creates an iterator that starts at the first message. `frame` is the body of a frame, without its length field.
     pub fn new(frame: &'a Bytes) -> Self {
         Self::from(frame, 0)
     }
@@ -53,7 +53,7 @@ impl<M: Message> Iterator for Messages<'_, M> {
     }
 }
 
-/// A frame that is being decoded, and the position up to which it was read.
+/// A read cursor over the frame that is being decoded.
 #[derive(Debug)]
 pub struct Fields<'a> {
     frame: &'a Bytes,

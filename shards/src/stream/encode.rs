@@ -31,8 +31,8 @@ impl Encoder {
         self.len
     }
 
-    /// Returns the messages that were added since the last call, as
-    /// one frame with its length field, or `None` if there are none.
+    /// Completes the frame and returns its parts, including the length field. Returns `None` if no message was added
+    /// since the last call.
     pub fn take(&mut self) -> Option<Vec<Bytes>> {
         if self.is_empty() {
             return None;

@@ -1,12 +1,12 @@
 //! The messages of the replication protocol, and their wire format. A follower's shard speaks this protocol with the
-//! leader's shard on another node. Pure; it knows nothing of the state of partitions.
+//! leader's shard on another node. This module does no I/O and has no partition state.
 //!
-//! A stream is a connection that the follower has opened. A frame ([`crate::frame`])
-//! holds one message after the other. A message consists of its kind (one byte) and
-//! its fields (big-endian). The first message of each side is its [`Hello`].
+//! A stream is a connection that the follower has opened. A frame ([`crate::frame`]) holds a sequence of messages. A
+//! message consists of its kind (one byte) and its fields (big-endian). The first message of each side is its
+//! [`Hello`].
 //!
-//! The follower chooses a handle for each subscription, and never uses it again on the same stream. So messages of a
-//! subscription that has ended are recognised by their handle and dropped (rule R22).
+//! The follower chooses a handle for each subscription, and never reuses a handle on the same stream. A late message
+//! for an ended subscription therefore has a stale handle, and is dropped (rule R22 in `shards/README.md`).
 //!
 //! ```text
 //! Hello        0   magic u32, version u16, batch_bytes_max u32
@@ -61,8 +61,8 @@ pub struct Handle(pub u32);
 pub struct Hello {
     /// The sender's protocol version, which must equal the receiver's [`VERSION`].
     pub version: u16,
-    /// Size of the largest batch that the node stores, in bytes. It must be the same on all nodes
-    /// of a cluster, because a follower must be able to store what its leader has accepted.
+    /// The sender's maximum batch size, in bytes. It must be the same on all nodes of a cluster, because a follower
+    /// must be able to store what its leader has accepted.
     pub batch_bytes_max: u32,
 }
 
@@ -131,7 +131,7 @@ pub enum Refusal {
     Unavailable,
     /// The partition belongs to `shard`, which is another shard of the same node.
     Moved {
-        /// The shard at which the follower should subscribe instead.
+        /// The shard that the follower should connect to for this partition.
         shard: ShardId,
     },
     /// The follower's log end offset lies outside the leader's log (`start` to `end`),
@@ -201,10 +201,10 @@ pub enum StreamError {
     /// The frame ends in the middle of a message.
     #[error("the frame ends within a message")]
     CutShort,
-    /// The given message kind is undefined, or not valid in this direction of the stream.
+    /// The message kind is unknown, or not valid in this direction of the stream.
     #[error("message kind {0} is unknown, or not valid from this peer")]
     UnknownKind(u8),
-    /// A `Refused` message has the given undefined reason code.
+    /// A `Refused` message has an unknown reason code.
     #[error("refusal code {0} is unknown")]
     UnknownRefusal(u8),
     /// The stream does not begin with the magic number of the replication protocol.

@@ -13,7 +13,8 @@ use super::{Aborted, Outcome, Producer};
 use crate::batch::{BatchHeader, parse_header};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
-/// Maximum number of producers whose last marker is remembered. Beyond it, the older half is evicted.
+/// Maximum number of producers whose last marker is remembered. At this limit, the older half of the entries is
+/// evicted.
 pub(crate) const FENCES_MAX: usize = 10_000;
 
 /// The effect of one transactional batch on a [`Ledger`].
@@ -59,21 +60,21 @@ pub struct Ledger {
     open: BTreeMap<ProducerId, Begun>,
     /// The first offset of each transaction in `open`.
     firsts: BTreeSet<Offset>,
-    /// Ended transactions whose markers may still be truncated, as
-    /// `((producer, marker offset), first batch)`, in marker order.
+    /// Ended transactions whose markers may still be truncated, in marker order. Each entry holds the producer id and
+    /// the marker's offset, followed by where the transaction began.
     pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
     /// The aborted transactions, by producer and marker offset.
     pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
     /// Aborted transactions that ended before this offset are forgotten, because their records are deleted.
     pub(crate) forgotten: Offset,
-    /// The last marker of each producer, used for fencing. A truncation does not undo these entries. The coordinator
-    /// persists the epochs before it sends a marker, so they stay valid even if the marker is truncated.
+    /// The last marker of each producer, used for fencing. A truncation does not undo these entries. They stay valid
+    /// even if the marker is truncated, because the coordinator persists the epochs before it sends a marker.
     pub(crate) fences: BTreeMap<ProducerId, Fence>,
 }
 
 impl Ledger {
-    /// Registers the log's next transactional batch. Markers below `settled` are treated as final, because only an
-    /// unclean election can truncate them.
+    /// Registers the log's next transactional batch. `settled` is an offset below which only an unclean election can
+    /// truncate the log. Markers below that offset are treated as final.
     pub fn record(&mut self, entry: Entry, settled: Offset) {
         let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
         let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {
@@ -113,7 +114,8 @@ impl Ledger {
         self.fences.retain(|_, fence| fence.timestamp_ms > oldest_ms);
     }
 
-    /// Returns the first offset of the oldest transaction that has no marker below the high watermark.
+    /// Returns the first offset of the oldest unstable transaction. A transaction is unstable while it is open, or
+    /// while its marker is at or above the high watermark.
     pub fn first_unstable(&self, high_watermark: Offset) -> Option<Offset> {
         let unreplicated = self.ended.iter().rev().take_while(|((_, marker), _)| *marker >= high_watermark);
         unreplicated.map(|(_, begun)| begun.first).chain(self.firsts.first().copied()).min()
@@ -126,7 +128,8 @@ impl Ledger {
         (begun.first <= base).then_some(Aborted { first: begun.first, producer })
     }
 
-    /// Returns the aborted transactions that have records or their marker among `batches`, ordered by first offset.
+    /// Returns each aborted transaction that has a record or a marker in `batches`. The result is ordered by first
+    /// offset.
     pub fn aborted_among(&self, batches: &[Bytes]) -> Vec<Aborted> {
         if self.aborted.is_empty() {
             return Vec::new();
@@ -169,7 +172,7 @@ impl Ledger {
     }
 }
 
-/// Filters the batches of one read down to those that a `read_committed` consumer delivers to its application.
+/// Filters markers and aborted batches out of one read, as a `read_committed` consumer does.
 #[derive(Debug)]
 pub struct CommittedFilter<'a> {
     ahead: &'a [Aborted],

@@ -1,7 +1,7 @@
 //! Transaction markers: control batches with one record, in Kafka's format. Pure.
 //!
-//! The record's key has a version and the type (0 to abort, 1 to commit), 2 bytes each. Its value has a version of
-//! 2 bytes and the coordinator epoch of 4 bytes.
+//! The record's key is a 2-byte version and a 2-byte type (0 for abort, 1 for commit). The record's value is a 2-byte
+//! version and the 4-byte coordinator epoch.
 
 use bytes::Bytes;
 
@@ -19,7 +19,7 @@ pub struct TxnMarker {
 }
 
 impl TxnMarker {
-    /// Reads the marker of one whole batch. Returns `None` for any other kind of batch.
+    /// Parses a complete batch as a transaction marker. Returns `None` if the batch is not a marker.
     pub fn parse(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
         if !header.attributes.is_control() {
             return None;
@@ -34,7 +34,7 @@ impl TxnMarker {
         Some(Self { outcome, coordinator_epoch: LeaderEpoch::from_wire(epoch)? })
     }
 
-    /// Returns the marker as a batch of `producer`.
+    /// Encodes the marker as a control batch with the id and epoch of `producer`.
     pub fn batch(self, producer: Producer, timestamp_ms: i64) -> Bytes {
         let key = [0, 0, 0, u8::from(self.outcome == Outcome::Commit)];
         let mut value = [0; 6];

@@ -18,7 +18,7 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerEpoch, ProducerId, Se
 pub struct Producer {
     /// The id that the producer received from InitProducerId.
     pub id: ProducerId,
-    /// The producer epoch, which fences the older ones.
+    /// The producer epoch. A newer epoch fences all older epochs of the same id.
     pub epoch: ProducerEpoch,
 }
 
@@ -32,7 +32,8 @@ pub enum Outcome {
     Commit,
 }
 
-/// A logical timestamp that orders the verifications and markers of one producer, across coordinators.
+/// A logical timestamp that orders one producer's markers and verifications, even across coordinator changes. A
+/// verification is the coordinator's confirmation that a partition belongs to the producer's ongoing transaction.
 ///
 /// A leader ignores a verification or marker unless its stamp is newer than that of the producer's last marker. So a
 /// delayed verification cannot reopen a transaction that has ended, and a delayed marker cannot end the next
@@ -40,7 +41,7 @@ pub enum Outcome {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Stamp {
-    /// The leader epoch of the coordinator's partition of `__transaction_state`.
+    /// The leader epoch of the `__transaction_state` partition that the coordinator leads.
     pub coordinator_epoch: LeaderEpoch,
     /// The stamp's sequence number within the coordinator epoch, starting at 1.
     pub serial: u64,
@@ -59,7 +60,7 @@ pub struct Claim {
 /// A leader's request to the coordinator to confirm that a partition is part of a producer's ongoing transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verification {
-    /// Identifies the request in its answer.
+    /// A correlation id, which the response repeats.
     pub number: u64,
     /// The transaction that the produce request names.
     pub claim: Claim,
@@ -69,10 +70,11 @@ pub struct Verification {
     pub partition: PartitionId,
 }
 
-/// A transactional batch that the control core appends.
+/// A transactional batch that the node's control plane appends, as opposed to a batch from a produce request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// A record batch without sequence numbers, and the stamp with which the coordinator verified its transaction.
+    /// A record batch without sequence numbers. The `Stamp` comes from the coordinator's verification of the batch's
+    /// transaction.
     Records(Stamp, Bytes),
     /// A transaction marker, which commits or aborts the transaction.
     End(Ending),
@@ -101,11 +103,11 @@ pub struct Aborted {
 /// A producer that a partition tracks, as DescribeProducers lists it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ActiveProducer {
-    /// The producer in its newest epoch.
+    /// The producer's id and newest epoch.
     pub producer: Producer,
     /// The sequence number of the producer's last record in its newest epoch.
     pub last_sequence: Option<Sequence>,
-    /// When the producer was last active, in ms since the epoch.
+    /// When the producer was last active, in ms since 1970.
     pub last_ms: i64,
     /// The coordinator epoch of the producer's last marker.
     pub coordinator_epoch: Option<LeaderEpoch>,

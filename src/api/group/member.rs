@@ -22,7 +22,7 @@ use crate::kafka::messages::groups::{
 };
 use crate::runtime::NodeClient;
 
-/// The range of timeouts for a request to a node.
+/// Lower bound of the request timeout. `TIMEOUT` is the upper bound.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff before retrying coordinator discovery.
@@ -64,8 +64,8 @@ pub(super) struct Member {
     pub news: events::UnboundedSender<News>,
     membership: Membership,
     coordinator: Option<NodeClient>,
-    /// Timeout of requests to the coordinator. It follows the heartbeat interval, so that the member gives up on a
-    /// silent coordinator before its session expires at the next one.
+    /// Timeout of requests to the coordinator. It scales with the heartbeat interval. After a failover, the member must
+    /// give up on the old coordinator before the new coordinator expires the member's session.
     timeout: Duration,
     /// When the next heartbeat is due.
     due: Instant,
@@ -130,7 +130,7 @@ impl Member {
         }
     }
 
-    /// Keeps the member in its group until the handle is dropped or leaves, or the engine stops.
+    /// Keeps the member in its group until the program leaves the group, drops the group handle, or stops the engine.
     pub fn run(mut self, orders: &mpsc::Receiver<Order>) {
         let left = loop {
             if self.site.has_stopped() {

@@ -70,8 +70,8 @@ impl Membership {
         }
     }
 
-    /// Resets the member so that it rejoins the group. Called after the coordinator has reassigned its partitions.
-    /// Returns the lost partitions.
+    /// Resets the member so that it rejoins the group. Called after the coordinator has given the member's partitions
+    /// to other members. Returns the lost partitions.
     pub fn lose_all(&mut self) -> Vec<u32> {
         let lost = std::mem::take(self).owned;
         lost.into_iter().collect()

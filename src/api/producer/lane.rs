@@ -38,7 +38,7 @@ struct Flight {
     ticket: Arc<Ticket>,
     /// The deadline for retries.
     until: Instant,
-    /// Whether an earlier attempt may have written the records to the log, although it returned an error.
+    /// Whether an earlier, failed attempt may still have written the records to the log.
     is_doubtful: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Publishes records from any thread.
 //!
-//! Publishing threads share the batches behind a lock. A shard must not block, so it queues each response and then
-//! calls `try_lock`. If the lock is taken, its holder has to handle the response. Every holder therefore checks the
-//! queue before and after unlocking.
+//! One lock protects the batches that all publishing threads share. A shard that delivers a response must not block on
+//! this lock, so the shard queues the response and then calls `try_lock`. If another thread holds the lock, that thread
+//! has to handle the response. Every lock holder therefore checks the queue before and after unlocking.
 
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
@@ -34,7 +34,7 @@ use lane::{Lane, Next};
 const RETRY: Duration = Duration::from_millis(20);
 /// How long a batch may wait for replication before it is retried.
 const APPEND_MAX: Duration = Duration::from_secs(10);
-/// Largest batch that a producer makes, in bytes, if the topic allows it.
+/// Maximum size of a producer's batch, in bytes. The topic may set a lower limit.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Longest time that a batch waits for more records.
 const LINGER_MAX: Duration = Duration::from_secs(3600);

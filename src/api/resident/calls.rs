@@ -51,7 +51,8 @@ impl<R: Resident> Queued<R> {
 pub(in crate::api) struct Residents<R: Resident> {
     /// The queue of calls to each shard.
     pub(super) queues: Arc<[mpsc::Sender<Queued<R>>]>,
-    /// The snapshot writer. The engine drops it after the shards, and the drop waits for their last snapshots.
+    /// The snapshot writer. The engine drops the writer after the shards have stopped. Dropping it blocks until the
+    /// final snapshots are written.
     pub(super) _saves: Arc<Saves>,
 }
 

@@ -1,4 +1,5 @@
-//! The actions available to the application's per-core state. They take effect when its callback returns.
+//! The actions available to the application's per-core state. An action takes effect when the callback that requested
+//! it returns.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,7 +28,7 @@ pub struct Partition {
 }
 
 impl Partition {
-    /// Returns a partition with its leader epoch if `node` leads it.
+    /// Looks up a partition and its leader epoch. Fails unless `node` leads the partition.
     pub(super) fn led_by(
         node: NodeId,
         image: &Image,
@@ -116,7 +117,7 @@ impl Core<'_> {
         wall_ms()
     }
 
-    /// Looks up a partition, to append to it or read it. It may belong to another core of this node.
+    /// Looks up a partition for appending or reading. The partition may belong to another core of this node.
     ///
     /// # Errors
     /// When there is no such partition, or this node does not lead it.
@@ -124,8 +125,8 @@ impl Core<'_> {
         Partition::led_by(self.node, self.view, topic, index).map(|(partition, _)| partition)
     }
 
-    /// Appends one or more records atomically, as one batch. [`Resident::appended`](super::Resident::appended) gets the
-    /// outcome with the returned id.
+    /// Appends one or more records atomically, as one batch. [`Resident::appended`](super::Resident::appended) is later
+    /// called with the returned id and the outcome.
     pub fn append(&mut self, to: &Partition, records: &[Record<'_>]) -> AppendId {
         let mut batch = BatchWriter::with_capacity(records.iter().map(Record::bytes).sum());
         let now_ms = wall_ms();
@@ -137,7 +138,7 @@ impl Core<'_> {
     }
 
     /// Reads about 1 MiB of committed records, beginning at the offset `from`. It does not wait for new records.
-    /// [`Resident::fetched`](super::Resident::fetched) gets the outcome with the returned id.
+    /// [`Resident::fetched`](super::Resident::fetched) is later called with the returned id and the outcome.
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`] while 64 reads of this core are unanswered.

@@ -1,9 +1,9 @@
-//! Runs the application's per-core state (`Resident`) on its shard. The shard treats it as a protocol handler (`Front`)
-//! whose only session is the embedding program.
+//! Runs the application's per-core state (`Resident`) on its shard. To the shard, the state looks like a protocol
+//! handler (`Front`) with a single client, the embedding program.
 //!
-//! A partition is "followed" if the state is built from its log. In each leader epoch, such a
-//! partition goes through the steps of [`Stage`]. It has one pending operation or timer at a time,
-//! identified by a token that is unique to the epoch.
+//! A partition is "followed" if its log is replayed into the application state. In each leader epoch, a followed
+//! partition goes through the steps of [`Stage`]. The partition has one pending operation or timer at a time. A token
+//! identifies that operation or timer, and each leader epoch uses a new token.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -43,7 +43,7 @@ pub(super) const TURN_ANSWERS_MAX: usize = 256;
 /// This bit is set in the tokens of operations and timers that replay a log into the application state. It is clear in
 /// the tokens of the application's own appends, reads and timers.
 const FOLLOWED: u64 = 1 << 63;
-/// The timer for responses deferred to the next loop iteration.
+/// The token of the timer that resumes handling responses in the shard's next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
 
 /// Creates a call queue per shard. Returns the senders, and a factory for each shard's `Host`.

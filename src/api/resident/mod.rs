@@ -1,4 +1,5 @@
-//! A resident is application state that runs on the same core as its partitions, so it needs no lock or socket.
+//! A resident is application state that runs on the same core as its partitions. It accesses those partitions without a
+//! lock or a socket.
 //!
 //! This file defines the trait that a program implements. `core` has the actions available on the shard, `calls`
 //! carries calls from other threads, `host` runs the state and feeds it the log, and `saves` keeps snapshots on disk.
@@ -67,8 +68,8 @@ pub trait Resident: 'static {
     /// Snapshot interval: [`Self::save`] is called for a partition after this many records.
     const SAVE_EVERY: u64 = 1_000_000;
 
-    /// Handles a request sent with [`Calls::call`]. `caller` may be kept and answered later. After `begins`, calls to
-    /// that partition are deferred until the replay has caught up with the high watermark.
+    /// Handles a request sent with [`Calls::call`]. `caller` may be kept and answered later. If the state is built from
+    /// the partition's log (see `follows`), calls are deferred until log replay has caught up with the high watermark.
     fn call(
         &mut self,
         core: &mut Core<'_>,
@@ -84,10 +85,10 @@ pub trait Resident: 'static {
     /// outside of the log is an error.
     fn fetched(&mut self, core: &mut Core<'_>, read: ReadId, records: Result<Records>) {}
 
-    /// Handles the expiry of a timer of [`Core::set_timer`].
+    /// Handles the expiry of a timer that was set with [`Core::set_timer`].
     fn timer(&mut self, core: &mut Core<'_>, id: u32) {}
 
-    /// Whether this state is built from the records of a topic.
+    /// Whether this state is built from the records of `topic`. If so, they are passed to `committed`.
     fn follows(&self, topic: &str) -> bool {
         false
     }

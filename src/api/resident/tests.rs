@@ -1,4 +1,4 @@
-//! Tests of a resident: on a scripted shard, and in a whole node.
+//! Tests of the application's per-core state (`Resident`), both on a mocked shard and in a full node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
@@ -18,7 +18,8 @@ use crate::api::{Engine, Error, ErrorKind, Pending, Record, Topic as NewTopic};
 use crate::config::Config;
 use crate::metadata::image::{Image, PartitionState, Topic};
 
-/// The balance of each partition of "transfers": the sum of its records.
+/// A test `Resident` that keeps a balance for each partition of "transfers". The balance is the sum of the partition's
+/// records.
 #[derive(Default)]
 struct Ledger {
     balances: BTreeMap<u32, i64>,

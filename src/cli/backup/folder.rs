@@ -114,7 +114,7 @@ pub(super) fn verify(backup: &Path) -> Result<Manifest, Failure> {
     Ok(manifest)
 }
 
-/// Restores a backup. Fails if the backup is from a different node than the `configured` node id.
+/// Restores a backup. Fails if the node id in the backup differs from `configured`.
 pub(super) fn restore(
     backup: &Path,
     data_dir: &Path,

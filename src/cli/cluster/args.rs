@@ -13,11 +13,11 @@ use crate::cli::values::{host_port, key_and_value};
 /// The subcommands of `highwater cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the nodes, which of them vote and which one leads
+    /// Show the nodes, the voters and the metadata leader
     Status(AdminArgs),
     /// Wait until all nodes are up and all replicas are in sync
     Wait(AdminArgs),
-    /// Add a node that is not in a cluster yet to another node's cluster
+    /// Make a node join an existing cluster; the node must not be in a cluster yet
     Join(JoinArgs),
     /// Remove a node from the cluster, and wait until it is removed
     Remove(RemoveArgs),
@@ -129,9 +129,9 @@ pub enum MembersCommand {
 /// The subcommands of `highwater members keys`.
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
-    /// Show the keys, which one is in use, and how many datagrams were received with each key
+    /// Show the keys, the key in use, and the number of datagrams received with each key
     List(AdminArgs),
-    /// Add a key, and also accept datagrams that use it
+    /// Add a key, and start accepting datagrams that use it
     Install(InstallArgs),
     /// Use an installed key for outgoing datagrams
     Use(KeyArgs),

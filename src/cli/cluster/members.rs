@@ -1,4 +1,4 @@
-//! `highwater members`: shows the members as one node sees them, and manages its gossip keys.
+//! `highwater members`: shows one node's view of the cluster members, and manages that node's gossip keys.
 //!
 //! The command runs on the main thread of a process without shards.
 

@@ -1,5 +1,5 @@
-//! `highwater cluster` and `highwater members`,
-//! which use the admin HTTP port of a running node, and `highwater dev cluster`.
+//! The commands `highwater cluster`, `highwater members` and `highwater dev cluster`. The first two use the admin HTTP
+//! port of a running node.
 //!
 //! The commands run on the main thread of a process without shards.
 
