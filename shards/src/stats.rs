@@ -32,8 +32,8 @@ pub struct ShardStats {
     pub batches_appended: u64,
     /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
-    /// The part of `appends_refused` that was due to overload, usually a disk that cannot keep up. Appends also count
-    /// if they exceed the limit on decompression work, or on the memory of batches that wait for verification.
+    /// The part of `appends_refused` that was due to overload, usually a disk that cannot keep up. The other causes are
+    /// too much decompression work, and too many bytes waiting for transaction verification.
     pub appends_overloaded: u64,
     /// Appends whose response throttled the producer.
     pub appends_throttled: u64,
@@ -145,8 +145,8 @@ pub struct FollowerStats {
     pub out_of_sync: u64,
     /// Largest number of records that one of the node's replicas lacks.
     pub lag_records_max: u64,
-    /// Longest time since any of the node's replicas was last caught up. A replica that was never caught up in its
-    /// leader epoch counts as zero.
+    /// The time since a replica was last caught up, as the maximum over the node's replicas. A replica that was never
+    /// caught up in its leader epoch counts as zero.
     pub lag_max: Duration,
     /// Time from sending records to an in-sync replica until it
     /// acknowledges them. Each stream measures one send at a time.
@@ -218,7 +218,7 @@ pub struct StorageStats {
     pub compaction_bytes_out: u64,
     /// How many segment reads were served from bytes that had been read ahead.
     pub read_ahead_hits: u64,
-    /// How many segment reads took precedence over writes.
+    /// How many segment reads were urgent, and so were issued at once instead of yielding to disk writes.
     pub urgent_reads: u64,
     /// Batches that failed a check when they were read from a segment.
     pub damaged_batches: u64,

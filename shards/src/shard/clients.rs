@@ -13,9 +13,9 @@ use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
 use crate::time::Instant;
 
-/// How long a client may wait for the node to be ready before it is disconnected, so that it tries
-/// another node. This must be below 10 s: after that long without a first response, Kafka clients
-/// assume that the node runs a very old version.
+/// How long a client may wait for the node to be ready. The client is then disconnected, so that it tries another node.
+/// This must be below 10 s: after that long without a first response, Kafka clients assume that the node runs a very
+/// old version.
 const EARLY_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Clients<F: Front> {

@@ -38,8 +38,8 @@ pub struct ReplicationConfig {
     /// are in flight until the follower acknowledges receiving them or, under `Durability::Fsync`, flushing them.
     ///
     /// The limit protects produce latency: in a follower's journal, new records queue behind catch-up records. At the
-    /// limit, each follower outside the ISR is still served occasionally. Each such send carries a quarter of the
-    /// limit, capped at `turn_bytes`. If a follower's lag does not shrink, its limit grows up to sixteenfold.
+    /// limit, each follower outside the ISR is still served occasionally. Each of these sends is limited to a quarter
+    /// of this value, and to `turn_bytes`. If a follower's lag does not shrink, its limit grows up to sixteenfold.
     pub catch_up_in_flight_max: usize,
     /// Maximum number of concurrent segment reads per stream. At the limit, followers outside the ISR must wait.
     pub reads_in_flight_max: usize,

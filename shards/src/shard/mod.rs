@@ -4,8 +4,8 @@
 //! (client sessions), `replicas/` (partitions and their operations), and `replication/` (streams to other nodes). Each
 //! part has its own state, timers and outputs, and borrows what it needs from the others.
 //!
-//! A driver passes a batch of inputs one by one, and then drains the outputs. Disk operations are the last outputs, so
-//! that one flush covers all appends among these inputs.
+//! A driver passes a batch of inputs one by one, and then drains the outputs. Disk operations are output last, so that
+//! one flush covers all appends in the batch.
 
 mod clients;
 mod config;
@@ -39,7 +39,7 @@ use replication::Replication;
 /// The longest time between two calls of [`Machine::set_wall_clock`] while a state machine runs.
 pub const WALL_CLOCK_EVERY: Duration = Duration::from_secs(1);
 
-/// A state machine that a driver runs: it takes inputs and is drained for outputs.
+/// A sans-I/O state machine. A driver passes it inputs and polls it for outputs.
 ///
 /// A driver hands over a batch of inputs, then drains the outputs, then waits for the next completion or for
 /// `poll_timeout`, whichever is first. The engine runs [`Shard`]; tests of drivers use smaller machines.

@@ -25,8 +25,8 @@ impl Intake {
         Self { bytes_max, reserved: 0, delivered: Vec::new(), waiting: VecDeque::new() }
     }
 
-    /// Raises the reservation of the connection in `slot` from `has` to `wanted` bytes. Returns `false` if there
-    /// is no memory. In that case [`Self::freed`] returns the slot as soon as the connection may try again.
+    /// Raises the reservation of the connection in `slot` from `has` to `wanted` bytes. Returns `false` if the memory
+    /// limit is reached. [`Self::freed`] then returns `slot` as soon as the connection may try again.
     pub fn reserve(&mut self, slot: u32, has: &mut usize, wanted: usize) -> bool {
         let more = wanted.saturating_sub(*has);
         let taken = self.taken();

@@ -1,10 +1,15 @@
 //! The io_uring driver of a shard core: one loop over one ring, and no executor.
 //!
-//! `thread` sets a shard up and runs `driver`, the loop. `ring` submits operations to the kernel and reaps their
-//! completions. `accept`, `links`, `conn`, `tls` and `send` handle connections to clients and to shards of other
-//! nodes, and `intake` bounds the memory of large requests. `files` holds the journal's files and the segments,
-//! `post` the messages between cores. `spin` decides when to spin before sleeping, and `buffers` is memory shared
-//! with the kernel. `guest` runs the same loop on a thread that belongs to an executor.
+//! The submodules:
+//! - `thread` sets a shard up and runs the event loop, which is in `driver`.
+//! - `ring` submits operations to the kernel and reaps their completions.
+//! - `accept`, `links`, `conn`, `tls` and `send` handle connections to clients and to shards of other nodes.
+//! - `intake` bounds the memory of large requests.
+//! - `files` does the I/O on journal files and segments.
+//! - `post` passes messages between cores.
+//! - `spin` decides when to spin before sleeping.
+//! - `buffers` holds memory shared with the kernel.
+//! - `guest` runs the same event loop on the thread of an async executor.
 //!
 //! Sockets and files are not registered with the ring: a multishot operation looks its socket up only once anyway, and
 //! reading a peer's address needs a descriptor.

@@ -1,4 +1,4 @@
-//! Messaging between one shard and the other cores: the rings in both directions,
+//! Messaging between one shard and the other cores: message rings (bounded queues, not io_urings) in both directions,
 //! overflow queues for full rings, and wake-ups.
 //!
 //! This state belongs to one shard core. A batch of messages to another core costs at most one wake-up. The wake-up is
@@ -28,8 +28,8 @@ use crate::reactor::outside::{FromOutside, Gate, OUTSIDE, OnObserved, Visitors};
 /// The largest number of messages to one core that may wait for room in its ring.
 const OVERFLOW_MAX: usize = 1 << 20;
 
-/// The retry interval for messages queued behind a full ring, which caps the sender's sleep. The sender must poll,
-/// because a receiver does not signal that its ring has room.
+/// The longest time that a sender sleeps while its messages wait for room in a full ring. The sender must poll, because
+/// a receiver does not signal that its ring has room.
 const RETRY: Duration = Duration::from_micros(200);
 
 struct Outbox<T> {
@@ -74,7 +74,7 @@ impl<T> Outbox<T> {
     }
 }
 
-/// One shard's ends of the message queues between it and all other cores.
+/// A shard's endpoints of the message queues to and from all other cores.
 pub(crate) struct Mailboxes<F: Front> {
     /// The message queue to each shard, indexed by shard. The entry of the shard itself is `None`.
     pub to_shards: Vec<Option<Sender<ShardMail>>>,

@@ -65,7 +65,7 @@ pub(super) struct Tag {
     pub kind: Kind,
     /// The table index of a connection, a listener or a file operation, or the number of a shard; at most 24 bits.
     pub slot: u32,
-    /// Lower 32 bits of the generation of the connection at index `slot`; 0 for all other operations.
+    /// For an operation on a connection, the lower 32 bits of the connection's generation. Otherwise 0.
     pub generation: u32,
 }
 
@@ -166,7 +166,7 @@ pub(super) struct Ring {
 /// Checks that this host lets the process use io_uring.
 ///
 /// # Errors
-/// When the kernel is too old, or it or a seccomp filter denies io_uring.
+/// Fails if the kernel is too old, or if io_uring is denied by the kernel or a seccomp filter.
 pub fn check_host() -> Result<(), StartError> {
     Ring::new(KernelUse::Oldest, Sleep::InRing).map(drop)
 }

@@ -1,17 +1,17 @@
 //! The send queue of one connection. It sends buffers (parts) in order, with at most one operation in flight. The
 //! buffers stay alive until their operation has completed.
 //!
-//! If few connections have something to send, small sends are made immediately by a non-blocking system call. So the
-//! receiver wakes before the event loop continues, and this core needs no extra loop iteration for a completion. With
-//! two followers, the leader needs three iterations per record instead of five. This saves 4 % of its CPU time and
-//! about 3 % of the p50 latency. Three kinds of sends become io_uring operations instead:
+//! If few connections have something to send, small sends are made immediately by a non-blocking system call. The
+//! receiver then wakes before the event loop continues, and this core needs no extra loop iteration to reap a
+//! completion. A leader with two followers thus needs three iterations per record instead of five. This saves 4 % of
+//! its CPU time and about 3 % of the p50 latency. Three kinds of sends become io_uring operations instead:
 //! - large sends
 //! - all sends of an iteration in which many connections send; they share the cost of the extra iteration
 //! - bytes for which the socket had no room
 //!
 //! The queue belongs to one shard core. Parts are sent in place by vectored writes. Only runs of small parts are
-//! coalesced first, because the kernel copies them anyway and handles one part faster than many. A pipelined response
-//! of 1 KiB takes 0.32 us with coalescing, and 0.49 us in a send of 512 separate parts (measured with
+//! coalesced first, because the kernel copies them anyway and handles one part faster than many. Pipelined 1 KiB
+//! responses cost 0.32 us each when coalesced, and 0.49 us each when sent as 512 separate parts (measured with
 //! `examples/echo.rs`). Zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each
 //! send costs a second completion.
 

@@ -10,9 +10,9 @@
 //! - A spin that finds nothing takes all credits and doubles the
 //!   price. A spin that finds work lowers the price by a quarter.
 //!
-//! So an idle shard never spins, and one that was busy stops after its first useless spin. A shard that shares its core
-//! with its clients almost never spins: they cannot run during a spin, so the spin finds no work. If the shard is
-//! preempted during a spin, the host is oversubscribed, so spinning pauses for [`PAUSE`].
+//! So an idle shard never spins, and a shard that becomes idle stops spinning after one spin without work. A shard that
+//! shares its core with client processes almost never spins: the clients cannot run during a spin, so the spin finds no
+//! work. If the shard is preempted during a spin, the host is oversubscribed, so spinning pauses for [`PAUSE`].
 
 use std::time::Duration;
 

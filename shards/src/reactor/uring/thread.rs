@@ -38,7 +38,7 @@ pub(crate) struct Start<M: Machine> {
     pub kernel_use: KernelUse,
     pub mail: Mailboxes<M::Front>,
     pub make: Box<dyn FnOnce() -> M + Send>,
-    /// Reports once whether the shard is set up, with the descriptor of its io_uring.
+    /// Sends the result of the shard's setup, once: its io_uring descriptor, or the error.
     pub ready: mpsc::Sender<Result<RawFd, StartError>>,
     /// Delivers every shard's io_uring descriptor once all shards are set up. The channel closes without
     /// a message if any shard's setup fails.
@@ -99,8 +99,8 @@ impl<M: Machine> Start<M> {
 }
 
 pub(super) struct Running<M: Machine> {
-    /// The driver may be dropped only when no operation is in flight. A panic leaks it, because operations may still
-    /// be in flight then.
+    /// The driver may be dropped only when no operation is in flight. On a panic, operations may still be in flight, so
+    /// the driver is leaked.
     pub driver: ManuallyDrop<Driver<M>>,
     exit: ExitReporter,
 }

@@ -1,4 +1,4 @@
-//! The TLS state of one connection, between its socket and its frames.
+//! The TLS layer of one connection. It sits between the socket and the framing.
 //!
 //! The state belongs to one shard core. Plaintext is buffered here until the socket has accepted the previous TLS
 //! records. The responses of one event loop iteration are therefore encrypted together, into shared records.

@@ -16,7 +16,7 @@ use crate::partition::Admission;
 use crate::partition::waiters::Waiter;
 use crate::time::Instant;
 
-/// Where an append's response goes, with the append's `acks` setting and deadline.
+/// The reply address, `acks` setting and deadline of an append.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub to: ReplyTo,
@@ -213,8 +213,8 @@ impl Replicas {
         }
     }
 
-    /// Answers the produce requests that the high watermark has passed, and wakes the fetch
-    /// requests that can read more. Call this after the high watermark may have moved.
+    /// Answers the produce requests whose records are now below the high watermark, and wakes the fetch requests that
+    /// can read more. Call this whenever the high watermark may have moved.
     pub fn settle(&mut self, slot: Slot) {
         self.mark(slot);
         let Some(partition) = self.partitions.get_mut(slot) else { return };

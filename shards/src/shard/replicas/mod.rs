@@ -74,20 +74,21 @@ pub struct Replicas {
     queue: queue::AppendQueue,
     excess: Excess,
     /// The time of the current event loop iteration, and the value of `excess` before the iteration's first append.
-    /// `excess` counts bytes decompressed at extreme ratios. Once it has grown too much within one iteration, appends
-    /// that need decompression are refused.
+    ///
+    /// `excess` counts the bytes decompressed beyond an ordinary compression ratio. If that count grows too much within
+    /// one iteration, further appends that need decompression are refused.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,
     /// The journal flushes in progress, each with the time at which it began.
     flushes: Map<OpNo, Instant>,
     pub timers: TimerTable<Timer>,
-    /// Partitions that this shard leads and whose log, log start or high watermark has
-    /// changed. Their followers are informed when outputs are polled.
+    /// Leader replicas whose log, log start or high watermark has changed. Their followers are informed when the driver
+    /// polls for outputs.
     pub changed: Vec<Slot>,
-    /// Partitions that this shard follows and whose progress must be acknowledged to their leaders.
+    /// Follower replicas that have progress to report to their leaders.
     pub progressed: Vec<Slot>,
-    /// Answers to sessions of this shard that were not delivered yet.
+    /// Undelivered answers to this shard's sessions.
     pub answers: VecDeque<(ConnId, Token, Answer)>,
     /// Answers to sessions of other shards.
     pub mail: VecDeque<(ShardId, ShardMail)>,
@@ -242,7 +243,7 @@ impl Replicas {
         }
     }
 
-    /// Queues a follower update for a partition whose log, log start or high watermark has changed.
+    /// Marks a partition as changed, so that its followers are sent the new records, log start or high watermark.
     pub fn mark(&mut self, slot: Slot) {
         let has_followers = self
             .partitions

@@ -22,8 +22,8 @@ pub(super) struct AppendQueue {
 #[derive(Debug)]
 struct Queued {
     id: PartitionId,
-    /// The leader epoch in which the append arrived. The append is refused in any other epoch, because its sender may
-    /// rely on the log's contents at that time.
+    /// The leader epoch in which the append arrived. If the epoch changes while the append is queued, the append is
+    /// refused: its sender may rely on what the log contained on arrival.
     epoch: LeaderEpoch,
     terms: Terms,
     records: Bytes,

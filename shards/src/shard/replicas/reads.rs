@@ -25,9 +25,11 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
     pub is_committed: bool,
-    /// The offset below which aborted transactions were no longer tracked when the read began (`Ledger::forgotten`).
-    /// During a disk read, deletion or compaction may advance that offset past the read's start. A `read_committed`
-    /// read is then repeated, because the aborted records in its result can no longer be identified.
+    /// The value of `Ledger::forgotten` when the read began. Aborted transactions below that offset are no longer
+    /// tracked.
+    ///
+    /// While the read waits for the disk, deletion or compaction may advance `Ledger::forgotten` past the read's start.
+    /// A `read_committed` read is then repeated, because the aborted records in its result can no longer be identified.
     pub forgotten: Offset,
 }
 
@@ -76,7 +78,7 @@ fn end_of(records: &[Bytes]) -> Option<Offset> {
     Some(header.base()?.plus(header.offsets()))
 }
 
-/// Returns the offset at which the log ends for a consumer with or without `read_committed` isolation.
+/// Returns the last stable offset for a `read_committed` consumer, and the high watermark for any other.
 pub(super) fn visible_end(partition: &Partition, is_committed: bool) -> Offset {
     if is_committed { partition.last_stable() } else { partition.high_watermark() }
 }
@@ -89,7 +91,8 @@ fn ends_of(partition: &Partition) -> ReadOut {
 }
 
 impl Replicas {
-    /// Serves a read, or redirects the client to one of the `nearer` followers if that follower can serve it.
+    /// Serves a read, or redirects the client to a follower that can serve it. `nearer` lists the candidates: followers
+    /// that are closer to the client.
     pub(super) fn read_or_point(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, nearer: &[NodeId]) {
         let partition = &self.partitions[slot];
         let is_readable = || partition.readable(op.current_epoch, op.from, false).is_ok();
@@ -160,7 +163,8 @@ impl Replicas {
         self.answer(to, Answer::Read(Ok(out)));
     }
 
-    /// Completes a disk read. If the read was for a follower, returns it with its result for the caller to handle.
+    /// Completes a disk read. A read for a follower is not handled here: it is returned to the caller, together with
+    /// its result.
     pub fn on_read(
         &mut self,
         ticket: u64,

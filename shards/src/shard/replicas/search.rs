@@ -31,7 +31,7 @@ pub(super) struct Search {
 #[derive(Clone, Copy, Debug)]
 enum Goal {
     AtOrAfter(i64),
-    /// Finds the largest timestamp. The range still to search is above `known_ms`, up to and including `upto_ms`.
+    /// Finds the largest timestamp. The range still to search is `(known_ms, upto_ms]`.
     Largest {
         known_ms: i64,
         upto_ms: i64,

@@ -1,5 +1,5 @@
-//! Transactional appends: client batches that wait for verification, and the markers and offset commits
-//! that the control core writes.
+//! Handles transactional appends: batches from producers, and transaction markers and offset commits from the control
+//! core.
 //!
 //! The first batch of a transaction waits here while the coordinator verifies the transaction. The producer's later
 //! batches queue behind it to keep their order. The wait lasts until a definite answer arrives or the deadline passes.
@@ -119,7 +119,8 @@ impl Replicas {
         Some((partition, appends))
     }
 
-    /// Requests an unanswered verification again, or fails its appends if they timed out or leadership was lost.
+    /// Retries an unanswered verification. Fails the waiting appends instead if they have timed out or leadership was
+    /// lost.
     pub(super) fn on_verification_overdue(&mut self, number: u64) {
         let parked = &self.unverified.by_number[&number];
         let error = if self.is_lease_over() || self.leading_epoch(parked.request.partition) != parked.epoch {

@@ -25,8 +25,8 @@ fn fill(partition: &Partition, mut from: Offset, to: Offset, epoch: LeaderEpoch,
     }
 }
 
-/// Returns `batches` with their gaps filled by empty batches, and their end offset. A gap between `next` and the first
-/// batch is filled too. The result is `None` if `batches` are not valid stored batches.
+/// Fills the offset gaps in `batches` with empty batches. Returns all batches and their end offset. A gap between
+/// `next` and the first batch is filled too. The result is `None` if `batches` are not valid stored batches.
 pub(super) fn without_gaps(
     partition: &Partition,
     mut next: Offset,

@@ -61,8 +61,8 @@ impl Replication {
         }
     }
 
-    /// Discards the progress of earlier incarnations of all nodes, and checks whether followers may enter the ISR now.
-    /// Call this after the cluster's nodes have changed.
+    /// Discards follower progress that was reported by an earlier incarnation of a node. Then checks whether followers
+    /// may enter the ISR now. Call this after the cluster's nodes have changed.
     pub(super) fn reconsider_all(&mut self, replicas: &mut Replicas) {
         for slot in replicas.partitions.taken() {
             let partition = &mut replicas.partitions[slot];

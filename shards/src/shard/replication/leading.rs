@@ -2,8 +2,8 @@
 //!
 //! A subscription is a position in a log, from which new records are pushed to the follower. In-sync followers come
 //! first. They get their records from memory, while the journal is still being written. If several partitions have
-//! records to send, they are served round-robin, up to a size limit each. Followers outside the ISR get the capacity
-//! that the in-sync followers leave over, and read from segments if necessary.
+//! records to send, they are served round-robin, up to a size limit each. Followers outside the ISR get the remaining
+//! capacity. Their records are read from segments if necessary.
 //!
 //! Followers outside the ISR have a low in-flight limit, which protects produce latency: in a follower's journal, new
 //! records queue behind catch-up records. A follower whose log is busy lowers the limit further (see
@@ -57,8 +57,8 @@ pub(super) struct Outflow {
     catching_up: usize,
     /// The number of segment reads in progress.
     reads: usize,
-    /// The pending sample of an in-sync follower's acknowledgement latency, as `(subscription, end offset of the
-    /// records, send time)`. Only one send is timed at a time.
+    /// The send that is being timed to measure an in-sync follower's acknowledgement latency, as
+    /// `(subscription, end offset of the records, send time)`. Only one send is timed at a time.
     timed: Option<(Handle, Offset, Instant)>,
     /// Record bytes sent since the stream was opened.
     bytes_sent: u64,
@@ -549,7 +549,7 @@ impl Replication {
         }
     }
 
-    /// Returns the flow control and the lag of each stream on which this shard leads partitions.
+    /// Returns the flow-control state and the lag of each stream on which this shard leads partitions.
     pub fn observe(&self, now: Instant, replicas: &Replicas) -> Vec<observation::Stream> {
         let mut streams = Vec::new();
         for stream in self.streams.values() {

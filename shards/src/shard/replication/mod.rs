@@ -70,8 +70,8 @@ pub(super) struct Replication {
     subscribers: Map<Slot, Vec<Subscriber>>,
     /// Streams that may have something to send.
     active: BTreeSet<ConnId>,
-    /// Streams with a new high watermark or log start that is not
-    /// sent yet. It is sent at the latest when `Timer::News` fires.
+    /// Streams with an unsent update of a high watermark or log start. The updates are sent at the latest when
+    /// `Timer::News` fires.
     news: BTreeSet<ConnId>,
     /// ISR proposals that have not been sent to the control core yet.
     isr_proposals: Vec<IsrChange>,

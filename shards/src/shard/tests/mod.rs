@@ -1,5 +1,5 @@
-//! Tests of one shard over a disk that the test controls. Operations come as messages from another shard. The modules
-//! below test several shards that are connected to each other.
+//! Tests of one shard over a disk that the test controls. Operations come as messages from another shard. The
+//! submodules also test several connected shards.
 
 mod catching_up;
 mod cluster;

@@ -1,5 +1,6 @@
 //! Prepares a new journal file step by step: creates it under a temporary name, allocates its blocks, writes zeros
-//! piece by piece, flushes it, renames it and flushes the directory. So a file that has its final name is complete.
+//! piece by piece, flushes it, renames it and flushes the directory. The rename follows the flush, so a file with its
+//! final name is always complete.
 //!
 //! The preparation belongs to one shard core. Every step that may block is an io_uring operation, so other operations
 //! run in between. A failed step ends the preparation and removes the temporary file.

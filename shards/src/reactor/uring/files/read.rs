@@ -1,4 +1,5 @@
-//! A read of any file: it reads whole sectors into its own buffer, and returns the requested part of them.
+//! Reads a byte range from a file. Each read fetches whole sectors into its own buffer, and returns the requested
+//! bytes.
 //!
 //! Large reads leave nothing in the page cache, because the log caches those segment ranges itself. The buffers of
 //! large reads are reused, because allocating a fresh page costs more than copying into it.
@@ -70,8 +71,7 @@ pub(super) struct Read {
     buffer: Buffer,
     /// The number of bytes to read, in whole sectors. The buffer may be longer.
     room: usize,
-    /// The position in the file at which the buffer begins: the
-    /// start of the sector that holds the first requested byte.
+    /// The file position of the buffer's first byte: the requested position, rounded down to a sector boundary.
     position: u64,
     done: usize,
     /// The position in the buffer at which the `len` requested bytes begin.

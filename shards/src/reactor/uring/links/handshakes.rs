@@ -1,7 +1,7 @@
 //! Runs the TLS handshakes of a shard's connections, and closes connections whose certificates are no longer valid.
 //!
-//! Public-key operations take 0.1 to 1 ms, so one event loop iteration does them for one connection only. The state
-//! machine learns of a connection when its handshake has succeeded.
+//! Public-key operations take 0.1 to 1 ms, so each event loop iteration advances at most one handshake. The state
+//! machine learns of a connection only after its handshake has succeeded.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(super) struct Handshakes {
     pub listeners: BTreeMap<u8, Arc<ListenerTls>>,
     /// Connections that wait for a step of their handshake, or for another check of their certificate.
     pub queue: VecDeque<ConnId>,
-    /// The deadlines of handshakes and certificates, by connection table index.
+    /// Each connection's handshake timeout or next certificate expiry check, by connection table index.
     pub deadlines: TimerTable<u32>,
     logged: BTreeMap<String, LogLimit>,
 }
@@ -56,7 +56,7 @@ impl Links {
         self.handshakes.queue.extend(clients.map(|conn| conn.id));
     }
 
-    /// Reports a new connection to the state machine: at once without TLS, and otherwise after the handshake.
+    /// Reports a new connection to the state machine. A TLS connection is reported only after its handshake.
     pub(super) fn announce(&mut self, now: Instant, id: ConnId, opened: Event, tls: Option<Box<Layer>>) {
         let Some((slot, conn)) = self.find(id).filter(|_| tls.is_some()) else {
             return self.events.push(opened);

@@ -4,10 +4,10 @@
 //! The connections belong to one shard core. A connection has at most one receive and one send in flight, and is freed
 //! only when both have completed. So an operation never outlives the memory that it uses.
 //!
-//! Client connections come from the listeners. Connections to shards of other nodes come from the control
-//! core, which has dialed or accepted them and authenticated both ends ([`crate::reactor::handover`]).
-//! Connections to other nodes have their own limits on their number and on the size of a frame. They have
-//! no idle timeout: the shards decide how long they keep a silent connection, and TCP detects a dead host.
+//! Client connections come from the listeners. Peer connections lead to shards of other nodes. The control core dials
+//! or accepts them, authenticates both ends, and hands them over ([`crate::reactor::handover`]). Peer connections have
+//! their own connection limit and frame size limit. They have no idle timeout: the shards decide how long to keep a
+//! silent connection, and TCP detects a dead host.
 //!
 //! This module does not parse frames, and sends only the state machine's output.
 
@@ -75,7 +75,7 @@ impl Default for LinkConfig {
 /// after this time.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The largest number of plain receive buffers that are kept for reuse.
+/// The largest number of buffers for single-shot receives that are kept for reuse.
 const SPARE_MAX: usize = 64;
 
 /// With at most this many active connections, each send is a direct system call. With more, all sends are batched into
@@ -137,7 +137,8 @@ pub(super) struct Links {
     places: Arc<Places>,
     /// The name of the protocol that clients should speak, for log messages.
     protocol: &'static str,
-    /// Rate limits for log messages about clients that use the wrong protocol, keyed by that protocol's name.
+    /// Rate limits for log messages about clients that use the wrong protocol, keyed by the protocol that they appear
+    /// to speak.
     strangers: BTreeMap<&'static str, LogLimit>,
     full: LogLimit,
     slots: Vec<Slot>,
@@ -363,7 +364,7 @@ impl Links {
         }
     }
 
-    /// Opens the embedding program's session, which has no socket.
+    /// Opens the in-process session for the program that embeds this node. The session has no socket.
     pub fn open_inside(&mut self) {
         self.events.push(Event::Client(ClientInput::Opened { conn: ConnId::INSIDE, peer: NO_ADDRESS }));
     }
@@ -399,8 +400,8 @@ impl Links {
         }
     }
 
-    /// Advances TLS handshakes, and closes connections whose idle timeout has expired. A deadline is extended only when
-    /// its timer fires, so that receiving bytes needs no timer update.
+    /// Advances TLS handshakes, and closes connections whose idle timeout has expired. Traffic does not update a
+    /// connection's idle timer. Instead, a timer that fires is set again if there was traffic in the meantime.
     pub fn on_time(&mut self, ring: &mut Ring, now: Instant) {
         self.advance_handshakes(ring, now);
         while let Some(slot) = self.idle.pop_due(now) {
@@ -594,8 +595,8 @@ impl Links {
         }
     }
 
-    /// Begins to close a connection. The first reason is kept. A later call can
-    /// only turn a close that waits for queued bytes into an immediate one.
+    /// Begins to close a connection. If it is already closing, the original reason is kept, and this call can only
+    /// change a graceful close (queued bytes are sent first) into an immediate close.
     fn begin_close(&mut self, ring: &mut Ring, slot: u32, closing: Closing) {
         let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection is closed");
         match &mut conn.closing {

@@ -25,9 +25,9 @@ pub(super) struct NoFront;
 impl Front for NoFront {
     type Session = ();
     type View = ();
-    /// A text that a test's machine sends to the control core.
+    /// A message from the test's state machine to the control core.
     type Request = String;
-    /// A disk operation that the test asks for.
+    /// A disk operation that the test, acting as the control core, tells the state machine to start.
     type Reply = DiskOp;
 
     fn open(&mut self, _: &mut Cx<'_, Self>, _: SocketAddr) {}

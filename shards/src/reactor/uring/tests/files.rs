@@ -18,7 +18,7 @@ pub(super) fn journal_at(dir: &Path) -> Running {
     run(&Options { journal: Some(dir.to_owned()), ..Options::default() })
 }
 
-/// Starts the operations and waits for an event of each.
+/// Starts the operations and waits for their completion events.
 pub(super) fn disk(running: &mut Running, ops: Vec<DiskOp>) -> Vec<DiskEvent> {
     let count = ops.len();
     for op in ops {
@@ -38,7 +38,7 @@ pub(super) fn sectors(n: usize, byte: u8) -> Vec<Bytes> {
 struct Filled(AlignedBuf, Vec<u8>);
 
 impl Filled {
-    /// Allocates a larger vector in which the bytes begin at an aligned address, so that the test needs no unsafe code.
+    /// Allocates one extra sector, so that `as_ref` can return `len` sector-aligned bytes without unsafe code.
     fn new(len: usize, byte: u8) -> Self {
         Self(AlignedBuf::zeroed(SECTOR), vec![byte; len + SECTOR])
     }

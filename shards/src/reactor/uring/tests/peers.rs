@@ -201,7 +201,8 @@ fn a_peer_that_never_reads_is_no_longer_read_from_and_others_go_on() {
     running.connect().echo(b"and clients");
 }
 
-/// Returns how many descriptors of this process refer to the socket with this name.
+/// Returns how many descriptors of this process refer to a socket. `name` is the socket's link target in
+/// `/proc/self/fd`.
 fn sockets_named(name: &str) -> usize {
     std::fs::read_dir("/proc/self/fd")
         .unwrap()

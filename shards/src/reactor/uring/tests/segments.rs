@@ -82,7 +82,7 @@ fn path(dir: &Path, file: FileName) -> PathBuf {
     dir.join("partitions").join(file.to_string())
 }
 
-/// Returns how many open descriptors of this process are files under a folder.
+/// Counts this process's open descriptors of files under `dir`.
 fn open_under(dir: &Path) -> usize {
     let fds = std::fs::read_dir("/proc/self/fd").unwrap();
     fds.filter(|fd| std::fs::read_link(fd.as_ref().unwrap().path()).is_ok_and(|to| to.starts_with(dir)))

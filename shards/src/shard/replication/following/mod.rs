@@ -3,12 +3,12 @@
 //! A link is one stream to a remote shard, shared by all partitions replicated from that shard. It opens with the first
 //! such partition and closes with the last. A broken link reconnects with backoff.
 //!
-//! Only the leader's node knows which of its shards owns a partition. So the follower
-//! subscribes at the shard that owned the partition last, or else at the first shard.
-//! If that shard is not the owner, it redirects the follower to the right one.
+//! Only the leader's node knows which of its shards owns a partition. So the follower subscribes at the last known
+//! owner, or at the node's first shard if it knows none. A shard that is not the owner redirects the follower to the
+//! owner.
 //!
 //! Each subscription has a handle that is never reused, and the leader's messages carry it. So the follower can
-//! recognise and drop late messages for an earlier leader epoch or log position (rule R22).
+//! recognise and drop late messages for an earlier leader epoch or log position (rule R22 in the crate's README).
 //!
 //! While the log cannot accept records, the stream stalls and the leader gets no new flow-control credit. While the log
 //! is merely busy, the follower withholds part of the credit. The leader then sends less to replicas outside the ISR.
@@ -36,8 +36,8 @@ use crate::time::Instant;
 /// The remote node and shard of a replication connection.
 pub(super) type LinkId = (NodeId, ShardId);
 
-/// Once this many subscriptions in a row have ended without delivering records, every retry uses backoff. Until then, a
-/// follower resubscribes immediately after a truncation.
+/// After a truncation, a follower normally resubscribes without backoff. It does back off once this many subscriptions
+/// in a row have ended without delivering records.
 const MENDS_MAX: u32 = 64;
 
 #[derive(Debug, Default)]

@@ -101,8 +101,8 @@ impl Replication {
     }
 
     /// Grants the leader new credit once enough bytes were received to justify a message. While the log is busy, the
-    /// shard withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. The leader slows its catch-up sends once that
-    /// much credit is outstanding, so only replicas outside the ISR are throttled.
+    /// shard withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. That is enough to make the leader slow its
+    /// sends to replicas outside the ISR. In-sync replicas can still use the rest of the window.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
