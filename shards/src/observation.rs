@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::ids::{NodeId, Offset, PartitionId, ShardId};
 use crate::time::Instant;
 
-/// The state of one shard at one moment. Counters run since the shard's start.
+/// The state of one shard at one moment. Counters are totals since the shard started.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Observation {
@@ -49,7 +49,7 @@ pub struct Replica {
     pub high_watermark: Offset,
     /// The log end offset.
     pub log_end: Offset,
-    /// Size of the log's batches, in segments or only in the journal.
+    /// Total size of the log's batches, including those that are still only in the journal.
     pub size_bytes: u64,
     /// Bytes appended to the log, as leader or as follower.
     pub bytes_written: u64,
@@ -78,7 +78,7 @@ pub struct Stream {
     pub window_bytes: u64,
     /// Records that the follower lacks, summed over its partitions.
     pub lag_records: u64,
-    /// Longest time since any of the follower's in-sync replicas was last caught up.
+    /// Time since the follower was last caught up. This is the maximum over the partitions where it is in the ISR.
     pub lag_us: u64,
 }
 

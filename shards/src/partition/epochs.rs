@@ -74,8 +74,8 @@ impl EpochCache {
         after.checked_sub(1).map(|i| self.entries[i].epoch)
     }
 
-    /// Returns the largest known epoch up to `asked`, and its end. An epoch ends where the next known one begins,
-    /// and the last one ends at `log_end`. The result is `None` if all known epochs are larger than `asked`.
+    /// Returns the largest known epoch at or below `asked`, and its end offset. An epoch ends where the next known one
+    /// begins, and the last one ends at `log_end`. The result is `None` if all known epochs are larger than `asked`.
     pub fn end_of(&self, asked: LeaderEpoch, log_end: Offset) -> Option<EpochEnd> {
         let after = self.entries.partition_point(|e| e.epoch <= asked);
         let entry = self.entries[..after].last()?;

@@ -37,7 +37,7 @@ pub enum Misfit {
         /// The follower's log end offset.
         end: Offset,
     },
-    /// The leader epoch in the batch's header lies outside `last..=followed`.
+    /// The batch's leader epoch is older than the newest epoch in the log, or newer than the epoch being followed.
     #[error("a batch has leader epoch {found}, but only {last} to {followed} are valid")]
     BatchEpoch {
         /// The leader epoch field of the batch.
@@ -69,7 +69,7 @@ pub enum Truncation {
 pub struct AppliedEnds {
     /// Whether the high watermark moved.
     pub moved: bool,
-    /// The log start to which the caller must advance the log, because the leader deleted records (rule R24).
+    /// The new log start offset, if the leader has deleted records. The caller must apply it to the log (rule R24).
     pub start: Option<Offset>,
 }
 
@@ -89,8 +89,8 @@ impl Partition {
         (end, last.flatten())
     }
 
-    /// Returns where to truncate after the leader has reported a divergence (rule R20). `epoch` and `end` come from the
-    /// leader: its largest epoch at or below the follower's last epoch, and that epoch's end offset.
+    /// Returns where to truncate after the leader has reported a divergence (rule R20). `epoch` is the leader's largest
+    /// epoch at or below the follower's last epoch. `end` is the offset at which `epoch` ends in the leader's log.
     pub fn truncation_for_divergence(&self, epoch: LeaderEpoch, end: Offset) -> Truncation {
         let own = self.epochs.end_of(epoch, self.ends.log);
         let end = match own {
@@ -157,8 +157,9 @@ impl Partition {
         self.bytes_written += u64::from(header.len);
     }
 
-    /// Applies the leader's high watermark, capped at the local log end offset (rule R17). A new leader may send a
-    /// lower high watermark. That value is ignored, because records that an earlier leader committed stay committed.
+    /// Applies the leader's high watermark, capped at the local log end offset (rule R17). A new leader may send a high
+    /// watermark below the local one. The lower value is ignored, because records that an earlier leader committed stay
+    /// committed.
     pub fn learn(&mut self, epoch: LeaderEpoch, ends: ReadEnds) -> AppliedEnds {
         if self.follower().is_none_or(|follower| follower.epoch != epoch) {
             return AppliedEnds::default();

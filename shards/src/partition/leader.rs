@@ -21,7 +21,7 @@ pub(super) struct Leader {
     pub in_sync: InSync,
     /// The producers whose transactions were verified in this epoch, and have no marker yet.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
-    /// The stamp of each producer's last transaction marker in this leader epoch.
+    /// The logical timestamp of each producer's last transaction marker in this leader epoch.
     pub marked: BTreeMap<ProducerId, Stamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,
@@ -35,7 +35,7 @@ pub enum Followed {
         /// The leader's current epoch.
         epoch: LeaderEpoch,
     },
-    /// The logs diverge at or before `end`, where `epoch` ends in the leader's log (rule R19).
+    /// The follower's log diverges from the leader's at or before the offset `end` (rule R19).
     Diverging {
         /// The largest epoch in the leader's log that does not exceed the follower's last epoch.
         epoch: LeaderEpoch,
@@ -168,7 +168,8 @@ impl Partition {
         }
     }
 
-    /// Whether enough replicas hold the committed records to acknowledge them to producers (rule R13).
+    /// Whether the ISR is large enough for committed records to be acknowledged to producers (rule R13). Replicas that
+    /// are proposed for the ISR count too.
     pub fn has_quorum(&self) -> bool {
         self.in_sync().is_some_and(|in_sync| in_sync.has_maximal_quorum(self.config.isr_min))
     }

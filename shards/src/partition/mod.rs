@@ -1,8 +1,8 @@
 //! The state of one replica of one partition: its role, its offsets and its pending requests. Pure.
 //!
-//! One shard owns this state exclusively. The replica decides whether an append or a read is allowed;
-//! the log stores the records, and the shard sends the responses. `leader.rs` implements the leader
-//! role, and `follower.rs` the follower role.
+//! One shard owns this state exclusively. The replica decides whether an append or a read is allowed; the log stores
+//! the records, and the shard sends the responses. `leader.rs` implements the leader role, and `follower.rs` the
+//! follower role. The numbered rules that comments cite, such as R11, are in the crate's README.
 
 pub mod epochs;
 pub mod follower;
@@ -86,7 +86,7 @@ pub struct Member {
 /// The effect of an [`Assignment`] on a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Assigned {
-    /// The assignment is older than the replica's partition epoch and changed nothing (rule R2).
+    /// The assignment was ignored, because its partition epoch is older than the replica's (rule R2).
     Stale,
     /// This replica still leads, in the same leader epoch.
     Leading,
@@ -109,8 +109,8 @@ pub enum Admission {
         /// The current leader epoch, to be written into each batch.
         epoch: LeaderEpoch,
     },
-    /// The producer retried a batch that the log already holds, from `base_offset` to
-    /// `end`. It must not be appended again.
+    /// The producer retried a batch that the log already holds at `base_offset..end`. The batch must not be appended
+    /// again.
     Duplicate {
         /// The base offset that the batch got when it was first appended.
         base_offset: Offset,
@@ -165,7 +165,8 @@ impl Partition {
         self.high_watermark
     }
 
-    /// Returns whether the in-sync replicas must flush a record, or only receive it, before it is committed.
+    /// Returns the durability level: whether a commit requires the in-sync replicas to flush a record or only to
+    /// receive it.
     pub fn durability(&self) -> Durability {
         self.config.durability
     }
@@ -292,8 +293,8 @@ impl Partition {
         self.replay_start(start, false);
     }
 
-    /// Applies a new log start that recovery found in the journal. `is_noted` means that the restored transactions
-    /// already reflect it.
+    /// Applies a new log start that recovery found in the journal. `is_noted` means that the restored transaction state
+    /// already reflects the new log start.
     pub fn replay_start(&mut self, start: Offset, is_noted: bool) {
         self.log_start = self.log_start.max(start);
         // A log that ended before `start` is now empty and continues at `start`.
@@ -381,8 +382,8 @@ impl Partition {
         self.advance_high_watermark();
     }
 
-    /// Returns the offset below which a consumer may read, which is the high watermark. A
-    /// follower answers only if `from_follower` is set (KIP-392).
+    /// Checks that a consumer may fetch at offset `from`. Returns the high watermark, which is the limit of the read. A
+    /// follower serves the fetch only if `from_follower` is set (KIP-392).
     ///
     /// A record that a follower has served stays readable. A follower truncates only where its log diverges from the
     /// leader's, and every leader has all previously committed records. So only an unclean election can truncate below
@@ -447,7 +448,8 @@ impl Partition {
         self.epochs.epoch_of(offset)
     }
 
-    /// Returns the largest known leader epoch up to `asked` with its end offset, or `None` if there is no such epoch.
+    /// Returns the largest known leader epoch at or below `asked`, and its end offset. Returns `None` if there is no
+    /// such epoch.
     pub fn end_of_epoch(&self, asked: LeaderEpoch) -> Option<EpochEnd> {
         self.epochs.end_of(asked, self.ends.log)
     }

@@ -1,9 +1,8 @@
 //! The idempotent producer state of one partition, used to detect duplicate and out-of-order batches.
 //!
-//! This module is pure and owned by the partition's shard. This module reads batch headers, never records. A checkpoint
-//! saves the state, and recovery replays the batches after the checkpoint. While a batch can still be truncated, an
-//! undo log keeps its producer's previous state. A truncation restores that state, so the producer state keeps matching
-//! the log.
+//! This module is pure, and reads only batch headers, never records. The partition's shard owns the state. A checkpoint
+//! saves it, and recovery replays the batches after the checkpoint. For each batch that can still be truncated, an undo
+//! log keeps the producer's state from before the batch. A truncation rolls the producers back from this undo log.
 //!
 //! The rules are those of KIP-98, KIP-360 and Apache Kafka's `ProducerStateManager`. Kafka has no undo log, and instead
 //! rereads the log after a truncation.
@@ -26,10 +25,11 @@ pub const EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 /// producer is evicted.
 pub const PRODUCERS_MAX: usize = 10_000;
 /// Capacity of the undo log, in batches. An entry takes about 120 bytes. If a truncation removes more batches than
-/// this, a producer may be left with only its next expected sequence number.
+/// this, a producer's recent batches may be forgotten. Only its next expected sequence number is then known.
 pub const UNDO_MAX: usize = 1_024;
 
-/// The granularity of idle times. It is coarse so that a busy producer is not moved in `by_idleness` on every batch.
+/// The granularity of idle times. It is coarse so that a busy producer's entry in the `by_idleness` index is not
+/// updated on every batch.
 const IDLE_GRAIN: Duration = Duration::from_secs(1);
 
 /// The result of checking a batch.
@@ -101,8 +101,8 @@ impl Producers {
     /// Checks whether a produced batch is new, repeated or out of order. This changes no state, because the append may
     /// still be refused for another reason. Once the batch is appended, the caller must pass it to [`Self::record`].
     ///
-    /// This checks the whole append, because a batch of an idempotent producer is always
-    /// the only one in its produce request ([`crate::batch::validate_produced`]).
+    /// An append from an idempotent producer always has exactly one batch ([`crate::batch::validate_produced`]), so one
+    /// call checks the whole append.
     ///
     /// # Errors
     /// `InvalidProducerEpoch` if a newer epoch of the producer is known; `OutOfOrderSequence` if the batch neither
@@ -134,8 +134,8 @@ impl Producers {
     }
 
     /// Registers a batch that is in the log at `base_offset`, without checking it again. The batch may come from a
-    /// producer (after [`Self::check`]), from the leader, or from recovery. Undo entries below `settled` are dropped,
-    /// because no truncation reaches them.
+    /// producer (after [`Self::check`]), from the leader, or from recovery. `settled` is the offset below which the log
+    /// can no longer be truncated. Undo entries below it are dropped.
     pub fn record(&mut self, now: Instant, header: &BatchHeader, base_offset: Offset, settled: Offset) {
         let Some((BatchProducer { id, epoch, base_sequence }, last)) =
             header.producer.zip(header.last_sequence())
@@ -229,9 +229,10 @@ impl Producers {
     /// Undoes the batches at or after `end`, the new end of the log.
     /// Producers that have no batch before `end` are forgotten.
     ///
-    /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. The next expected
-    /// sequence number is then that of the producer's oldest truncated batch that was still tracked. The client cannot
-    /// retry an older batch, and accepting a newer one first would lose the batches in between.
+    /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. The producer must
+    /// then resend its truncated batches, starting with the oldest one that was still tracked. Older batches are no
+    /// longer in flight, so the client cannot retry them. Accepting a newer batch first would lose the batches in
+    /// between.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {

@@ -1,8 +1,8 @@
 //! The transaction rules of a replica: its last stable offset, and which batches and markers a leader accepts. Pure.
 //!
 //! A batch may open a transaction only after the coordinator has verified that transaction. So the coordinator knows
-//! every open transaction, and will end it with a marker. A verification or marker request is valid for one leader
-//! epoch only. Within that epoch, [`Stamp`]s define their order.
+//! every open transaction, and will end it with a marker. Verifications and marker requests are valid for one leader
+//! epoch only. Within that epoch, they are ordered by logical timestamps ([`Stamp`]).
 
 use std::collections::BTreeMap;
 
@@ -79,9 +79,9 @@ impl Partition {
             && !self.is_fenced(producer)
     }
 
-    /// Registers a batch that waits for verification. If the batch is a new producer's sequence 0, the leader from now
-    /// on refuses to start that producer at any other sequence. `begins_at_zero` applies this rule whatever the batch's
-    /// sequence is (KIP-890).
+    /// Registers a batch that waits for verification. If the producer is unknown and the batch has sequence 0, the
+    /// leader from now on requires the producer's first append to have sequence 0. If `begins_at_zero` is set, this
+    /// rule applies regardless of the batch's sequence (KIP-890).
     ///
     /// Without the rule, an unknown producer may begin at any sequence. If its first batch failed, a later batch could
     /// then be accepted out of order.
@@ -133,9 +133,9 @@ impl Partition {
         own.or(stored).unwrap_or_default()
     }
 
-    /// Applies a successful verification: `producer` may now open a transaction, provided that `stamp` is newer than
-    /// the stamp of its last marker. Returns whether `stamp` is newer. The verification must have been requested in the
-    /// current leader epoch.
+    /// Applies a successful verification, which allows `producer` to open a transaction. Does nothing and returns
+    /// `false` unless `stamp` is newer than the producer's last marker. The verification must have been requested in
+    /// the current leader epoch.
     pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
         if is_current && let Role::Leader(leader) = &mut self.role {
@@ -144,7 +144,7 @@ impl Partition {
         is_current
     }
 
-    /// Returns the marker to append for `ending`, or `None` if the log has it already.
+    /// Returns the commit or abort marker that `ending` requests, or `None` if the log already has that marker.
     ///
     /// # Errors
     /// If the coordinator is fenced, or if an operator aborts a transaction that is not open.
@@ -181,7 +181,8 @@ impl Partition {
         }
     }
 
-    /// Returns the idempotent and transactional producers, ordered by id. The wall clock reads `wall_ms` at `now`.
+    /// Returns the idempotent and transactional producers, ordered by id. `wall_ms` is the wall-clock time that
+    /// corresponds to `now`.
     pub fn active_producers(&self, now: Instant, wall_ms: i64) -> Vec<ActiveProducer> {
         let blank = |id, epoch| ActiveProducer {
             producer: Producer { id, epoch },

@@ -35,10 +35,10 @@ pub struct Waiters {
     /// Pending produce requests, ordered by `end`. New appends arrive in that order; only a retry of an earlier batch
     /// may need to be inserted before the tail.
     produces: VecDeque<Waiter>,
-    /// When this partition's timer fires. The timer is not cancelled when its requests complete.
+    /// When the timer for produce timeouts fires, if one is set. It is not cancelled when the requests complete.
     armed: Option<Instant>,
     watches: Vec<Watch>,
-    /// The watches of `read_committed` fetch requests, which wait for the last stable offset.
+    /// Pending `read_committed` fetch requests, which wait for the last stable offset to advance.
     stable_watches: Vec<Watch>,
 }
 
@@ -55,8 +55,7 @@ impl Waiters {
         self.armed
     }
 
-    /// Removes and returns the next produce request whose `end` the
-    /// high watermark has reached. Call it until it returns `None`.
+    /// Removes and returns the next produce request with `end <= high_watermark`. Call this until it returns `None`.
     pub fn release(&mut self, high_watermark: Offset) -> Option<Waiter> {
         if self.produces.front()?.end > high_watermark {
             return None;

@@ -2,8 +2,9 @@
 //! receiver only if the receiver has announced that it sleeps.
 //!
 //! Each receiving core has one `Bell`, a sleep flag that all its senders share. The receiver sets `asleep`, executes a
-//! fence, and checks all its rings once more. It parks only if they are empty. A sender pushes, executes a fence, and
-//! wakes the receiver if `asleep` is set. It also clears the flag, so that no other sender wakes the receiver again.
+//! fence, and checks all its message rings once more. It parks only if they are empty. A sender pushes, executes a
+//! fence, and wakes the receiver if `asleep` is set. That sender also clears the flag, so that no other sender wakes
+//! the receiver again.
 //!
 //! No wake-up is lost, because one of the two fences comes first in their total order.
 //! So either the receiver's second check finds the push, or the sender finds the flag.
@@ -36,8 +37,9 @@ impl Bell {
         self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns whether the receiver may park. The receiver calls this before it parks, and `empty` checks all rings
-    /// that it drains. If the result is `true`, the first sender that pushes a message will wake the receiver.
+    /// Returns whether the receiver may park. The receiver calls this before it parks. `empty` must return whether all
+    /// of the receiver's rings are empty. Once this method has returned `true`, the first sender that pushes a message
+    /// will wake the receiver.
     #[must_use = "parking without leave loses wake-ups"]
     pub fn may_sleep(&self, empty: impl FnOnce() -> bool) -> bool {
         self.asleep.store(true, Ordering::Relaxed);

@@ -2,7 +2,7 @@
 //! (mailboxes). The control core gets its ends of these mailboxes.
 //!
 //! [`start`] waits until every shard is set up. If one of them fails, it returns the first error and leaves no shard
-//! running. Any thread can be the control core, because it only has to sleep on [`Shards::doorbell`], an eventfd.
+//! running. Any thread can act as the control core: all it has to do is sleep on [`Shards::doorbell`], an eventfd.
 
 #![expect(clippy::disallowed_methods, reason = "driver: waits for a port that is being given back")]
 
@@ -107,9 +107,9 @@ impl Executors {
 /// An address on which a shard accepts connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Listen {
-    /// An address that several shards share (SO_REUSEPORT). The kernel spreads connections
-    /// over all shards that name it. With port 0, all of them get the same free port.
-    /// Each further entry with port 0 in a shard's list gets another free port.
+    /// An address that several shards share (SO_REUSEPORT). The kernel spreads connections over these shards. With port
+    /// 0, they all get the same free port. If a shard lists several addresses with port 0, each address gets a
+    /// different port.
     Shared(SocketAddr),
     /// An address that only this shard uses. With port 0, the shard gets a free port of its own.
     Own(SocketAddr),
@@ -131,11 +131,11 @@ pub struct Shards<F: Front> {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Receives shard exits. The channel closes when all shards have ended,
-/// including those hosted by the embedding program.
+/// Receives each shard's exit status. The channel closes when all shards have ended, including those hosted by the
+/// embedding program.
 struct Exits {
     channel: mpsc::Receiver<(ShardId, ShardExit)>,
-    /// The shards that are cancelled when this is dropped.
+    /// The shards to cancel when this `Exits` is dropped.
     tied: Vec<Gate>,
 }
 
@@ -200,8 +200,8 @@ impl<F: Front> Shards<F> {
         self.exits.channel.try_recv().ok()
     }
 
-    /// Makes dropping this value cancel the running shards. They end as in a crash and free their ports and files.
-    /// Use this if the process keeps running after its node has failed.
+    /// Enables cancel-on-drop: when the returned value is dropped, the running shards end as in a crash, and free their
+    /// ports and files. Use this if the process keeps running after its node has failed.
     #[must_use]
     pub fn cancelled_on_drop(mut self) -> Self {
         self.exits.tied.clone_from(&self.gates);
@@ -305,7 +305,7 @@ pub fn start_on<M: Machine + 'static>(
     })
 }
 
-/// The starting thread's handle to a shard that does not serve yet. Dropping it ends the shard.
+/// A handle to a shard that was launched but is not serving yet. Dropping the handle ends the shard.
 struct Starting {
     shard: ShardId,
     set_up: mpsc::Receiver<Result<RawFd, StartError>>,
@@ -376,7 +376,7 @@ fn connect<F: Front>(doorbells: &[Arc<Doorbell>], control: &Arc<Doorbell>) -> En
 }
 
 /// Returns the capacity in messages of the ring from one shard to another. Each ordered pair of shards has a ring of
-/// its own, so the rings are smaller if there are many shards. Messages that find a ring full wait at the sender.
+/// its own, so the rings are smaller if there are many shards. While a ring is full, the sender queues its messages.
 fn mail_slots(shards: usize) -> usize {
     (4096 / shards).clamp(64, 1024)
 }

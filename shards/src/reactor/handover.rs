@@ -1,9 +1,8 @@
 //! What the control core hands to a shard's driver: messages for the shard, and connections to shards of other nodes.
 //!
-//! The control core makes the connections between shards, over the one port on which nodes
-//! reach each other: it resolves names, dials or accepts, and authenticates both ends.
-//! After that it hands over the socket, which from then on belongs to the shard alone. So
-//! a data core never waits for name resolution and never talks to an unauthenticated peer.
+//! The control core sets up all connections between shards, over the single node-to-node port. It resolves names, dials
+//! or accepts, and authenticates both ends. Then it hands the socket to the shard, which becomes the sole owner. So a
+//! shard never waits for name resolution and never talks to an unauthenticated peer.
 
 use std::fmt;
 use std::os::fd::OwnedFd;
@@ -74,6 +73,6 @@ pub struct Adopted {
     pub remote_shard: ShardId,
     /// The peer's registration epoch, authenticated in the handshake.
     pub epoch: RegistrationEpoch,
-    /// Whether the local shard dialed the connection, and so is the follower on it.
+    /// Whether the local shard dialed the connection. The side that dials is always the follower.
     pub dialed: bool,
 }

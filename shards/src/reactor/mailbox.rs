@@ -107,7 +107,7 @@ pub struct Receiver<T> {
     ring: Arc<ArrayQueue<T>>,
 }
 
-/// Creates a mailbox with room for `slots` messages to the core that sleeps on `doorbell`.
+/// Creates a mailbox with room for `slots` messages. `doorbell` wakes the receiving core.
 pub fn mailbox<T: Send>(slots: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, Receiver<T>) {
     let ring = Arc::new(ArrayQueue::new(slots));
     (Sender { ring: Arc::clone(&ring), doorbell: Arc::clone(doorbell) }, Receiver { ring })

@@ -23,8 +23,8 @@ pub(super) const OUTSIDE: ShardId = ShardId(u16::MAX);
 /// Maximum number of messages from other threads that a shard handles per event loop iteration.
 const TURN_MAX: usize = 1024;
 
-/// Receives the results of operations that another thread submitted through a `Visitor`. Every method is called on a
-/// shard's thread, so it must return soon, and never wait.
+/// Receives the results of operations that another thread submitted through a `Visitor`. The methods run on a shard's
+/// thread, so they must return quickly and never block.
 pub trait Answers: Send + Sync {
     /// Handles the answer to the operation that was submitted with `token`.
     fn on_answer(&self, token: Token, answer: Answer);
@@ -49,7 +49,7 @@ enum Message {
 pub(super) enum FromOutside {
     Mail(ShardMail),
     Observe(OnObserved),
-    /// Makes the shard call the embedding program's in-process session.
+    /// Wakes the embedding program's in-process session by passing it an empty frame.
     Knock,
     /// The shard has to end at once, as in a crash.
     Cancel,
@@ -97,7 +97,7 @@ impl Gate {
         visitor
     }
 
-    /// Makes the shard call the embedding program's session, see
+    /// Wakes the embedding program's in-process session by passing it an empty frame, see
     /// [`Front::has_inside`](crate::front::Front::has_inside).
     pub fn knock(&self) {
         self.0.messages.push(Message::Knock);
@@ -200,7 +200,8 @@ impl Visitors {
         }
     }
 
-    /// Delivers a result addressed to [`OUTSIDE`] to the `Visitor` that submitted the operation, unless it was dropped.
+    /// Passes an operation's result to the `Visitor` that submitted the operation. `mail` is an answer addressed to
+    /// [`OUTSIDE`]. The result is discarded if the visitor has been dropped.
     pub fn answer(&self, mail: ShardMail) {
         let ShardMail::Answer { conn, token, answer } = mail else {
             unreachable!("visitors are asked nothing")

@@ -68,8 +68,8 @@ pub struct Ends {
 }
 
 impl Ends {
-    /// Returns the end of the records that count as acknowledged: on disk
-    /// for [`Durability::Fsync`], in memory for [`Durability::Replicated`].
+    /// Returns the end offset that counts towards a commit: `flushed` for [`Durability::Fsync`], and `log` for
+    /// [`Durability::Replicated`].
     pub fn of(&self, durability: Durability) -> Offset {
         match durability {
             Durability::Fsync => self.flushed,
@@ -118,9 +118,9 @@ struct Replica {
     in_sync: bool,
     /// Whether the proposed ISR contains this replica. This equals `in_sync` while no proposal is pending.
     proposed: bool,
-    /// The replica's progress in this leader epoch, as acknowledged under the broker epoch `registration`. Earlier
-    /// progress does not count: records of an older epoch may still be truncated, and an earlier incarnation of the
-    /// node may have lost records.
+    /// The end offsets that the replica has acknowledged in this leader epoch, under the broker epoch `registration`.
+    /// Older leader epochs do not count, because their records may still be truncated. Older broker epochs do not
+    /// count, because the node may have lost records in a restart.
     ends: Ends,
     log_start: Offset,
     registration: Option<RegistrationEpoch>,
@@ -231,8 +231,9 @@ impl InSync {
         self.replicas.iter_mut().find(|r| r.node == node)
     }
 
-    /// Updates the leader's own progress. Followers that had the whole log before this update are marked as caught up
-    /// at `now`. An idle follower sends no acknowledgements, so its caught-up time would otherwise be stale.
+    /// Updates the leader's own progress. If the log has grown, followers that were at the previous log end are marked
+    /// as caught up at `now`. Their caught-up time would otherwise be stale, because an idle follower sends no
+    /// acknowledgements.
     pub fn on_local(&mut self, now: Instant, ends: Ends) {
         assert!(ends.flushed <= ends.log, "a replica cannot have flushed what it does not have");
         let this = self.this;

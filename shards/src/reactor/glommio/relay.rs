@@ -11,7 +11,8 @@ use std::task::{Context, Wake, Waker};
 use super::eventfd::Eventfd;
 use crate::reactor::mailbox::Doorbell;
 
-/// Lets a glommio task await futures that other threads complete, such as those of producers and consumers.
+/// Lets a glommio task await futures that other threads complete, such as the futures of in-process producers and
+/// consumers.
 ///
 /// In glommio 0.9, dropping a task's waker on another thread can free the task while it is in use. A relay gives
 /// futures a substitute waker, which writes to an eventfd. Each task that waits needs its own relay.

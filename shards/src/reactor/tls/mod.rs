@@ -17,7 +17,7 @@ pub use session::provider;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Tls {
-    /// The shard begins the handshake. It names no server, so the verifier must not depend on a name.
+    /// The shard begins the handshake. It sends no server name, so the certificate verifier must not depend on one.
     #[cfg(feature = "tls")]
     Client(Arc<rustls::ClientConfig>),
     /// The other end begins the handshake.

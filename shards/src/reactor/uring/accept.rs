@@ -1,8 +1,8 @@
 //! The listening sockets of one shard, which belong to the shard's core.
 //!
-//! If the kernel supports multishot accepts, each listener has one in flight. Otherwise it issues single accepts, one
-//! at a time. If the process runs out of file descriptors, or accepting fails with another persistent error, the
-//! listener pauses. The connection stays in the kernel's queue, so without a pause the next attempt would fail too.
+//! Each listener has one accept in flight: multishot if the kernel supports that, and single-shot otherwise. If the
+//! process runs out of file descriptors, or accepting fails with another persistent error, the listener pauses. Without
+//! the pause it would spin, because the connection stays in the accept queue and each retry fails at once.
 
 #![expect(unsafe_code, reason = "driver: an accepted descriptor comes as a bare number")]
 

@@ -1,4 +1,4 @@
-//! One connection of a shard: its socket, its receives and their frames, its sends, and its close.
+//! One connection of a shard: receives bytes from the socket, splits them into frames, sends, and closes.
 //!
 //! A connection belongs to one shard core, and is kept in a slot of [`super::links`]. A receive has one of three forms:
 //! - Usually it is a multishot operation, which picks buffers from the shard's ring of buffers.
@@ -30,7 +30,8 @@ use crate::reactor::places::Place;
 use crate::shard::{ClientInput, Input, Machine, PeerInput};
 use crate::time::Instant;
 
-/// If at least this many bytes of a frame are missing, they are received in bulk.
+/// A frame counts as large if at least this many of its bytes are still to be received. The rest of a large frame
+/// bypasses the shared receive buffers.
 const BULK: usize = 64 * 1024;
 /// Maximum size in bytes of the buffer that receives a large frame's TLS records. It is small enough for the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
@@ -126,9 +127,9 @@ pub(super) struct Conn {
     pub cancelled: bool,
     /// Whether the state machine lets this connection receive, see [`crate::shard::Output::Receive`].
     pub receive_on: bool,
-    /// Whether the current or the last frame is large, so that the next one is expected to be large too.
+    /// Whether the current or the previous frame is large. If so, the next frame is expected to be large too.
     pub bulky: bool,
-    /// The number of bytes that are reserved at the shard's [`Intake`] for the frame that is being received.
+    /// The bytes reserved for the incoming frame from the shard's memory budget ([`Intake`]).
     pub reserved: usize,
     pub send: SendQueue,
     pub tls: Option<Box<Layer>>,
@@ -139,7 +140,7 @@ pub(super) struct Conn {
     pub dirty: bool,
     /// The last time at which bytes were received or sent.
     pub moved_at: Instant,
-    /// The permit that a client connection needs, or `None` for a peer. The process has a limited number of permits.
+    /// The permit that counts this connection against the process's limit on client connections. `None` for a peer.
     pub _place: Option<Place>,
 }
 
@@ -281,8 +282,7 @@ impl Conn {
         missing < BULK || self.whose == Whose::Peer || intake.reserve(slot, &mut self.reserved, missing)
     }
 
-    /// Starts a receive: straight into the body of a large plaintext frame, and otherwise into the shared buffers.
-    /// No other receive may be in flight.
+    /// Starts a receive, in one of the forms that the module documentation lists. No other receive may be in flight.
     pub fn start_receive(&mut self, ring: &mut Ring, with: RecvWith<'_>) {
         let fd = types::Fd(self.socket.as_raw_fd());
         let missing = self.frames.missing();
@@ -350,7 +350,7 @@ impl Conn {
         plain
     }
 
-    /// Reports to the state machine that the kernel accepted `bytes` of the queued bytes.
+    /// Reports to the state machine that `bytes` more bytes of the send queue were written to the socket.
     pub fn sent(&mut self, now: Instant, bytes: usize, events: &mut Vec<Event>) {
         self.moved_at = now;
         events.push(self.whose.sent(self.id, bytes));

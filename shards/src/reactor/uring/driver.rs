@@ -3,8 +3,8 @@
 //!
 //! The loop runs on the thread that created it, and owns the shard's sockets, files and mailboxes. Each turn reads the
 //! clock once. It reaps the completions, passes all of them to the state machine, drains the state machine's outputs,
-//! and enters the kernel once. This submits the resulting operations and waits for the next completion. Only a few
-//! small sends are made earlier, by system calls of their own.
+//! and calls `io_uring_enter` once. That call submits the resulting operations and waits for the next completion. The
+//! only exception is a few small sends, which are made earlier by direct system calls.
 //!
 //! The loop contains no protocol logic and inspects only three messages. It stops accepting connections on `Stop`, adds
 //! the driver's counters to `Stats`, and exits on `Stopped`.

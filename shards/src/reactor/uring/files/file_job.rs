@@ -203,7 +203,7 @@ impl FileJob {
         }
     }
 
-    /// Returns the event that reports the outcome of the job, and the file if it was open.
+    /// Returns the job's completion event, and the file descriptor if the file was opened.
     pub fn finish(self, result: Result<(), DiskError>) -> (DiskEvent, Option<Fd>) {
         let op = self.op;
         let event = match self.act {

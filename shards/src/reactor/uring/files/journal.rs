@@ -5,8 +5,8 @@
 //! - Idle core, p50 for 4 KiB, 64 KiB and 1 MiB: 106, 123 and 280 us, against 96, 114 and 271 us with RWF_DSYNC.
 //! - Loaded host with a thread that keeps the core busy, 4 KiB: 0.3-2.7 ms, against 3.9-7.3 ms with RWF_DSYNC.
 //!
-//! The kernel completes RWF_DSYNC on a worker of the core that took the disk's interrupt. This worker has
-//! to wait until the shard's own thread leaves that core. The fdatasync of io_uring runs on any free core.
+//! The kernel completes an RWF_DSYNC write in a worker thread on the core that took the disk's interrupt. If the shard
+//! is busy on that core, the worker has to wait. An io_uring fdatasync can run on any free core.
 //!
 //! The write and the fdatasync are not chained with `IOSQE_IO_LINK`. A chain that is split between two submissions
 //! loses its ordering, so the flush could precede the write.
@@ -134,7 +134,7 @@ impl Write {
             .build()
     }
 
-    /// Returns the event that reports the outcome of the write, and the file.
+    /// Returns the write's completion event and the file descriptor.
     pub fn finish(self, outcome: Result<(), DiskError>) -> (DiskEvent, Fd) {
         let Self { op, fd, parts, flushing, .. } = self;
         let event = match outcome {

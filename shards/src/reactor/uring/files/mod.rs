@@ -108,7 +108,8 @@ pub(super) struct Files {
     zeros: Zeros,
     /// The journal's files that are open.
     open: Map<FileNo, Fd>,
-    /// The last journal file that was hard-linked as a segment. Only later files may be written.
+    /// The highest-numbered journal file that was hard-linked as a segment. Only files with higher numbers may be
+    /// written.
     linked: Option<FileNo>,
     ops: Vec<Option<Op>>,
     free: Vec<u32>,
@@ -397,7 +398,7 @@ impl Files {
         self.close_some(ring);
     }
 
-    /// Begins to flush files that have to be closed because too many are open.
+    /// If too many files are open, starts flushing dirty files so that they can be evicted.
     fn close_some(&mut self, ring: &mut Ring) {
         while !self.stopping
             && let Some(flush) = self.partitions.next_leaving()
@@ -443,7 +444,8 @@ impl Files {
         }
     }
 
-    /// Begins to flush the `partitions` directory for all jobs that wait for it, unless a flush is in progress.
+    /// Starts one flush of the `partitions` directory on behalf of all waiting jobs. Does nothing if such a flush is
+    /// already in flight.
     fn flush_above(&mut self, ring: &mut Ring) {
         if !self.above_now.is_empty() || self.above_next.is_empty() {
             return;
@@ -613,7 +615,7 @@ impl Op {
     }
 }
 
-/// Returns the file's size, or `DiskError::NotReusable` unless the file has exactly one hard link. The synchronous
+/// Returns the file's size if it has exactly one hard link, and `DiskError::NotReusable` otherwise. The synchronous
 /// `stat` needs no disk I/O, because the file was just used and its inode is cached.
 fn size_if_sole(dir: &OwnedFd, file: FileName) -> Result<u64, DiskError> {
     let stat = rustix::fs::statat(dir, file.to_string(), rustix::fs::AtFlags::empty())

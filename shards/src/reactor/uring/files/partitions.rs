@@ -26,8 +26,8 @@ use crate::log::disk::{DiskError, FileName, FolderName, SegmentName};
 use crate::reactor::lifecycle::StartError;
 
 /// Kernel writeback starts after this many bytes were written to one file. This cuts the tail latency of journal
-/// flushes. On a shared host writing 286 MiB/s, the slowest flushes took 22 and 32 ms with early writeback, and 218 and
-/// 249 ms without. The p50 and p99 did not change. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
+/// flushes. On a shared host writing 286 MiB/s, the slowest flushes took 22-32 ms with early writeback and 218-249 ms
+/// without. The p50 and p99 did not change. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
 const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
 pub(in crate::reactor::uring) struct Partitions {
@@ -46,7 +46,7 @@ pub(in crate::reactor::uring) struct Partitions {
     /// Incremented at the start and at the end of each file or folder removal, so that a job can detect a concurrent
     /// removal.
     pub removals: u64,
-    /// Folders whose entries in the parent directory were made durable since this process started.
+    /// The partitions whose folder is known to survive a crash, because this process has flushed its directory entry.
     pub lasting: BTreeSet<PartitionId>,
     pub evicted: u64,
 }
@@ -60,7 +60,7 @@ struct Open {
     flushed: u64,
     /// Whether the file is being flushed so that it can be closed.
     is_leaving: bool,
-    /// The error of a flush before eviction. It is reported with the next flush that the log requests.
+    /// The error from flushing this file in order to evict it. The next flush that the log requests reports this error.
     failed: Option<DiskError>,
     /// The `(start, end)` range written since writeback was last started.
     unwritten: Option<(u64, u64)>,
@@ -108,7 +108,7 @@ impl Partitions {
         })
     }
 
-    /// Returns the file if it is open, and counts that as a use.
+    /// Returns the cached descriptor of `file`, if any, and marks the file as most recently used.
     pub fn find(&mut self, file: FileName) -> Option<Fd> {
         self.uses += 1;
         let uses = self.uses;
@@ -118,7 +118,7 @@ impl Partitions {
         })
     }
 
-    /// Applies `change` to the entry of an open file, and updates whether the file may be closed.
+    /// Applies `change` to the cache entry of `file`, and updates the `clean` and `dirty` eviction lists to match.
     fn update<R>(&mut self, file: FileName, change: impl FnOnce(&mut Open) -> R) -> Option<R> {
         let open = self.open.get_mut(&file)?;
         self.clean.remove(&open.last_use);
@@ -219,7 +219,7 @@ impl Partitions {
         Some(result)
     }
 
-    /// Ends a flush that [`Self::next_leaving`] returned, and closes unused files if too many are open.
+    /// Handles the result of an eviction flush ([`Self::next_leaving`]). Then closes unused files if too many are open.
     pub(super) fn left(&mut self, flush: Flush, result: Result<(), DiskError>) {
         if self.is_of(&flush) {
             self.leaving -= 1;
