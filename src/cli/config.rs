@@ -91,8 +91,8 @@ impl ConfigCommand {
 }
 
 impl NodesArgs {
-    /// Sends `order` to the nodes, and prints the configuration differences that they return. `live` is the text
-    /// printed next to each difference that needs no restart.
+    /// Sends `order` to the nodes, and prints the configuration differences that they return. A difference that takes
+    /// effect without a restart is labeled with the text `live`.
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {

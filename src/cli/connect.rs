@@ -16,7 +16,7 @@ use crate::error::{ExitStatus, Failure};
 /// A connection to the Kafka port of a node.
 pub(super) type Connection = Client<Box<dyn Transport>>;
 
-/// The node to ask, and the format of its answer.
+/// The flags for commands that use a node's Kafka port: address, credentials, timeout and output format.
 #[derive(Debug, Clone, Args)]
 pub struct NodeArgs {
     /// Kafka address of a node, or several separated by commas; the first that answers is used
@@ -33,11 +33,11 @@ pub struct NodeArgs {
     pub access: AccessArgs,
 }
 
-/// The node to ask over its admin HTTP, and the format of its answer.
+/// The flags for commands that use a node's admin HTTP port: address, credentials, timeout and output format.
 #[derive(Debug, Clone, Args)]
 pub struct AdminArgs {
-    /// The `admin.addr` of any node, with or without https://, or several separated by commas; the first that answers
-    /// is used. Without a login, a node accepts changes only from its own host
+    /// The admin address (`admin.addr`) of any node; https:// is optional. If several are given, separated by commas,
+    /// the first that answers is used. Without a login, a node accepts changes only from its own host
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9094")]
     pub admin: String,
     /// Print JSON instead of text
@@ -51,7 +51,7 @@ pub struct AdminArgs {
     pub access: AccessArgs,
 }
 
-/// The flags for the context file, TLS and login.
+/// The flags for TLS, login and the context file (a file of saved connection settings).
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
     /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. If neither
@@ -62,7 +62,7 @@ pub struct AccessArgs {
     /// Use TLS; --tls-ca and --tls-cert imply it
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", help_heading = "Access")]
     tls: Option<bool>,
-    /// The CAs of the nodes' certificates (PEM) [default: those that this host trusts]
+    /// CA certificates for verifying the nodes (PEM) [default: those that this host trusts]
     #[arg(long, value_name = "FILE", help_heading = "Access")]
     tls_ca: Option<PathBuf>,
     /// A client certificate (PEM)

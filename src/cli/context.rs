@@ -1,6 +1,8 @@
-//! Fills in the address and credential flags that are missing from a command line: first from `HIGHWATER_*` variables,
-//! then from a context file. If the user names a context, the variables are ignored, because they may be meant for
-//! another cluster. Commands see only the resulting flags, so the same precedence applies to every command.
+//! Fills in the address and credential flags that are missing from a command line. Values come first from `HIGHWATER_*`
+//! variables, then from a context file (a YAML file of saved connection settings).
+//!
+//! If the user names a context, the variables are ignored, because they may be meant for another cluster. Commands see
+//! only the resulting flags, so the same precedence applies to every command.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,7 +15,7 @@ use super::serve::read_file;
 use crate::config::yaml::{self, Node, Value};
 use crate::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
 
-/// The keys whose values are paths, relative to the folder of the context file.
+/// The context file's keys that hold paths. A relative path is resolved against the file's folder.
 const PATHS: [&str; 4] = ["tls_ca", "tls_cert", "tls_key", "password_file"];
 
 /// Looks up an environment variable.

@@ -54,8 +54,8 @@ pub struct VersionArgs {
     json: bool,
 }
 
-/// The output of `highwater version --json`. Before a node restarts into this binary, it parses this output. That node
-/// may be running another release.
+/// The output of `highwater version --json`. A running node parses this output before it restarts into a newly
+/// installed binary, so other releases must be able to read it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Release {
     pub version: String,

@@ -1,8 +1,8 @@
-//! Orders (operator requests to a node's process, such as reload or restart) and their responses. `supervisor` executes
-//! them.
+//! Defines orders and their responses. An order is an operator's request to a node's process, such as reload or
+//! restart. The `supervisor` module executes orders.
 //!
-//! An order is sent to any node's admin port, which forwards it over the cluster port. Orders are JSON, so that later
-//! releases can extend them.
+//! The CLI sends an order to any node's admin port. That node forwards it to the target node over the cluster port.
+//! Orders are JSON, so that later releases can extend them.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ pub(super) enum Order {
     CheckProgram,
     /// Runs the check of `CheckProgram`, then stops the node cleanly and executes the installed binary.
     Restart,
-    /// Answers with a [`Follower`] for each node that follows this one.
+    /// Answers with replication lag statistics: one [`Follower`] for each node that replicates from this node.
     Followers,
     /// Runs one step of a cluster secret rotation, and answers with the fingerprint of the secret in use.
     Rotate(Step),
@@ -45,9 +45,9 @@ pub(super) struct Follower {
     pub out_of_sync: u64,
     pub lag_records: u64,
     pub lag_ms: u64,
-    /// Number of acknowledgements whose latency the leader has measured since it started.
+    /// Number of latency samples in `acks_us`, counted since the leader started.
     pub acks: u64,
-    /// Sum of the measured acknowledgement latencies.
+    /// Sum of the follower's acknowledgement latencies, in microseconds, as measured by the leader.
     pub acks_us: u64,
 }
 

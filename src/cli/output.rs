@@ -93,7 +93,8 @@ impl Outcome {
         self.failures.push(format!("{name}: {why}"));
     }
 
-    /// Prints the topics that succeeded, then returns the failures of the others as one error.
+    /// Prints the topics that succeeded, then returns all failures as one error. Also fails if the node answered for
+    /// fewer topics than were `asked`.
     pub fn finish(mut self, asked: &[String], answered: usize, out: &mut dyn Write) -> Result<(), Failure> {
         if self.json {
             print(out, &pretty(&self.values.into()))?;

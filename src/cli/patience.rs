@@ -1,4 +1,4 @@
-//! Hedged requests: a frozen node does not block a command, and a node that is only slow does not fail it.
+//! Hedged requests. They keep a command from hanging on a frozen node, without giving up on a node that is merely slow.
 //!
 //! Each request runs on its own thread with its full timeout, while the command tries alternatives. An abandoned
 //! request ends at its timeout, or when the process exits.
@@ -22,8 +22,10 @@ const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
 static IN_USE: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Runs `attempt` on one address after another, and returns the first success. `attempt` must be idempotent, because
-/// the next address is tried as soon as an attempt fails or is slow. If a node refuses the request, only that refusal
-/// is returned.
+/// the next address is tried as soon as an attempt fails or is slow.
+///
+/// If all attempts fail, returns all failures. If a node refuses the request, stops at once and returns only the
+/// refusal.
 pub(super) fn first_to_answer<T: Send + 'static>(
     mut addresses: Vec<String>,
     attempt: impl Fn(&str) -> Result<T, Failure> + Clone + Send + 'static,

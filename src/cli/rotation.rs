@@ -1,7 +1,8 @@
 //! The node's side of `highwater cluster rotate-secret`: it changes the two files that hold the current and the next
 //! secret.
 //!
-//! Each step is atomic and durable, and can be repeated. So a node may restart at any point, and nodes may share the files.
+//! Each step is atomic, durable and idempotent. A node may therefore restart at any point, and several nodes may share
+//! the same files.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

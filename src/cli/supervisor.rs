@@ -137,8 +137,9 @@ impl<'a> Supervisor<'a> {
         Ok(differences)
     }
 
-    /// Reads the cluster secrets. Fails unless the node already accepts the new active secret. Switching to any other
-    /// secret would cut the node off from the cluster.
+    /// Reads the cluster secrets that `config` specifies, and returns their fingerprints. The first secret is the one
+    /// to use. Fails unless the running node already accepts that secret, because switching to an unknown secret would
+    /// cut the node off from the cluster.
     fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
         let found = secrets_of(config)?;
         if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {

@@ -1,4 +1,4 @@
-//! `admin.access`: who may use the admin port. Pure.
+//! `admin.access`: who may use the admin port. This code does no I/O.
 
 use super::Config;
 use super::forming::Contradictions;
@@ -8,9 +8,13 @@ use crate::kafka::SecurityProtocol;
 /// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminAccess {
-    /// Depends on the listen address. A loopback port acts as `Open`, except that it requires a password if the node
-    /// has ACLs, or has both SASL and a superuser. Any other port acts as `Login` if Kafka clients use TLS, SASL or
-    /// ACLs. If they use none of these, other hosts may read only `/metrics`, `/cluster` and `/members`.
+    /// Chooses the mode from the listen address and the security settings for Kafka clients:
+    ///
+    /// - On loopback, with ACLs or with both SASL and a superuser: a password is required, except for `/metrics`,
+    ///   `/cluster` and `/members`.
+    /// - On loopback otherwise: like `Open`.
+    /// - On any other address, with TLS, SASL or ACLs: like `Login`.
+    /// - On any other address otherwise: remote hosts may read only those three paths.
     Auto,
     /// Clients need TLS and the password of a superuser.
     Login,

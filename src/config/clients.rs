@@ -11,10 +11,10 @@ use crate::kafka::security::{Mechanism, SecurityConfig};
 /// Authentication and authorization of Kafka clients.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ClientSecurity {
-    /// The names of the users to whom ACLs do not apply, without `User:`.
+    /// The users who are exempt from ACLs, named without the `User:` prefix.
     pub superusers: BTreeSet<String>,
-    /// A file with one line `NAME:PASSWORD`. The node creates this user if the cluster has no users. If `superusers`
-    /// lists the name, the user is also created when no superuser has a password yet.
+    /// A file with one line `NAME:PASSWORD`. The node creates this user if the cluster has no users. It also
+    /// creates the user if the name is in `superusers` and no superuser has a password yet.
     pub first_user_file: Option<PathBuf>,
     /// Maps the subjects of client certificates to users.
     pub mapping_rules: MappingRules,
@@ -26,7 +26,7 @@ pub struct ClientSecurity {
     pub acls: bool,
     /// Whether everybody may use a resource that no ACL covers.
     pub allow_if_no_acl: bool,
-    /// The tokens that OAUTHBEARER accepts.
+    /// How OAUTHBEARER tokens are validated.
     pub oauth: OAuth,
 }
 

@@ -76,7 +76,8 @@ pub struct Host {
     pub claimed: BTreeSet<CoreId>,
     /// CPU time that a cgroup quota grants, in cores and rounded up. `None` means that there is no quota.
     pub quota: Option<u32>,
-    /// Whether this process is in a container that hides other nodes on the host, which may have pinned the same cores.
+    /// Whether this process runs in a container. If so, it cannot see which cores other nodes on the host have
+    /// pinned.
     pub hides_nodes: bool,
 }
 
@@ -211,10 +212,12 @@ pub enum CoreError {
 impl CorePlan {
     /// Fits the `cores` section to the host.
     ///
-    /// Cores that are named in the configuration are checked and pinned. With `auto`, the control thread gets the first
-    /// usable core, and each remaining core gets a shard. `auto` pins the threads only if every thread gets its own
-    /// core and no CPU quota applies. It also leaves them unpinned if another node on the host may be using one of
-    /// these cores. With a single core, both threads share it and are not pinned.
+    /// Cores that are named in the configuration are checked and pinned. With `auto`, the control thread gets the
+    /// first usable core, and each remaining core gets a shard. `auto` pins the threads only if all of these hold:
+    ///
+    /// - Every thread gets its own core. On a single core, the control thread and one shard run unpinned.
+    /// - No CPU quota applies.
+    /// - No other node on the host has claimed these cores, and no container could hide such a claim.
     pub fn resolve(cores: &Cores, host: &Host) -> Result<Self, CoreError> {
         let usable: Vec<CoreId> = host.allowed.intersection(&host.online).copied().collect();
         check_named(cores, host)?;

@@ -138,8 +138,8 @@ impl Config {
         out.extend(self.on_core_ports(&["kafka.core_port_first", "cluster.cluster_addr"], peers));
     }
 
-    /// Returns a contradiction if `addr` uses one of the per-shard ports of `routing: core`. `keys` names the key of
-    /// the first per-shard port, then the key of `addr`.
+    /// Returns a contradiction if `addr` uses one of the per-shard ports of `routing: core`. `keys[0]` is the key
+    /// that sets the first per-shard port, and `keys[1]` is the key that sets `addr`.
     pub(super) fn on_core_ports(&self, keys: &'static [&str; 2], addr: SocketAddr) -> Option<Contradiction> {
         let ([of_first, of_addr], first) = (keys, self.kafka.core_port_first);
         let is_taken = (first..first + SHARDS_MAX).contains(&u32::from(addr.port()));

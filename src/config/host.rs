@@ -1,6 +1,7 @@
 //! Reads the CPU and memory available to this process, and claims the cores to which the node pins threads.
 //!
-//! This driver runs once on the main thread, before any core starts. It changes nothing on the host.
+//! This I/O code runs once on the main thread, before the control thread and the shards start. It changes nothing
+//! on the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -87,9 +88,11 @@ pub fn memory_limit() -> Option<u64> {
     groups("memory").iter().flat_map(|group| limits_in(group)).chain(total).min()
 }
 
-/// Whether this process is in a container, where it cannot see the core claims of all nodes on the host. True if the
-/// process is outside the initial PID namespace, which has the same id on every host. Also true if the process and
-/// PID 1 are in different network namespaces, which can happen for a system service.
+/// Whether this process is in a container, and so may not see the core claims of other nodes on the host. True in
+/// either case:
+///
+/// - The process is outside the initial PID namespace. That namespace has the same id on every host.
+/// - The process and PID 1 are in different network namespaces. This can happen for a system service.
 fn is_in_container(proc: &Path) -> bool {
     const HOST: &str = "pid:[4026531836]";
     let namespace = |of: &str| fs::read_link(proc.join(of)).ok();
@@ -105,10 +108,13 @@ fn groups(controller: &str) -> Vec<PathBuf> {
     groups_in(&groups, Path::new("/sys/fs/cgroup"), controller)
 }
 
-/// Finds the folders of the cgroups that limit this process for one controller. `groups` is the text
-/// of /proc/self/cgroup. Version 2 of cgroups has one line `0::/PATH`, and version 1 has a line such
-/// as `4:memory:/PATH` for each controller. In a container, PATH may be a path on the host that does
-/// not exist in the container. The container's own folder is then the root of the mounted hierarchy.
+/// Finds the folders of the cgroups that limit this process for one controller.
+///
+/// `groups` is the text of /proc/self/cgroup. With cgroup v2 it has one line, `0::/PATH`. With v1 it has one line
+/// per controller, such as `4:memory:/PATH`.
+///
+/// Inside a container, PATH may exist only on the host. The container's own cgroup is then the root of the mounted
+/// hierarchy.
 fn groups_in(groups: &str, root: &Path, controller: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for line in groups.lines() {

@@ -22,8 +22,8 @@ pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
 /// Name of the environment variable that sets `log.level`, as in other
 /// Rust programs. `HIGHWATER_LOG_LEVEL` takes precedence over it.
 pub const ENV_RUST_LOG: &str = "RUST_LOG";
-/// The CLI's connection flags. They may also come from environment variables or from a file of defaults (the context
-/// file). A node ignores these variables.
+/// The names of the CLI's connection flags. The CLI also reads their values from environment variables and from a
+/// file of defaults (the context file). A node ignores those environment variables.
 pub const CONTEXT_KEYS: [&str; 9] =
     ["bootstrap", "admin", "tls", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "mechanism"];
 /// Name of the environment variable that selects the CLI's context file.
@@ -249,7 +249,7 @@ fn key_index(path: &str) -> Option<usize> {
     KEYS.iter().position(|key| key.path == path)
 }
 
-/// Returns the paths of all keys, including their `rivven-cluster` aliases.
+/// Returns the paths of all keys, including the keys accepted for compatibility with `rivven-cluster` files.
 fn paths() -> impl Iterator<Item = &'static str> {
     KEYS.iter().map(|key| key.path).chain(OTHER_KEYS.iter().map(|(path, _)| *path))
 }

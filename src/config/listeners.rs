@@ -1,4 +1,5 @@
-//! `kafka.listeners` and `security.tls`: where clients connect, and how their connections are protected. Pure.
+//! `kafka.listeners` and `security.tls`: where clients connect, and how their connections are protected. This code
+//! does no I/O.
 
 use std::marker::PhantomData;
 use std::net::SocketAddr;
@@ -30,7 +31,8 @@ pub struct Listener {
     pub protocol: SecurityProtocol,
     /// Files that replace those of `security.tls` for this listener.
     pub files: TlsFiles,
-    /// Overrides `security.tls.client_auth` for this listener. SASL listeners do not inherit that setting.
+    /// Overrides `security.tls.client_auth` for this listener. With `None`, an SSL listener inherits that setting,
+    /// and a SASL listener asks for no certificate.
     pub client_auth: Option<ClientAuth>,
 }
 
@@ -52,7 +54,7 @@ pub struct TlsFiles {
     pub cert_file: Option<PathBuf>,
     /// The certificate's private key.
     pub key_file: Option<PathBuf>,
-    /// The CAs of clients' certificates.
+    /// The CA certificates for verifying clients.
     pub client_ca_file: Option<PathBuf>,
 }
 

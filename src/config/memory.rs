@@ -1,9 +1,13 @@
 //! The memory plan of a node: one budget, divided at start into limits for the parts of the node.
 //!
-//! This code does no I/O. Each part applies backpressure at its limit. Producers are throttled while too many of their
-//! records are not yet in segments. The node stops reading requests while too many are in progress, and stops reading
-//! from a client that does not read its responses. This keeps the node below its container's memory limit, so the
-//! kernel does not kill it. A lower limit in the configuration takes precedence.
+//! Each part applies backpressure at its limit:
+//!
+//! - Producers are throttled while too many of their records are not yet in segments.
+//! - The node stops reading requests while too many are in progress.
+//! - The node stops reading from a client that does not read its responses.
+//!
+//! This keeps the node below its container's memory limit, so the kernel does not kill it. If the configuration
+//! sets a lower limit for a part, that limit applies. This code does no I/O.
 
 use std::fmt;
 
@@ -14,11 +18,13 @@ use super::Config;
 
 const MIB: u64 = 1 << 20;
 
-/// A node's baseline memory in bytes, excluding shards and load. It covers metadata, databases, HTTP and stacks.
+/// A node's baseline memory use in bytes, without shards or traffic. It covers metadata, databases, HTTP and
+/// stacks.
 const NODE_BYTES: u64 = 24 * MIB;
-/// Bytes that a shard uses without load.
+/// Baseline memory use of an idle shard, in bytes.
 const SHARD_BYTES: u64 = 8 * MIB;
-/// Minimum memory for a shard's load, in bytes: enough for two typical batches in each part of the budget.
+/// Minimum bytes that a shard gets for handling traffic. This leaves room for two typical batches in each of its
+/// budgets: records, requests, responses and reads.
 const LOAD_BYTES_MIN: u64 = 8 * MIB;
 
 /// A node's memory limit, and each shard's budget for handling load.

@@ -112,11 +112,11 @@ pub struct Cluster {
     pub cluster_addr: SocketAddr,
     /// Address that is advertised to other nodes. `None` means `cluster_addr`.
     pub cluster_addr_advertised: Option<HostPort>,
-    /// Addresses of the first nodes of the cluster, in order and without duplicates.
+    /// Addresses of the nodes that bootstrap the cluster, in order and without duplicates.
     pub seeds: Vec<HostPort>,
     /// Whether the node may vote, lead partitions and hold replicas.
     pub roles: Roles,
-    /// The protocol for calls between nodes.
+    /// The protocol for RPCs between nodes.
     pub transport: Transport,
     /// The pool and the timeouts of connections between nodes.
     pub tcp: Tcp,
@@ -185,8 +185,9 @@ pub struct Replication {
     pub lag_max: Duration,
     /// Maximum number of record bytes in flight on one replication stream between two shards.
     pub stream_credit_bytes: u64,
-    /// Limit on the combined fetch rate of all out-of-sync replicas from this node, in bytes per second. With `None`,
-    /// they get the bandwidth that in-sync replicas leave unused, and more than that while their lag is not shrinking.
+    /// Limit on how fast all out-of-sync replicas together may fetch from this node, in bytes per second. With
+    /// `None`, out-of-sync replicas get the bandwidth that in-sync replicas leave unused. They get more if their
+    /// lag is not shrinking.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -332,7 +333,7 @@ pub struct Storage {
     pub tail_bytes: u64,
     /// Maximum delay before records are flushed, for topics with `durability: replicated`.
     pub flush_interval: Duration,
-    /// What to do at start when flushed bytes of the journal are damaged.
+    /// What to do if startup recovery finds damage in journal data that was already flushed.
     pub recovery: OnDamage,
     /// Bytes written to the journal between two checkpoints, over all shards.
     pub checkpoint_bytes: u64,
@@ -351,7 +352,8 @@ pub struct Kafka {
     pub listeners: Vec<Listener>,
     /// Whether a missing topic is created when a client first requests it.
     pub auto_create_topics: bool,
-    /// Number of partitions of an auto-created topic. See [`Config::auto_create_partitions`] for `None`.
+    /// Number of partitions of an auto-created topic. If `None`, [`Config::auto_create_partitions`] picks the
+    /// number.
     pub auto_create_partitions: Option<u32>,
     /// Whether clients see the node as one broker, or each shard as a broker.
     pub routing: Routing,

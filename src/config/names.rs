@@ -8,7 +8,7 @@ use super::{Config, Mode, NODE_ID_MAX};
 /// Parses a node id: a number, or a pod or host name with a numeric suffix.
 pub struct NodeNumber;
 
-/// The value that stands for the name of this host.
+/// The `cluster.node_id` value that derives the id from this host's name.
 pub const HOST_NAME: &str = "auto";
 
 impl Shape for NodeNumber {
@@ -42,8 +42,8 @@ fn number_in(name: &str) -> Option<u32> {
 }
 
 impl Config {
-    /// Advertises the host name for wildcard listeners. Returns one entry per advertised address that was set: the key
-    /// of that address, the key of the listen address, and a message to log.
+    /// Sets the host name as the advertised address of each wildcard listener that has none. For each address that
+    /// it sets, returns `(key of the advertised address, key of the listen address, message to log)`.
     pub(super) fn advertise_host(&mut self, name: Option<&str>) -> Vec<(&'static str, &'static str, String)> {
         let mut told = Vec::new();
         let at = |port| HostPort::parse(&format!("{}:{port}", name?)).filter(|at| at.host != "localhost");

@@ -17,8 +17,8 @@ use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, TopicDefaults};
 /// Upper estimate of a journal file's overhead, in bytes. The largest batch has to fit into the rest of the file.
 const FILE_OVERHEAD_BYTES: u64 = 64 << 10;
 
-/// Number of extra spare journal files, beyond those needed to hold `checkpoint_bytes`. They absorb the writes that
-/// arrive during a checkpoint.
+/// Number of spare journal files in addition to those needed for `checkpoint_bytes`. The extra files absorb the
+/// writes that arrive during a checkpoint.
 const SPARE_FILES_MORE: u64 = 2;
 
 impl Storage {
@@ -29,8 +29,8 @@ impl Storage {
         u32::try_from(by_file).map_or(BATCH_BYTES_LIMIT, |by_file| by_file.min(BATCH_BYTES_LIMIT))
     }
 
-    /// Returns the journal settings of one shard. If the journal has to be created, `new_journal` becomes its id. It
-    /// can be any number that clients cannot guess.
+    /// Returns the journal settings of one shard. If the journal has to be created, `new_journal` becomes its id.
+    /// The id can be any number that clients cannot guess.
     pub fn journal(&self, shard: ShardId, new_journal: u64) -> JournalConfig {
         JournalConfig {
             file_bytes: self.journal_file_bytes,
@@ -82,9 +82,11 @@ impl Storage {
         self.journal_bytes_max_of_shard(shards) / 2
     }
 
-    /// Returns the number of journal bytes after which one shard makes a checkpoint. The result is at least one journal
-    /// file, because a checkpoint releases only whole files. It is at most half the journal size at which producers are
-    /// throttled, so that a checkpoint has time to finish.
+    /// Returns how many bytes one shard writes to its journal between checkpoints.
+    ///
+    /// - The minimum is one journal file, because a checkpoint releases only whole files.
+    /// - The maximum is half the journal size at which producers are throttled. This gives a checkpoint time to
+    ///   finish before throttling starts.
     pub fn checkpoint_bytes_of_shard(&self, shards: usize) -> u64 {
         let soft = self.journal_bytes_soft_of_shard(shards);
         share(self.checkpoint_bytes, shards).clamp(self.journal_file_bytes, soft / 2)
@@ -120,8 +122,11 @@ impl Config {
         }
     }
 
-    /// Returns the partition count of an auto-created topic. `kafka.auto_create_partitions` applies if it is set.
-    /// Otherwise `cluster.topic_defaults.partitions` applies, unless it has its default value; the count is then 1.
+    /// Returns the partition count of an auto-created topic. The first of these applies:
+    ///
+    /// 1. `kafka.auto_create_partitions`, if it is set.
+    /// 2. `cluster.topic_defaults.partitions`, if it differs from its built-in default.
+    /// 3. One partition.
     pub fn auto_create_partitions(&self) -> u32 {
         let for_all = Some(self.cluster.topic_defaults.partitions)
             .filter(|&count| count != TopicDefaults::default().partitions);

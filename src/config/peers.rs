@@ -7,13 +7,13 @@ use super::shape::Words;
 use super::{Config, Secret, Security};
 pub use crate::swim::Encryption;
 
-/// The protocol for calls between nodes. Records always travel over TCP.
+/// The protocol for RPCs between nodes. Record replication always uses TCP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Transport {
-    /// Calls use TCP.
+    /// RPCs use TCP.
     #[default]
     Tcp,
-    /// Calls use QUIC if the other node has this setting too, and TCP otherwise.
+    /// RPCs use QUIC if the other node has this setting too, and TCP otherwise.
     Quic,
 }
 
@@ -41,7 +41,7 @@ pub struct Tcp {
     pub connections_per_peer: u32,
     /// Time limit for resolving a name, connecting and authenticating.
     pub connect_timeout: Duration,
-    /// Time without calls after which a connection is closed.
+    /// Time without RPCs after which a connection is closed.
     pub idle_timeout: Duration,
     /// How long a peer may be silent before a keepalive probe is sent.
     pub keepalive: Duration,

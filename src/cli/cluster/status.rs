@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use crate::cli::output::{Align, Table, count, or_dash, printable};
 
-/// A member is shown as silent after this many ms without a response to the leader.
+/// A member is shown as silent once the metadata leader has not heard from it for this many ms.
 const SILENT_MS: u64 = 3_000;
 
 /// The response fields to display. Other fields are ignored, for compatibility with other node versions.
@@ -56,7 +56,7 @@ struct Member {
 }
 
 impl Status {
-    /// Returns the ids of the registered nodes, then those of the members.
+    /// Returns the ids of the registered brokers, followed by the ids of the metadata voters and learners.
     fn ids(&self) -> impl Iterator<Item = u32> {
         self.nodes.iter().map(|node| node.id).chain(self.members.iter().map(|member| member.id))
     }
@@ -65,7 +65,7 @@ impl Status {
         self.ids().any(|other| other == id)
     }
 
-    /// Returns a node that is fenced, or a member that has not registered yet.
+    /// Returns the id of the first node that is fenced or has not registered as a broker yet.
     pub(super) fn first_down(&self) -> Option<u32> {
         self.ids().find(|id| !self.nodes.iter().any(|node| node.id == *id && !node.fenced))
     }

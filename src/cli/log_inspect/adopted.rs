@@ -1,4 +1,5 @@
-//! Inspects an adopted segment (a journal file that also serves as a segment, under a second name) and its layout.
+//! Inspects an adopted segment: a journal file that also serves as a segment under a second file name. Also inspects
+//! the segment's layout, which maps offsets to byte ranges in that file.
 
 use std::path::Path;
 

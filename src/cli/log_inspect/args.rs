@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 /// The subcommands of `highwater log`.
 #[derive(Debug, Subcommand)]
 pub enum LogCommand {
-    /// Print what journal, segment, index and checkpoint files hold, and verify every bit of it
+    /// Print the contents of journal, segment, index and checkpoint files, and verify them in full
     #[command(after_help = INSPECT_HELP)]
     Inspect(InspectArgs),
 }

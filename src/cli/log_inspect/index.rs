@@ -79,8 +79,8 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Checks that the index entry's file position is the start of the batch with the entry's offset. Returns the problem,
-/// if any.
+/// Checks that `entry` points to the start of a batch whose base offset matches the entry. Returns a description of the
+/// problem, if any.
 fn leads_to(seed: &Seed, segment: &Source, entry: &IndexEntry) -> std::io::Result<Option<String>> {
     let prefix = segment.read(entry.position, FRAME_PREFIX_BYTES as u64)?;
     let mut scanner = Scanner::new(*seed, Check::Headers, &prefix, entry.position, segment.bytes);

@@ -1,4 +1,4 @@
-//! `highwater log inspect PATH`: prints what the files of the log contain, and verifies every bit of it.
+//! `highwater log inspect PATH`: prints the contents of the log's files, and verifies them in full.
 //!
 //! The command runs on the main thread of a process without shards. It only reads, takes no lock and sends no requests,
 //! so it may run while a node uses the files. Memory is bounded by one batch, one journal chunk, or one index or
@@ -33,7 +33,7 @@ use crate::error::{ExitStatus, Failure};
 use file::Source;
 use report::{Report, Severity};
 
-/// Maximum depth of the folders that are searched below the given one. A data directory has two levels.
+/// How many folder levels are searched below the given path. A data directory has two levels.
 const DEPTH_MAX: usize = 3;
 
 impl LogCommand {
@@ -74,7 +74,7 @@ enum Kind {
     Segment,
     Index,
     Checkpoint,
-    /// A journal file that also serves as a segment. Its index is inspected with it.
+    /// A journal file that also serves as a segment. The segment's index is inspected at the same time.
     Adopted(SegmentName),
 }
 

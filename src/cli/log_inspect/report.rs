@@ -1,5 +1,5 @@
-//! Prints the results as text lines or JSON objects: one per file, one per finding, and optionally one per item in a
-//! file (such as a batch).
+//! Prints the results as text lines or JSON objects. There is one for each file and each finding, and optionally one
+//! for each item in a file, such as a batch.
 
 use std::io::{self, Write};
 use std::path::Path;

@@ -170,7 +170,8 @@ impl Data {
         fs::write(self.checkpoint(), checkpoint.encode().concat()).unwrap();
     }
 
-    /// Writes a journal with one chunk per entry. Each chunk is then proof that the previous entry was durable.
+    /// Writes a journal and syncs each entry as a separate chunk. A chunk's presence then proves that the previous
+    /// entry was durable.
     fn write_journal(&self) {
         let config = JournalConfig {
             file_bytes: 64 * SECTOR as u64,

@@ -171,8 +171,7 @@ impl ConsumeArgs {
         }
     }
 
-    /// Formats the fetched records whose offsets are in `range`, at most `left` of them. Advances
-    /// `range` and decrements `left`.
+    /// Formats up to `left` fetched records with offsets in `range`. Advances `range` and decrements `left`.
     fn render(
         &self,
         data: &PartitionData,

@@ -118,7 +118,7 @@ impl ProduceArgs {
 struct Producer<'a> {
     args: &'a ProduceArgs,
     router: Router<'a>,
-    /// Each partition with its next sequence number and its unsent records.
+    /// One entry per partition: `(partition index, producer state with the next sequence number, unsent records)`.
     lanes: Vec<(i32, BatchProducer, BatchWriter)>,
     /// Round-robin counter that selects the partition for records without a key. It advances with every send.
     turn: usize,

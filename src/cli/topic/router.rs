@@ -115,7 +115,8 @@ impl<'a> Router<'a> {
         Ok(answer)
     }
 
-    /// Converts a partition's error code into a failure. [`Self::retry`] retries the failure if the code is retriable.
+    /// Converts a partition's error code into a failure. A retriable code becomes an `Unreachable` failure, which
+    /// [`Self::retry`] retries.
     pub fn check(&self, partition: i32, code: i16, message: Option<&str>) -> Result<(), Failure> {
         let status = match code {
             0 => return Ok(()),
@@ -126,7 +127,8 @@ impl<'a> Router<'a> {
         Err(Failure::new(status, format!("{}:{partition}: {why}", self.target.topic)))
     }
 
-    /// Repeats `attempt` with new metadata while a leader is unreachable, until the timeout.
+    /// Runs `attempt`, and retries it with fresh metadata as long as it fails with `Unreachable`. Gives up at the
+    /// timeout.
     pub fn retry<T>(
         &mut self,
         mut attempt: impl FnMut(&mut Self) -> Result<T, Failure>,

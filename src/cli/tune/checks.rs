@@ -1,5 +1,5 @@
-//! The host checks of `tune check`. Each finding also lists the changes that `tune apply` makes for it, so the two
-//! commands cannot disagree.
+//! The host checks of `tune check`. Each finding carries any kernel changes that would fix it. `tune apply` makes
+//! exactly these changes, so the two commands cannot disagree.
 
 use std::path::Path;
 
@@ -11,9 +11,9 @@ const CPUS: &str = "sys/devices/system/cpu";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     Fine,
-    /// A node would work, but a change is recommended.
+    /// A node would work on this host, but a change is recommended.
     Advice,
-    /// A node would not start.
+    /// A node would not start on this host.
     Wrong,
     Unknown,
 }

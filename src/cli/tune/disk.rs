@@ -129,9 +129,11 @@ fn write_for(
     Ok(latencies)
 }
 
-/// Derives storage settings from the disk's speed and size. A checkpoint is due after one to two seconds of writing at
-/// full speed, which bounds the crash recovery time. The journal holds four checkpoint intervals, and is sized to fit
-/// in a tenth of the disk. Compaction gets an eighth of the bandwidth.
+/// Derives storage settings from the disk's speed and size:
+///
+/// - `checkpoint_bytes` is one to two seconds of writing at full speed. This bounds the crash recovery time.
+/// - `journal_bytes_max` is four times `checkpoint_bytes`. Both are reduced to fit the journal in a tenth of the disk.
+/// - `compaction_bytes_per_second` is an eighth of the disk's bandwidth.
 ///
 /// The journal file size is left unchanged: it limits the batch size, and all nodes must have the same batch size
 /// limit.

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 pub struct Host {
-    /// The folder that holds `proc` and `sys`. All paths below are relative to it.
+    /// The folder that holds `proc` and `sys`. Paths of kernel settings are relative to this folder.
     pub root: PathBuf,
 }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use super::disk::{self, Measured, Settings};
 use super::*;
 
-/// Each file of an untuned host, with its text before and after `tune apply`.
+/// The files of an untuned host: `(path, initial text, text after tuning)`.
 const FILES: [(&str, &str, &str); 13] = [
     ("proc/sys/kernel/osrelease", "6.1.0-9-amd64", "6.1.0-9-amd64"),
     ("proc/sys/kernel/io_uring_disabled", "2", "0"),

@@ -22,11 +22,11 @@ use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, SEGMENT_BYTES_MIN};
 pub struct Key {
     /// The key's section and name, joined by dots.
     pub path: &'static str,
-    /// Documentation of the key for the reference file, one line per entry.
+    /// The key's documentation, as lines of text. `config show-default` prints it.
     pub doc: &'static [&'static str],
-    /// Describes the valid values of this key, to follow "must be" in an error message.
+    /// Describes the key's valid values. Error messages put this text after "must be".
     pub expected: fn() -> String,
-    /// Describes a refused value, to follow "found" in an error message.
+    /// Describes a rejected value. Error messages put this text after "found".
     pub found: fn(&Raw) -> String,
     /// Parses a value and stores it in the key's field. Returns false if the value is not valid for this key.
     pub set: fn(&mut Config, &Raw) -> bool,
@@ -91,7 +91,7 @@ const GIB: u64 = 1 << 30;
 /// A hundred years in milliseconds, which is as good as forever.
 const CENTURY_MS: u64 = 36_525 * 86_400_000;
 
-/// The purpose of each section, in the order of the reference file.
+/// Each section's path and purpose, in the order in which `config show-default` prints them.
 pub const SECTIONS: &[(&str, &str)] = &[
     ("cluster", "Who this node is and what it serves."),
     ("cluster.tcp", "Connections between nodes. The times apply to QUIC as well."),
@@ -123,8 +123,8 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("log", "What the node prints about itself, on standard error."),
 ];
 
-/// All keys, in the order of the reference file. A section's own keys are contiguous: no key of a
-/// subsection comes between them.
+/// All keys, in the order in which `config show-default` prints them. A section's own keys are contiguous: no key
+/// of a subsection comes between them.
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });
