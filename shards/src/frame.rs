@@ -2,9 +2,11 @@
 //! bytes, big-endian. Clients and peers both use this framing.
 //!
 //! This module is pure: it never touches a socket. A frame that lies whole within a received slice is copied once.
-//! Consecutive small frames share one allocation. One slice may hold hundreds of pipelined requests, and allocating for
-//! each would dominate the driver's work on them. If much of a large frame is still missing, the driver takes out the
-//! partial body ([`FrameAssembler::take_body`]), receives directly into it and puts it back. This avoids a second copy.
+//! Consecutive small frames share one allocation, because a slice may hold hundreds of pipelined requests and one
+//! allocation per request would dominate the I/O driver's cost.
+//!
+//! If much of a large frame is still missing, the driver takes out the partial body ([`FrameAssembler::take_body`]),
+//! receives directly into it and puts it back. This avoids a second copy.
 //!
 //! The memory that a frame takes depends on the bytes received, never on the announced
 //! length: a body's capacity is at most 64 KiB or four times the bytes in it, whichever
@@ -99,7 +101,7 @@ impl Body {
 
 #[derive(Debug)]
 enum State {
-    /// The length field of the next frame is being received. `len` of its bytes have arrived.
+    /// The next frame's length field is being received. `len` counts the bytes of that field that have arrived.
     Prefix {
         bytes: [u8; PREFIX],
         len: usize,

@@ -1,7 +1,7 @@
 //! The interface between a shard and the client protocol that it serves.
 //!
 //! This module is pure. A shard keeps one session per client connection and passes frames, operation results and
-//! timeouts to it. The session responds with actions, through [`Cx`]. It lives on the core on which its connection
+//! timeouts to it. The session responds with actions, through [`Cx`]. A session stays on the core where its connection
 //! arrived. It never touches a partition itself, but submits operations to the shard that owns the partition.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,8 @@ use crate::time::Instant;
 /// Replication throttles, keyed by partition and follower node. They apply to followers outside the ISR.
 pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
 
-/// Limits how fast a leader shard sends to a throttled follower, in bytes per second. Both limits apply.
+/// Limits how fast a leader shard sends to a throttled follower, in bytes per second. If both fields are set, both
+/// limits apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Throttle {
     /// The limit for all followers together.
@@ -83,8 +84,8 @@ pub trait Front: Sized + 'static {
     /// Handles the expiry of a timer that the session set with [`Act::SetTimer`].
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token);
 
-    /// Called before [`Self::on_closed`] if the client has closed its connection, with the frames that were still
-    /// queued. No response can be sent. The default drops the frames.
+    /// Called before [`Self::on_closed`] if the client has closed its connection. `frames` were received but not yet
+    /// handled. No response can be sent. The default drops the frames.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frames: Vec<Bytes>) {}
 
@@ -130,9 +131,9 @@ pub trait Front: Sized + 'static {
         false
     }
 
-    /// Whether the shard opens an in-process session for the embedding program, under the id [`ConnId::INSIDE`].
-    /// The session gets an empty frame after each metadata change and each call of `Gate::knock`. Bytes that it
-    /// sends are discarded.
+    /// Whether the shard opens an in-process session, through which the program that embeds this crate acts as a
+    /// client. Its connection id is [`ConnId::INSIDE`]. The session gets an empty frame after each metadata change and
+    /// each call of `Gate::knock`. Bytes that it sends are discarded.
     fn has_inside(&self) -> bool {
         false
     }

@@ -76,15 +76,15 @@ number! {
 }
 
 impl ConnId {
-    /// The connection id of the embedding program's session, see [`crate::front::Front::has_inside`].
+    /// The connection id of the in-process session, which has no socket. See [`crate::front::Front::has_inside`].
     pub const INSIDE: Self = Self(u64::MAX - 1);
-    /// The listener index for other nodes that connect as clients. The control core has authenticated these
-    /// connections.
+    /// The listener index reserved for connections on which another node acts as a client. The control core has already
+    /// authenticated these connections.
     pub const NODES: u8 = u8::MAX - 1;
     /// The bit position of the listener index within a connection id.
     pub const LISTENER_SHIFT: u32 = 56;
 
-    /// Returns the index of the address that the client connected to, in the order of the shard's listeners.
+    /// Returns the listener that accepted this connection, as an index into the shard's list of listeners.
     pub const fn listener(self) -> u8 {
         (self.0 >> Self::LISTENER_SHIFT) as u8
     }

@@ -4,10 +4,11 @@
 
 use super::{Compression, UNPACKED_BYTES_MAX, parse_header};
 
-/// The highest compression ratio that counts as ordinary.
+/// The highest compression ratio that counts as ordinary. Bytes decompressed beyond this ratio count as `Excess`.
 pub(super) const UNPACKED_PER_BYTE_MAX: usize = 256;
 
-/// A running total of the bytes decompressed beyond the ordinary compression ratio.
+/// A running total of excess decompressed bytes. A batch's excess is the amount by which its decompressed size exceeds
+/// `UNPACKED_PER_BYTE_MAX` times its compressed size.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Excess(usize);
 

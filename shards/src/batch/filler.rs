@@ -1,8 +1,8 @@
-//! Builds fillers: empty batches that occupy a range of offsets. They fill the gaps that compaction has left in a log.
-//! A leader sends them to its followers, because a follower's log may not have gaps.
+//! Builds fillers: empty batches that occupy a range of offsets. A leader sends fillers to its followers in place of
+//! the gaps that compaction has left, because a follower must append contiguous offsets.
 //!
-//! Unlike a gap, a filler carries the leader epoch of its offsets. A replica that assigned a gap to the wrong epoch
-//! would report a wrong end offset for that epoch.
+//! A filler also tells the follower which leader epoch the missing offsets belong to. Without it, the follower could
+//! assign them to the wrong epoch and then report a wrong end offset for that epoch.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

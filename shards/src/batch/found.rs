@@ -1,7 +1,7 @@
 //! Searches a stored batch for a timestamp, or for its largest timestamp. Pure.
 //!
-//! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. Each function documents a fallback result. It
-//! applies if decompression fails, or if no record has the header's max timestamp.
+//! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. If decompression fails, or if no record has the
+//! header's max timestamp, a search may return a fallback result. Each function documents its own fallback.
 
 use super::{BatchHeader, Excess, UNPACKED_BYTES_MAX, plain_records, record};
 use crate::ids::Offset;
@@ -15,8 +15,8 @@ pub struct Found {
     pub timestamp_ms: i64,
 }
 
-/// Maximum expansion ratio when a batch is decompressed to compute its largest timestamp; [`TIMED_BYTES_MIN`] bytes are
-/// always allowed. The limit keeps a decompression bomb from stalling the shard.
+/// To compute its largest timestamp, a batch is decompressed to at most this multiple of its size, or to
+/// [`TIMED_BYTES_MIN`] bytes if that is more. The limit keeps a decompression bomb from stalling the shard.
 const TIMED_BYTES_PER_BYTE: usize = 64;
 const TIMED_BYTES_MIN: usize = 1024 * 1024;
 

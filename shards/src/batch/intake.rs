@@ -8,7 +8,7 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// Decompressed size that is always allowed for one append's batches, whatever their compression ratio.
+/// The batches of one append may always decompress to this many bytes in total, whatever their compression ratio.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 
@@ -24,9 +24,9 @@ pub struct Intake {
 }
 
 impl Intake {
-    /// Applies the topic's settings to `batches`, writes the resulting batches to `out` and returns
-    /// them. `wall_ms` is the leader's wall-clock time. A build without codecs keeps the producer's
-    /// codec, and does not check the age of compressed records.
+    /// Applies the topic's settings to `batches`, writes the resulting batches to `out` and returns them. `wall_ms` is
+    /// the leader's wall-clock time. If the `compression` feature is off, this function keeps the producer's codec, and
+    /// does not check the age of compressed records.
     ///
     /// # Errors
     /// When records are too old or cannot be decompressed, or a rewritten batch is larger than `batch_bytes_max`.

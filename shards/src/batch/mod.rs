@@ -1,7 +1,7 @@
 //! Parses and checks record batches of Kafka's format version 2 in place.
 //!
 //! On the way from a producer to its consumers, the bytes of a batch are copied once, by [`put_patched`] into the
-//! journal's block. Compressed records are decompressed only for these purposes:
+//! journal's write buffer. Compressed records are decompressed only for these purposes:
 //!
 //! - to find records without a key in a compacted topic
 //! - to search for a timestamp
@@ -18,7 +18,7 @@
 //! | 17 | 4 | CRC-32C of all that follows | |
 //! | 21 | 2 | [`Attributes`] | |
 //! | 23 | 4 | last offset delta | |
-//! | 27 | 8 | base timestamp, ms | that of the first record as it was produced; the delete horizon if that bit is set |
+//! | 27 | 8 | base timestamp, ms | timestamp of the original first record, or the delete horizon (attribute bit 6) |
 //! | 35 | 8 | max timestamp, ms | |
 //! | 43 | 8 | producer id, -1 for none | |
 //! | 51 | 2 | producer epoch | |
@@ -178,8 +178,8 @@ pub struct BatchProducer {
 const NO_SEQUENCE: Sequence = Sequence(u32::MAX);
 
 impl BatchProducer {
-    /// Returns the producer fields, without a sequence number, for a transactional batch that a node
-    /// writes on behalf of `producer`.
+    /// Returns the id and epoch of `producer` with no sequence number. A node uses this when it writes a transactional
+    /// batch on the producer's behalf.
     pub fn without_sequence(producer: Producer) -> Self {
         Self { id: producer.id, epoch: producer.epoch, base_sequence: NO_SEQUENCE }
     }
@@ -241,8 +241,8 @@ impl BatchHeader {
         }
     }
 
-    /// Whether compaction has removed nothing from the batch. In
-    /// this case the base timestamp is that of the first record.
+    /// Whether the batch still has all its records and no delete horizon. If so, the base timestamp is the first
+    /// record's timestamp.
     fn is_as_produced(&self) -> bool {
         !self.attributes.has_delete_horizon() && u64::from(self.records) == self.offsets()
     }
@@ -426,17 +426,17 @@ impl<'a> Batches<'a> {
 /// Checks the batches that a produce request has for one partition. Each batch must be complete and of format 2, with
 /// a correct CRC and legal attributes. It must be within the limits, and its records must be numbered from 0 to n-1.
 ///
-/// Compressed records are checked only if the topic requires keys. All batches
-/// together may then have at most [`UNPACKED_BYTES_MAX`] of decompressed records.
+/// Compressed records are checked only if the topic requires keys. In that case, the total decompressed size of all
+/// batches must not exceed [`UNPACKED_BYTES_MAX`].
 ///
 /// If the producer left out a batch's max timestamp, the returned header holds the value computed from the records.
 ///
-/// Control batches are refused. A batch of an idempotent producer must come alone and with base offset 0.
+/// Control batches are refused. An idempotent producer must send exactly one batch, with base offset 0.
 pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, BatchError> {
     validate_counted(records, limits, &mut Excess::default())
 }
 
-/// Like [`validate_produced`], but also adds to `excess` any bytes decompressed beyond the ordinary compression ratio.
+/// Like [`validate_produced`], but also updates `excess`, which measures the work caused by extreme compression ratios.
 pub(crate) fn validate_counted<'a>(
     records: &'a [u8],
     limits: Limits,

@@ -10,7 +10,8 @@ use super::{Attributes, CRC_AT, HEADER_BYTES, OUTSIDE_CRC_BYTES, PREFIX_BYTES};
 pub struct Rebuilt<'a> {
     /// The new attribute bits, whose codec must match `body`.
     pub attributes: Attributes,
-    /// The base of the timestamp deltas in `body`, in ms; also the delete horizon if that attribute is set.
+    /// The base of the timestamp deltas in `body`, in ms. If `attributes` has the delete horizon bit, this value is
+    /// also the delete horizon.
     pub base_timestamp_ms: i64,
     /// Largest timestamp of the remaining records, in ms since the Unix epoch; -1 if there is none.
     pub max_timestamp_ms: i64,

@@ -162,7 +162,7 @@ pub enum DiskOp {
         /// Identifies the operation in its completion event.
         op: OpNo,
     },
-    /// Creates a journal file of `size` zero bytes, with its blocks allocated and written once. When
+    /// Creates a journal file of `size` bytes, allocates its blocks and fills them with zeros. When
     /// [`DiskEvent::Prepared`] arrives, the file and its name are durable. An existing file of that number is replaced
     /// atomically. The zeros are written piece by piece, so that other operations can run in between.
     Prepare {
@@ -193,9 +193,9 @@ pub enum DiskOp {
         /// The segment name of the new link. Its generation has the `ADOPTED` bit set.
         segment: SegmentName,
     },
-    /// Renames a segment that was once a journal file back into the journal's folder, for reuse. Fails with
-    /// [`DiskError::NotReusable`] if the file has another hard link or the wrong size. The rename is not yet durable
-    /// when [`DiskEvent::Done`] arrives: a crash may leave the old name, the new name, or both.
+    /// Moves an adopted segment (a former journal file) back into the journal's folder for reuse, by renaming it. Fails
+    /// with [`DiskError::NotReusable`] if the file has another hard link or the wrong size. The rename is not yet
+    /// durable when [`DiskEvent::Done`] arrives: a crash may leave the old name, the new name, or both.
     Return {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -207,8 +207,8 @@ pub enum DiskOp {
         size: u64,
     },
     /// Renames a journal file that is no longer needed, so that it can be reused under a new number. Its bytes stay as
-    /// they are. When [`DiskEvent::Prepared`] arrives, the new name is durable. No file with the number `to` may exist
-    /// before. Fails with [`DiskError::NotReusable`] if the file has another hard link.
+    /// they are. When [`DiskEvent::Prepared`] arrives, the new name is durable. The number `to` must not be in use yet.
+    /// Fails with [`DiskError::NotReusable`] if the file has another hard link.
     Recycle {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -371,8 +371,8 @@ pub enum DiskEvent {
         /// `Ok` means that all bytes were written. Only a write with `sync` is also known to be durable.
         result: Result<(), DiskError>,
     },
-    /// The disk had no space for a [`DiskOp::Write`]. As after a crash, any bytes of this write may be in the file,
-    /// durable or not. The event returns the write's `parts`, so that the same write can be retried.
+    /// The disk had no space for a [`DiskOp::Write`]. Any part of the write may still have reached the file, and may or
+    /// may not be durable. The event returns the write's `parts`, so that the same write can be retried.
     Unwritten {
         /// The number of the completed operation.
         op: OpNo,
@@ -404,7 +404,7 @@ pub enum DiskEvent {
     Done {
         /// The number of the completed operation.
         op: OpNo,
-        /// `Ok` means that the change was made. Only a replacement is also known to be durable.
+        /// `Ok` means that the change was made. Only `DiskOp::Replace` also guarantees that the change is durable.
         result: Result<(), DiskError>,
     },
     /// The result of [`DiskOp::ListFolder`].

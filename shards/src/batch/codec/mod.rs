@@ -20,8 +20,8 @@ mod packing;
 
 use super::Compression;
 
-/// Largest accepted window of a zstd frame, as a power of two. This is zstd's default limit, and the window size of its
-/// highest ordinary compression level. Only the filled part of a window takes up memory.
+/// Base-2 logarithm of the largest zstd window that is accepted, in bytes. This is zstd's default limit, and is enough
+/// for its highest compression level. Only the filled part of a window takes up memory.
 pub const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
 /// Why records could not be compressed or decompressed.

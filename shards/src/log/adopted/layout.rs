@@ -7,7 +7,7 @@
 //! | bytes | field |
 //! |---:|---|
 //! | 64 | a segment's header with the magic `HWLY` |
-//! | 48 each | the extents: base offset, end offset, largest timestamp, end in the view, start and end in the file |
+//! | 48 each | extent: base offset, end offset, max timestamp, end position in the view, byte range in the file |
 //! | 4 | CRC-32C of everything before |
 
 use std::ops::Range;
@@ -54,8 +54,8 @@ impl Layout {
     }
 
     /// Adds the next batch: `len` is its size in bytes, `next` its end offset, and `chunk` the byte range of its
-    /// journal chunk. The chunk starts a new extent if the last extent would otherwise grow beyond `extent_bytes` of
-    /// the file.
+    /// journal chunk. A new chunk joins the last extent if that extent then spans at most `extent_bytes` bytes of the
+    /// file. Otherwise the chunk starts a new extent.
     pub(in crate::log) fn push(
         &mut self,
         chunk: Range<u64>,

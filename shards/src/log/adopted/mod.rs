@@ -18,9 +18,9 @@ pub(super) use views::{Progress, Views};
 
 use super::disk::{ADOPTED, FileNo};
 
-/// Derives the generation of the segments that are hard links to this journal file, as a CRC of the three arguments.
-/// Every chunk header stores the same three values. A read can therefore recompute the generation and reject chunks of
-/// any other file.
+/// Returns the generation number used in the name of every segment that is a hard link to journal file `file`. The
+/// number is a CRC of the three arguments, with the `ADOPTED` bit set. Every chunk header stores the same three values,
+/// so a reader can recompute the generation and reject chunks that belong to another file.
 pub(super) fn generation(journal: u64, incarnation: u64, file: FileNo) -> u32 {
     let origin = [journal, incarnation, file.0].map(u64::to_be_bytes);
     ADOPTED | crc_fast::crc32_iscsi(origin.as_flattened())

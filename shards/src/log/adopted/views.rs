@@ -2,8 +2,8 @@
 //! ordinary format. Pure.
 //!
 //! One read request may need several disk reads, which run sequentially and reuse the request's operation number.
-//! Adopted segments are immutable, so cached data never becomes stale. If a chunk is damaged, the rest of its extent
-//! reads as zeros. Every segment reader reports such zeros as damage.
+//! Adopted segments are immutable, so cached data never becomes stale. Journal chunks are read in runs called extents.
+//! If a chunk is damaged, the rest of its extent reads as zeros. Every segment reader reports such zeros as damage.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -32,7 +32,7 @@
 //! | 8 | 4 | kind of [`Resume`]: 1 for `From`, 2 for `Clean` |
 //! | 12 | 8 | file number |
 //! | 20 | 8 | position in the file; 0 for kind 1 |
-//! | 28 | 8 | sequence |
+//! | 28 | 8 | sequence number of the journal chunk at which recovery starts |
 //!
 //! Each CRC starts from the one before, so the trailer's CRC covers every record, their number and their order. A file
 //! that is cut short, or pieced together from two, is rejected.
@@ -42,14 +42,14 @@
 //! record are, in this order:
 //! - the partition index;
 //! - `moved`: chunk, entry;
-//! - `noted`: chunk minus that of `moved`, entry;
+//! - `noted`: chunk minus the chunk of `moved`, entry;
 //! - start; end minus start; high watermark; cleaned;
 //! - segments: their number, then for each: base minus the previous base, end minus base, generation, bytes, max
-//!   timestamp (signed), begun (signed);
+//!   timestamp (signed), time of the first append (signed);
 //! - epochs: their number, then for each: epoch minus the previous epoch, start minus the previous start;
 //! - producers: their number, then for each: id, epoch, number of batches, and for each batch: first, last, base;
-//! - superseded: their number, then for each: `by` minus the previous `by`, then `before` in the form of a producer. If
-//!   `before` is `None`, the epoch is 0 and there are no batches.
+//! - superseded: their number, then for each: `by` minus the previous `by`, then `before`, encoded like an item of the
+//!   producers list. If `before` is `None`, the epoch is 0 and there are no batches.
 //! - only for a log with transactions: its ledger, see `format/ledger.rs`.
 
 mod ledger;
@@ -68,8 +68,9 @@ use crate::log::segment::SegmentMeta;
 /// The first bytes of a checkpoint file.
 pub const CHECKPOINT_MAGIC: [u8; 4] = *b"HWCP";
 const VERSION: u32 = 2;
-/// Format version of a checkpoint that references an adopted segment (a hard-linked journal file). It adds no field. It
-/// only keeps older releases from starting, because they would delete such a segment as an unknown file.
+/// Format version of a checkpoint that references an adopted segment (a hard-linked journal file). This version adds no
+/// field. Its only purpose is to stop older releases from starting: they would delete an adopted segment as an unknown
+/// file.
 const VERSION_ADOPTED: u32 = 3;
 /// The format version of a checkpoint in which a log has transactions.
 const VERSION_TRANSACTIONS: u32 = 4;

@@ -34,7 +34,8 @@ pub struct Checkpoint {
 pub struct LogState {
     /// The partition that the log belongs to.
     pub partition: PartitionId,
-    /// The log's segments reflect its journal entries up to and including this position, and none after it.
+    /// The journal position up to which this log's entries have been applied to its segments, inclusive. No later entry
+    /// has been applied.
     pub moved: Lsn,
     /// `high_watermark`, `epochs`, `producers`, `superseded` and `ledger` reflect the log's
     /// journal entries up to and including this position. `moved <= noted`.

@@ -32,8 +32,8 @@ pub struct Due {
     pub dirty_from: Offset,
     /// End offset of the last segment to compact.
     pub upto: Offset,
-    /// Share of not yet compacted bytes in the segments to compact (the dirty ratio), in thousandths. The log with the
-    /// highest ratio is compacted first.
+    /// The dirty ratio of the selected segments, in thousandths: uncompacted bytes divided by total bytes. The log with
+    /// the highest ratio is compacted first.
     pub dirty_permille: u32,
 }
 
@@ -42,8 +42,9 @@ pub struct Due {
 /// compactable part reaches the configured dirty ratio, or once the maximum compaction lag has passed.
 ///
 /// The compactable part ends before the first segment that extends past `stable` or has a record younger than the
-/// compaction lag. As in Kafka, a record with a future timestamp counts as young and blocks compaction of all later
-/// records. The caller ensures that no timestamp blocks compaction forever.
+/// minimum compaction lag. As in Kafka, a record with a future timestamp counts as young and blocks compaction of all
+/// later records. The caller replaces implausible segment timestamps beforehand, so that such a record cannot block
+/// compaction forever.
 pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
     if !config.compact {
         return None;

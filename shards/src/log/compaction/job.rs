@@ -52,8 +52,8 @@ pub struct Cleaning {
     /// Whether an earlier batch was copied uncompacted because it could not be read or rewritten. Such a batch may hold
     /// older values of any key.
     is_behind_whole: bool,
-    /// Bytes that the job may still process. If the number is negative,
-    /// the job has processed too many and must wait for more credit.
+    /// The remaining rate-limit budget, in bytes. It goes negative if a step overspends. The job then waits for more
+    /// credit.
     credit: i64,
     /// Bytes that the job may still process before it yields to the owner's other work.
     turn: usize,
@@ -83,7 +83,7 @@ struct Source {
     window: Bytes,
     /// Position in the file at which `window` begins.
     window_at: u64,
-    /// Minimum size of the following disk reads, in bytes. It grows whenever a frame does not fit into one read.
+    /// Minimum size of each later disk read, in bytes. It grows whenever a frame does not fit into one read.
     need: usize,
     /// End offset of the last batch that was read.
     end: Offset,

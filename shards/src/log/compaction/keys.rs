@@ -4,8 +4,8 @@ use siphasher::sip128::{Hash128, SipHasher13};
 
 use crate::ids::Offset;
 
-/// A slot of the map: `[hash half, hash half, offset + 1]` for the key's newest record. A last element of 0 marks a
-/// free slot.
+/// A slot of the map. The first two elements hold the key's 128-bit hash. The third is 1 plus the offset of the key's
+/// newest record, or 0 if the slot is free.
 type Slot = [u64; 3];
 
 /// A map from each key to the offset of its newest record. Keys are identified by

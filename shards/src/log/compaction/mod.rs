@@ -11,7 +11,7 @@
 //! - The second pass reads all segments up to the end of the dirty part, and writes what is kept
 //!   to new segments of the next generation. Small segments that follow each other are merged.
 //!
-//! A job never modifies the log's existing files. Its result survives a crash only once the owner has swapped in the
+//! A job never modifies the log's existing files. Its result survives a crash only once the shard has swapped in the
 //! new segments and a checkpoint references them. An earlier crash leaves the log unchanged.
 //!
 //! The following is kept:
@@ -35,8 +35,8 @@
 //! never change, and removed records leave offset gaps between and within batches. A batch in which nothing changes is
 //! copied as it is.
 //!
-//! The header of a new segment is written when everything else in it is durable. So a file with a valid
-//! header is complete. A file with zeros in place of the header is unfinished, and belongs to no log.
+//! A new segment's header is written only after the rest of the segment is durable, so a file with a valid header is
+//! complete. A file with zeros in place of the header is unfinished, and belongs to no log.
 //!
 //! A new segment has the same end offset as the segments it replaces, so it covers them completely. If two segments
 //! with valid headers overlap, a rebuild without a checkpoint uses the later generation.
@@ -64,8 +64,8 @@ use super::segment::scan::BadFrame;
 use crate::batch::UNPACKED_BYTES_MAX;
 use crate::ids::{Offset, PartitionId};
 
-/// Largest generation that a segment can have, since file names have
-/// no room for a larger number. Such a segment is not compacted again.
+/// The highest compaction generation that fits in a segment's file name. A segment that reaches this generation is not
+/// compacted again.
 pub const GENERATION_MAX: u32 = 999_999;
 
 /// Limits of a single compaction job.
@@ -124,8 +124,8 @@ pub struct Job {
 /// How a job ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The new segments, their indexes and their names are durable.
-    /// The owner must now replace the old segments with them.
+    /// The new segments, their indexes and their directory entries are durable. The caller must now replace the old
+    /// segments with the new ones.
     Done(Done),
     /// No eligible segment was dirty, so the job wrote nothing.
     Nothing,

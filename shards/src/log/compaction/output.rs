@@ -117,7 +117,7 @@ impl Output {
         todo.push_back(Todo::Put { file: FileName::Segment(self.name), position, bytes });
     }
 
-    /// Completes the segment. Its header is written when everything else in it is durable.
+    /// Completes the segment. The header is written last, after the rest of the segment is durable.
     pub fn close(mut self, todo: &mut VecDeque<Todo>) -> SegmentMeta {
         self.flush(todo);
         let (log, index) = (FileName::Segment(self.name), FileName::Index(self.name));

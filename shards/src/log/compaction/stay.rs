@@ -24,7 +24,8 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
-    /// Producers whose next transaction marker must be kept, because the second pass kept records of that transaction.
+    /// Producers for which the second pass has kept transactional records but has not yet reached the transaction's
+    /// marker. That marker must be kept too.
     pub unmarked: BTreeSet<ProducerId>,
 }
 

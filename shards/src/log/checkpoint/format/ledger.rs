@@ -1,10 +1,12 @@
-//! The transactions of a log in a checkpoint. Pure.
+//! Encodes and parses a log's transaction state in a checkpoint. Pure.
 //!
 //! The first field is the offset `forgotten`. Aborted transactions before this offset are no longer tracked. Four lists
-//! follow, each with its length:
-//! - open: producer id, epoch, first offset;
-//! - ended, then aborted: producer id, epoch, first offset, marker offset minus first offset;
-//! - fences: producer id, epoch, coordinator epoch, timestamp (signed).
+//! follow, each preceded by its length:
+//! - open transactions: producer id, epoch, first offset;
+//! - ended transactions whose markers may still be truncated: producer id, epoch, first offset, marker offset minus
+//!   first offset;
+//! - aborted transactions: the same fields as for ended transactions;
+//! - each producer's last marker, used for fencing: producer id, epoch, coordinator epoch, timestamp (signed).
 
 use bytes::BytesMut;
 

@@ -37,7 +37,7 @@ impl Rng {
     }
 }
 
-/// The contents of files, and the contents that would survive a power loss.
+/// A simulated disk. `files` holds each file's current content, and `synced` holds what would survive a power loss.
 #[derive(Clone, Default)]
 struct Disk {
     files: BTreeMap<FileName, Vec<u8>>,
