@@ -1,7 +1,9 @@
-//! Messages between cores: operations on partitions with their answers, and messages to and from the control core.
+//! Messages between cores: partition operations and their answers, and the messages between shards and the control
+//! core.
 //!
-//! The shard that owns a partition executes the operations on it. If the client is connected to that shard, the
-//! operation is passed in a function call, otherwise in a message. Record bytes are passed as shared [`Bytes`].
+//! The shard that owns a partition executes the operations on it. A *session* is the protocol handler of one client
+//! connection. If the session runs on the owning shard, it passes an operation by function call. Otherwise it sends a
+//! message. Record bytes are passed as shared [`Bytes`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,7 +55,8 @@ pub enum Op {
     Append {
         /// How far the records must be replicated before the client is answered.
         acks: Acks,
-        /// If the append still waits for other replicas at this time, it fails with [`PartitionError::TimedOut`].
+        /// If the append is still waiting for other replicas at this deadline, it fails with
+        /// [`PartitionError::TimedOut`].
         deadline: Instant,
         /// The encoded record batches, as the producer sent them.
         records: Bytes,
@@ -66,7 +69,7 @@ pub enum Op {
         /// Followers that are nearer to the client than the leader (KIP-392). If one of them is known to hold `offset`,
         /// the leader returns no records and names that follower in [`ReadOut::nearer`].
         nearer: Vec<NodeId>,
-        /// The leader epoch that the client believes to be current (rule R4).
+        /// The leader epoch that the client believes to be current, used for fencing (rule R4 in `shards/README.md`).
         current_epoch: Option<LeaderEpoch>,
         /// The offset of the first record that the client wants.
         offset: Offset,
@@ -74,14 +77,14 @@ pub enum Op {
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
-        /// If fewer bytes than this are available, the shard also registers a long poll (watch); 0 disables it. The
-        /// watch fires once, when more records are available or this replica stops serving the partition. The session
-        /// then gets an [`Answer::Readable`] with this read's token.
+        /// If fewer bytes than this are available, the shard answers the read and also registers a long poll (watch).
+        /// With 0, no watch is registered. The watch fires once, when more records are available or this replica stops
+        /// serving the partition. The session then gets an [`Answer::Readable`] with this read's token.
         watch_below_bytes: u32,
     },
     /// Cancels the long poll (watch) registered by the [`Self::Read`] with the same token. There is no response.
     Unwatch,
-    /// Looks up an offset by timestamp or at an end of the log, as for ListOffsets.
+    /// Looks up the earliest offset, the latest offset or an offset by timestamp, as ListOffsets does.
     Locate {
         /// The leader epoch that the client believes to be current; `None` skips the fencing check.
         current_epoch: Option<LeaderEpoch>,
@@ -110,8 +113,9 @@ pub enum Op {
     Committed(Box<Op>),
     /// Runs an [`Self::Append`] of a transactional batch once the coordinator has verified the transaction (KIP-890).
     InTransaction(Claim, Box<Op>),
-    /// Appends batches on behalf of transactional producers, and is answered like an [`Self::Append`] with [`Acks::All`].
-    /// Repeated markers are skipped. If a batch is refused, the ones before it stay in the log.
+    /// Appends batches on behalf of transactional producers, and is answered like an [`Self::Append`] with
+    /// [`Acks::All`]. Duplicate transaction markers are skipped. If a batch is refused, the ones before it stay in the
+    /// log.
     WriteTransactional {
         /// The leader epoch that the sender knew when it made the request. The batches are refused in any other epoch.
         current_epoch: LeaderEpoch,
@@ -233,9 +237,10 @@ pub struct ReadEnds {
 /// The position that [`Op::Locate`] found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Located {
-    /// The offset of the matching record, or of the requested end of the log.
+    /// The offset of the matching record. For `Earliest` it is the log start offset, and for `Latest` the high
+    /// watermark.
     pub offset: Offset,
-    /// The record's timestamp, in ms since the epoch, or `None` if the lookup was for an end of the log.
+    /// The record's timestamp, in ms since the epoch, or `None` if the lookup was for `Earliest` or `Latest`.
     pub timestamp_ms: Option<i64>,
     /// The leader epoch that covers `offset`, or `None` if no known epoch does.
     pub leader_epoch: Option<LeaderEpoch>,
@@ -356,7 +361,8 @@ pub struct PeerNode {
     pub node: NodeId,
     /// The peer's current registration, which fences its earlier incarnations.
     pub epoch: RegistrationEpoch,
-    /// Whether the node's replicas may join an ISR, because the node is neither fenced nor stopping (rule R7).
+    /// Whether the node's replicas may join an ISR. This is `true` if the node is neither fenced nor stopping (rule R7
+    /// in `shards/README.md`).
     pub eligible: bool,
 }
 
@@ -373,8 +379,9 @@ pub struct IsrChange {
     pub isr: Vec<(NodeId, RegistrationEpoch)>,
 }
 
-/// Why an [`IsrChange`] was refused (rules R9, R10). Only definite refusals are reported. If the outcome is uncertain,
-/// the high watermark keeps waiting for the members of the proposed ISR until an [`Assignment`] arrives.
+/// Why an [`IsrChange`] was refused (rules R9 and R10 in `shards/README.md`). Only definite refusals are reported. If
+/// the outcome is uncertain, the high watermark keeps waiting for the members of the proposed ISR until an
+/// [`Assignment`] arrives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IsrRefusal {
     /// A proposed member is fenced or stopping, or the proposal has an outdated registration epoch for it.
@@ -421,7 +428,8 @@ pub enum FromControl<V, R> {
         /// Why the proposal was refused.
         refusal: IsrRefusal,
     },
-    /// An operation of the control core on a partition of this shard. The answer is [`ToControl::Answer`].
+    /// Asks the shard to run an operation on one of its partitions, on behalf of the control core. The answer is
+    /// [`ToControl::Answer`].
     Op {
         /// A correlation id that the control core chooses and the response echoes.
         number: u64,
@@ -434,7 +442,8 @@ pub enum FromControl<V, R> {
     Verified {
         /// The [`Verification::number`] of each request.
         numbers: Vec<u64>,
-        /// The stamp that orders the verification relative to markers, or the error to return to the producer.
+        /// On success, a logical timestamp that orders this verification relative to the producer's transaction
+        /// markers. On failure, the error to return to the producer.
         verdict: Result<Stamp, PartitionError>,
     },
     /// Renews the leadership lease. After `until`, the shard refuses operations as if it led no partition.
@@ -486,17 +495,18 @@ pub enum ToControl<Q> {
         /// The result of the operation.
         answer: Answer,
     },
-    /// Requests the verification of transactions. The shard repeats a request until it gets [`FromControl::Verified`].
+    /// Asks the transaction coordinators to verify transactions (KIP-890). The shard repeats a request until it gets
+    /// [`FromControl::Verified`].
     Verify(Vec<Verification>),
     /// Proposes ISR changes for partitions that the shard leads.
     AlterIsr {
         /// The proposals, each for one partition.
         changes: Vec<IsrChange>,
     },
-    /// Requests a connection to `shard` of `node`. The control core's driver opens and authenticates
-    /// the connection, and hands it to the requesting shard's driver. That shard then receives
-    /// exactly one [`crate::shard::PeerInput::Opened`] or [`crate::shard::PeerInput::DialFailed`].
-    /// After a failure, it retries with backoff.
+    /// Requests a connection to `shard` of `node`. The control core's I/O driver opens and authenticates the
+    /// connection, and hands it to the requesting shard's I/O driver. The requesting shard then receives exactly one
+    /// [`crate::shard::PeerInput::Opened`] or [`crate::shard::PeerInput::DialFailed`]. After a failure, it retries with
+    /// backoff.
     Dial {
         /// The node to connect to.
         node: NodeId,

@@ -34,7 +34,7 @@ impl SegmentMeta {
         self.generation >= super::disk::ADOPTED
     }
 
-    /// Returns how often the segment's records were compacted. Only compaction leaves gaps between offsets.
+    /// Returns how many times the segment's records were compacted. Only compaction leaves gaps between offsets.
     pub fn compactions(&self) -> u32 {
         if self.is_adopted() { 0 } else { self.generation }
     }

@@ -1,9 +1,9 @@
-//! Reads the frames of a segment in place, beginning at the position of any frame.
+//! Parses the frames of a segment in place, starting at any frame. A frame is one batch, preceded by a frame header.
 //!
 //! This module is pure. It copies nothing and allocates nothing. [`Scanner`] works on a window: the bytes that one read
-//! returned, starting at a known position in the segment. It returns the next frame, or how many bytes it needs, or why
-//! the bytes are not a frame. It checks each frame on its own. Callers that read a segment from its beginning use
-//! [`Order`] to check that the frames follow each other correctly.
+//! returned, starting at a known position in the segment. The scanner returns the next frame, the number of bytes it
+//! needs, or the reason why the bytes are not a frame. It checks each frame in isolation. Callers that read a segment
+//! from its beginning use [`Order`] to check that the frames follow each other correctly.
 //!
 //! A position from an index is only a hint. If no valid frame begins at this position, the index may be wrong and the
 //! segment intact. The caller must then start again at the segment's first frame.
@@ -18,8 +18,8 @@ use crate::log::disk::SegmentName;
 /// How much of a frame is checked before it is returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Check {
-    /// Checks the frame's header and the batch's header, so that the fields of [`Frame`] are right. The records are not
-    /// checked and may lie outside the scanner's window. Call [`Frame::check_records`] before they are served.
+    /// Checks only the frame header and the batch header, which is enough to trust the fields of [`Frame`]. The records
+    /// are not checked and may lie outside the scanner's window. Call [`Frame::check_records`] before they are served.
     Headers,
     /// Checks every bit of the frame. The whole batch must lie in the scanner's window.
     All,
@@ -100,7 +100,7 @@ pub enum BadFrame {
     /// The batch fails its own CRC, which covers the records.
     #[error("the records are damaged: the batch's CRC is wrong")]
     Records,
-    /// The batch begins too early, or leaves an offset gap in a segment that was never compacted.
+    /// The batch begins before the expected offset, or leaves an offset gap in a segment that was never compacted.
     #[error("a batch at offset {found} where {expected} should be")]
     Offset {
         /// End offset of the previous batch, or the segment's base offset for the first batch.
@@ -136,8 +136,8 @@ impl<'a> Scanner<'a> {
         Self { seed, check, window, window_at: position, position, end }
     }
 
-    /// Returns the position of the next frame in the segment. It lies past the window if the last frame did
-    /// not fit into the window.
+    /// Returns the segment position of the next frame. This position is past the window's end if the previous frame was
+    /// only partly in the window.
     pub fn position(&self) -> u64 {
         self.position
     }

@@ -3,8 +3,11 @@
 //!
 //! A full file is *offered* to the logs that each own a large share of its bytes. Together they must own most of the
 //! file, and they must have the same retention settings. These logs are then *hot*: they are expected to fill the next
-//! file too, so their batches wait in memory until it is full. Batches of other logs are copied to segments as usual.
-//! The wait ends early on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
+//! file too, so their batches wait in memory until it is full. Batches of other logs are copied to segments as usual. A
+//! hot log stops waiting early on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
+//!
+//! An adopted file goes through the steps below. The journal marks the file so that it is not recycled, and finally
+//! unlinks its own name for the file.
 //!
 //! ```text
 //! file full, batches below the high watermark -> marked in the journal -> linked -> folder synced
@@ -29,19 +32,20 @@ use crate::time::Instant;
 /// Maximum number of logs that share one journal file as a segment. Each must own at least 1 / `SHARES_MAX` of the
 /// file. This limits read amplification, since reading one log from disk also fetches the other logs' batches.
 const SHARES_MAX: u64 = 16;
-/// Maximum time that logs wait for the next journal file to fill, counted from when the previous file filled. If it
-/// takes longer, traffic is low enough that copying the batches to segments is cheap.
+/// Maximum time that logs wait for the next journal file to fill, counted from when the previous file filled. If
+/// filling takes longer, traffic is low enough that copying the batches to segments is cheap.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Adoptions {
-    /// The full journal files, oldest first, whose batches may not all be in segments yet.
+    /// Full journal files that logs may hard-link as segments, oldest first. Each may still hold batches that are not
+    /// yet in a segment.
     offers: VecDeque<Offer>,
     /// The logs that were allowed to hard-link the last full journal file. They wait for the next file to fill.
     hot: Vec<Slot>,
     /// When the logs in `hot` stop waiting for the next journal file.
     hot_until: Instant,
-    /// Sequence number of the chunk that ends the most recently filled journal file.
+    /// Sequence number of the last chunk in the newest full journal file.
     full: u64,
     /// `(chunk sequence, log, bytes appended)` for the chunks after `full`. Consecutive appends to one log in one chunk
     /// share an entry.
@@ -62,7 +66,8 @@ struct Offer {
 /// How a log's next batch gets from the journal into a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
-    /// The batch is copied, together with the log's later batches up to the journal chunk with this sequence number.
+    /// The batch is copied to a segment, along with the log's later batches. The number is the sequence number of the
+    /// last journal chunk to copy from.
     Copy(u64),
     /// The batch waits until its journal file is full, or until the high watermark advances.
     Wait,
@@ -78,8 +83,8 @@ impl Adoptions {
         }
     }
 
-    /// If logs are waiting for the current journal file to fill, returns the sequence of the last chunk in the previous
-    /// file. Otherwise returns `None`.
+    /// If logs are waiting for the current journal file to fill, returns the sequence number of the last chunk in the
+    /// previous file. Otherwise returns `None`.
     pub fn waits_after(&self) -> Option<u64> {
         (!self.hot.is_empty()).then_some(self.full)
     }
@@ -230,8 +235,8 @@ impl Storage {
         }
     }
 
-    /// Hard-links a full journal file into the log's folder as a segment, and writes its layout (index) file.
-    /// Completion is handled like an ordinary segment write.
+    /// Hard-links a full journal file into the log's folder as a segment, and writes an index file that locates the
+    /// log's batches in it. The results are handled like those of an ordinary segment write.
     pub(super) fn begin_adoption(&mut self, slot: Slot, offer: usize) {
         let begun_ms = self.wall_ms();
         let filled = &self.adoptions.offers[offer].file;

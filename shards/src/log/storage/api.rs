@@ -19,11 +19,11 @@ use crate::transaction::ledger::Entry;
 pub struct StorageConfig {
     /// Settings of the journal, the write-ahead log that all partitions of the shard share.
     pub journal: JournalConfig,
-    /// Memory budget for recent batches, in bytes, including the journal's headers around them. While
-    /// it is exceeded, the oldest batches leave memory as soon as they are written to a segment.
+    /// Memory budget for recent batches, in bytes, including their journal headers. While the budget is exceeded, the
+    /// oldest batches are evicted as soon as they are written to a segment.
     pub tail_bytes_max: u64,
     /// Soft limit on the batch bytes not yet written to a segment. Above it, the oldest batches are written without
-    /// delay. Producers are throttled once a quarter of the gap between this limit and `unmoved_bytes_max` is used.
+    /// delay. Producer throttling starts a quarter of the way from this limit to `unmoved_bytes_max`.
     pub unmoved_bytes_soft: u64,
     /// Limit on the size of the batches that are not yet written to a segment, in bytes. At
     /// this limit, appends are refused, and recovery pauses until enough batches are written.
@@ -34,7 +34,8 @@ pub struct StorageConfig {
     /// Limit on the journal bytes that no checkpoint has released yet. Above half
     /// of this limit, producers are throttled. At the limit, appends are refused.
     pub journal_bytes_max: u64,
-    /// A log's flushed batches are written to a segment once they total this many bytes or can fill a segment.
+    /// A log's flushed batches are written to a segment once they total this many bytes, or the log's segment size if
+    /// that is smaller.
     pub move_bytes: u64,
     /// Maximum number of logs whose files are written concurrently. This limit applies during recovery and while
     /// segment writes lag far behind the journal. Otherwise a lower limit applies.
@@ -100,8 +101,8 @@ impl Owned {
 
 /// Access to the replication state that a shard keeps for each log. [`super::Storage::poll_op`] needs it.
 pub trait Noted {
-    /// Fills in the fields `high_watermark`, `epochs`, `producers`, `superseded`
-    /// and `ledger` of `state`, as they are after the log's last entry.
+    /// Copies the log's replication state, as of its last journal entry, into `state`. Sets the fields
+    /// `high_watermark`, `epochs`, `producers`, `superseded` and `ledger`.
     fn noted(&self, slot: Slot, state: &mut LogState);
 
     /// Returns the high watermark of the log. Retention and compaction do not touch the records at or after it.
@@ -175,7 +176,8 @@ pub enum StorageEvent {
         header: BatchHeader,
         /// The batch's base offset.
         base: Offset,
-        /// Whether the restored leader epochs, producers and high watermark already include the batch.
+        /// Whether the state from the `Restored` event (leader epochs, producers and high watermark) already reflects
+        /// this batch.
         is_noted: bool,
     },
     /// The preceding [`Self::ReplayedBatch`] is transactional, and the log's restored transaction state (its ledger)
@@ -192,7 +194,8 @@ pub enum StorageEvent {
         slot: Slot,
         /// The change that was applied.
         note: Note,
-        /// Whether the restored leader epochs, producers and high watermark already reflect the change.
+        /// Whether the state from the `Restored` event (leader epochs, producers and high watermark) already reflects
+        /// this change.
         is_noted: bool,
     },
     /// Recovery is complete: logs can be opened and appended to.
@@ -205,7 +208,8 @@ pub enum StorageEvent {
     /// [`super::Storage::over_backlog`] has become false, so responses to appends with
     /// [`crate::log::journal::Urgency::Lazy`] need not wait any more.
     BacklogCleared,
-    /// The disk has space again, after the journal refused appends as [`crate::log::journal::AppendRefused::Full`].
+    /// The disk has space again. Sent after the journal has refused appends with
+    /// [`crate::log::journal::AppendRefused::Full`].
     Room,
     /// Retention has advanced the log start offset.
     Started {
@@ -240,11 +244,11 @@ pub enum Start {
     /// There was nothing to recover, because the log is new.
     #[default]
     New,
-    /// The final checkpoint of a clean shutdown. The journal held nothing after it.
+    /// The log was recovered from the final checkpoint of a clean shutdown. The journal held no later entries.
     Clean,
-    /// A checkpoint, and the entries that the journal held after it.
+    /// The log was recovered from a checkpoint and the journal entries after it.
     Checkpoint,
-    /// All segments and the journal, because there was no usable checkpoint.
+    /// There was no usable checkpoint, so the log was rebuilt from all segments and the journal.
     Rebuilt,
 }
 

@@ -1,11 +1,11 @@
 //! Makes the checkpoints of one shard. Each checkpoint ends with the release of journal files.
 //!
-//! 1. *Moving*: all entries up to the target are applied to the segments. The target is the last entry that was
-//!    flushed when the checkpoint began. While journal files are being hard-linked as segments, the target is the end
-//!    of the last full file.
-//! 2. *Syncing*: for each log, the changed segments and the folder are synced. Then the checkpoint encodes a snapshot
-//!    of the log that was taken before these syncs. Batches continue to be written to segments meanwhile.
-//! 3. *Flushing*: the journal is flushed up to the latest entry that an encoded log includes.
+//! 1. *Moving*: journal entries are applied to the segments, up to a target. Normally the target is the last entry that
+//!    was already flushed when the checkpoint began. While journal files are being hard-linked as segments, the target
+//!    is the end of the last full file.
+//! 2. *Syncing*: for each log, the checkpoint takes a snapshot of the log's state, syncs its changed segments and its
+//!    folder, and then encodes the snapshot. Batches continue to be written to segments meanwhile.
+//! 3. *Flushing*: the journal is flushed up to the newest entry that the encoded checkpoint reflects.
 //! 4. *Replacing*: the new checkpoint file replaces the previous one. Only then does the journal release files.
 //!
 //! The final checkpoint of a clean shutdown takes the same steps, but its target is the end of the journal.
@@ -25,15 +25,15 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// Number of segments that cost as much to encode as one log. A log with many segments therefore counts as several logs
-/// against `LOGS_PER_TURN`.
+/// Encoding this many segments costs about as much as encoding one log. A log with many segments therefore counts as
+/// several logs against `LOGS_PER_TURN`.
 const SEGMENTS_AS_LOG: usize = 16;
-/// Maximum number of segments in a shard for its checkpoints to count as cheap. Cheap checkpoints run twice as often
-/// while journal files are being hard-linked as segments.
+/// A shard with at most this many segments has cheap checkpoints. Such a shard makes them twice as often while journal
+/// files are being hard-linked as segments.
 const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on concurrent syncs while the journal has enough room. It is low so that journal writes do not queue behind
-/// the syncs. With 10,000 files, a journal flush took 5 times as long with 32 concurrent syncs as with none, but only
-/// 1.5 times as long with 2.
+/// the syncs. In a measurement with 10,000 files, 32 concurrent syncs slowed a journal flush by a factor of 5, and 2
+/// syncs by a factor of only 1.5.
 const SYNCS_AT_EASE: usize = 2;
 /// Interval between checkpoints while the journal stays above `checkpoint_bytes` but hardly grows. Another checkpoint
 /// is needed to release the entries that were appended while the previous one ran.
@@ -50,7 +50,7 @@ pub(super) struct Checkpoints {
     number: u64,
     /// Size of the journal after the last checkpoint, in bytes.
     live_then: u64,
-    /// Sequence of the last durable journal chunk when the latest checkpoint began.
+    /// Sequence number of the last journal chunk that was durable when the latest checkpoint began.
     flushed_then: u64,
     /// When the last checkpoint was completed.
     ended: Instant,
@@ -69,7 +69,7 @@ pub(super) struct Checkpoints {
     doomed: Vec<Doomed>,
     /// Replaced segments that the checkpoint in progress no longer references. They are removed when it is complete.
     removable: Vec<Doomed>,
-    /// When the oldest segment of `doomed` was added.
+    /// When the oldest entry in `doomed` was added.
     doomed_since: Option<Instant>,
 }
 
@@ -142,9 +142,9 @@ impl Checkpoints {
         matches!(self.state, State::Syncing(_))
     }
 
-    /// Refuses appends until the next checkpoint is complete. This is necessary when the
-    /// journal has lost entries that the last checkpoint includes. New entries would get
-    /// the positions of the lost ones, and recovery from that checkpoint would skip them.
+    /// Forces a checkpoint, and refuses appends until it is complete. This is necessary when the journal has lost
+    /// entries that the last checkpoint covers. New entries would reuse the lost journal positions, so a recovery from
+    /// the old checkpoint would skip the new entries as already applied.
     pub fn need(&mut self) {
         self.is_needed = true;
     }
@@ -176,16 +176,17 @@ impl Checkpoints {
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Takes the files that compaction has replaced and that lie wholly outside the offsets `start..end`. A truncation
-    /// or deletion ([`Note`](crate::log::Note)) in the journal has made them obsolete. They can be removed even if the
-    /// last checkpoint still references them, because recovery replays that journal entry and so does not need them.
+    /// Takes the replaced segments that lie wholly outside the offsets `start..end`, and returns their files for
+    /// immediate removal. Normally, a segment that compaction has replaced stays until no checkpoint references it.
+    /// These segments need not wait: a truncation or deletion ([`Note`](crate::log::Note)) in the journal has made them
+    /// obsolete, and recovery would replay that entry.
     ///
     /// They must be removed now for two reasons:
     ///
-    /// - New files after the log's end may get the same names.
-    /// - Files before the log start, and their replacements, must be durably deleted before the journal releases that
-    ///   entry. If such a file reappeared, a rebuild without a checkpoint would mistake it for the beginning of the
-    ///   log, followed by a gap.
+    /// - A new segment may reuse the name of a replaced segment that lies past the log's end.
+    /// - Files below the log start offset, and their replacements, must be durably deleted before the journal releases
+    ///   the entry that advanced the start. If such a file reappeared, a rebuild without a checkpoint would mistake it
+    ///   for the beginning of the log, followed by a gap.
     pub fn take_doomed(
         &mut self,
         partition: PartitionId,

@@ -1,13 +1,18 @@
 //! Schedules the compactions of a shard: which log is next, at what rate, and what happens to the files.
 //!
-//! One job runs at a time. It only reads closed segments and writes new files beside them, so batches continue to be
-//! written to the same log. The job is cancelled if a truncation or a new log start changes the list of segments, or if
-//! the folder is removed. That change waits until the job has ended. Replaced files stay until a completed checkpoint
-//! no longer references them (`checkpoints.rs`).
+//! One job runs at a time. It reads only closed segments and writes its output to new files, so the log can take new
+//! batches meanwhile. The job is cancelled if a truncation or a new log start changes the list of segments, or if the
+//! folder is removed. Such a change is applied only after the job has ended. Replaced files stay until a completed
+//! checkpoint no longer references them (`checkpoints.rs`).
 //!
-//! A log is examined when one of its segments is closed, when its configuration changes, when a
-//! truncation or a new log start was applied to its segments, and when the compaction lag of its
-//! records has passed. These times are kept in one ordered set, so that an idle log costs nothing.
+//! A log is examined for compaction when:
+//!
+//! - one of its segments is closed
+//! - its configuration changes
+//! - a truncation or a new log start has been applied to its segments
+//! - the compaction lag of its records has passed
+//!
+//! Pending checks are kept in one set, ordered by time, so an idle log costs nothing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +30,8 @@ use crate::time::Instant;
 /// Bytes that a job may read, decompress and write in one slice, before it yields the core. Any overrun is deducted
 /// from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// The token bucket's capacity is the bytes allowed per second divided by this number, but at least `SLICE_BYTES`.
+/// Sets the burst size of the compaction rate limit. The token bucket holds `per_second / BURST_PER_SECOND` bytes, but
+/// at least `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
 /// Delay before a log is examined again when the last stable offset has blocked its compaction.
 const AGAIN_MS: i64 = 10_000;
@@ -215,8 +221,8 @@ impl Storage {
         self.is_running() && self.stop == Stop::No && self.no_space_until.is_none()
     }
 
-    /// Returns the next compaction deadline. With a running job, this is when its rate limit lets it continue. Without
-    /// one, it is when to examine the next log.
+    /// Returns the next compaction deadline: when the rate limit lets the running job continue or, if no job is
+    /// running, when the next log must be examined.
     pub(super) fn compaction_due(&self) -> Option<Instant> {
         if !self.may_compact() {
             return None;
@@ -450,8 +456,9 @@ impl Storage {
         }
     }
 
-    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. A truncation always counts,
-    /// because new segments may then get the names of replaced files that wait to be removed.
+    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. Always `true` for a truncation:
+    /// segments created after it may reuse the names of files that compaction has replaced but that are not removed
+    /// yet.
     pub(super) fn changes_segments(&self, slot: Slot, note: Note) -> bool {
         match note {
             Note::Started { start } => {
@@ -462,8 +469,8 @@ impl Storage {
         }
     }
 
-    /// Cancels the log's compaction, if one is running. Suspends the log's file updates until the job has ended and no
-    /// replaced file is being removed. Returns `false` if there was nothing to wait for.
+    /// Cancels the log's compaction, if one is running. Suspends the log's file updates until the job has ended and all
+    /// in-flight removals of replaced files have completed. Returns `false` if there was nothing to wait for.
     pub(super) fn waits_for_compaction(&mut self, slot: Slot) -> bool {
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;

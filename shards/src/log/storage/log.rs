@@ -31,8 +31,8 @@ pub(super) struct Log {
     pub last: Lsn,
     /// Position of the last journal entry that truncated the log, or advanced the start offset past the end offset.
     pub cut: Lsn,
-    /// The newest batches, which are in memory and reach up to `end` without
-    /// a gap. They include every batch that is not yet written to a segment.
+    /// The newest batches, kept in memory. They are contiguous up to `end`. They include every batch that is not yet
+    /// written to a segment.
     pub tail: VecDeque<TailBatch>,
     /// Number of batches at the front of `tail` that are also in a segment.
     pub tail_moved: usize,
@@ -41,7 +41,7 @@ pub(super) struct Log {
     pub notes: VecDeque<PendingNote>,
     /// Size of the batches in `tail` that are not yet written to a segment, in bytes.
     pub unmoved_bytes: u64,
-    /// The state of the segments, which may lack the log's latest journal entries.
+    /// The journal position and offset range that the segments reflect. These may lag behind `last`, `start` and `end`.
     pub moved: Moved,
     /// The log's segments, ordered by base offset. `moved` says which journal entries are applied to them.
     pub segments: Vec<SegmentMeta>,
@@ -66,8 +66,8 @@ pub(super) struct Log {
     pub leftover: Option<Box<Amendment>>,
     /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
     pub work: Option<Box<Work>>,
-    /// The log's key in `Storage::waiting` or `Storage::busy`:
-    /// the value of [`Self::first_unmoved`] when it was inserted.
+    /// The log's sort key in `Storage::waiting` or `Storage::busy`. The key is the value that [`Self::first_unmoved`]
+    /// had when the log was inserted there.
     pub key: Option<Lsn>,
     /// Whether the log is in `Storage::ripe`, the queue of logs whose segments are updated next.
     pub is_ripe: bool,
@@ -106,8 +106,8 @@ pub(super) struct PendingNote {
     pub note: Note,
 }
 
-/// The state of a log's segments, which reflect all journal entries up to `lsn`. The only later entry that they may
-/// reflect is a new log start that was [applied early](Log::early_start); replaying it is harmless.
+/// How far the journal has been applied to a log's segments. All entries up to `lsn` are applied. Later entries are
+/// not, except for a new log start that was [applied early](Log::early_start). Replaying such an entry is harmless.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moved {
     pub lsn: Lsn,
@@ -125,8 +125,8 @@ pub(super) enum Tidy {
     /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
     /// Like `Unknown`, but the log was rebuilt without a checkpoint. Its compacted segments must be synced before stray
-    /// files are removed. If a compaction was killed before it synced them, the stray files may be the only durable
-    /// copy of those records.
+    /// files are removed. If the process died before a compaction synced its output, the stray files may hold the only
+    /// durable copy of the records.
     Rebuilt,
     /// The folder has no stray files.
     Tidied,
@@ -217,16 +217,17 @@ impl Log {
         self.notes.front().is_some_and(|note| batch.is_none_or(|batch| note.lsn < batch))
     }
 
-    /// Returns the first entry of `notes` if it is durable (in a chunk up to `flushed`) and only advances the log start
-    /// within the segments. Such an entry can be applied ahead of earlier batches. Retention then need not copy those
-    /// batches to segments first, and can free space even on a full disk.
+    /// Returns the first entry of `notes` if it can be applied ahead of the batches that precede it in the journal. The
+    /// entry must be durable (in a chunk up to `flushed`), and must only advance the log start, at most to the end of
+    /// the segments. Applying it early lets retention free space even on a full disk, since no batch has to be written
+    /// first.
     pub fn early_start(&self, flushed: u64) -> Option<PendingNote> {
         let first = self.notes.front().filter(|first| first.lsn.chunk <= flushed)?;
         matches!(first.note, Note::Started { start } if start <= self.moved.end).then_some(*first)
     }
 
-    /// Returns the offset at which the batches in memory begin. Segments are read
-    /// only below this offset, because their later records may have been truncated.
+    /// Returns the offset at which the batches in memory begin. Segments are read only below this offset, because above
+    /// it their files may still hold records that were truncated from the log.
     pub fn tail_base(&self) -> Offset {
         self.tail.front().map_or(self.end, |batch| batch.base)
     }
@@ -284,8 +285,8 @@ impl Log {
         self.start = self.start.min(self.end);
     }
 
-    /// Marks the batches up to `lsn` as written to a segment. Returns
-    /// the size of those that were not marked before, in bytes.
+    /// Marks the batches up to `lsn` as written to a segment. Returns the total size of the newly marked batches, in
+    /// bytes.
     pub fn moved_upto(&mut self, lsn: Lsn) -> u64 {
         let moved = self.tail.partition_point(|batch| batch.lsn <= lsn).max(self.tail_moved);
         let bytes = self.tail.range(self.tail_moved..moved).map(|batch| batch.bytes.len() as u64).sum();
@@ -294,8 +295,9 @@ impl Log {
         bytes
     }
 
-    /// Evicts the batch at journal position `lsn`, if it is still the log's oldest batch in memory. Returns `None` if
-    /// the batch must stay because it is not yet written to a segment.
+    /// Evicts the batch at journal position `lsn`, if it is still the log's oldest batch in memory. Returns `Some` if
+    /// the batch was evicted or was already gone, and `None` if it must stay because it is not yet written to a
+    /// segment.
     pub fn evict(&mut self, lsn: Lsn) -> Option<()> {
         match self.tail.front() {
             Some(front) if front.lsn == lsn => {

@@ -1,21 +1,21 @@
-//! The memory that recent batches of all logs take up, and the order in which they are evicted, oldest first.
+//! Tracks the memory used by the recent batches of all logs, and the order in which to evict them: oldest first.
 //!
-//! Batches share the memory blocks that the journal has written, which also contain headers
-//! and padding. A block is freed only when none of its batches is kept any more. So the memory
-//! in use is computed as the length of the journal from the oldest kept batch to the newest.
+//! Each batch is a slice of one of the journal's write buffers, which also contain headers and padding. A buffer is
+//! freed only after all its batches are evicted. Memory use is therefore measured as the distance in the journal from
+//! the oldest batch in memory to the newest, not as the sum of the batch sizes.
 
 use std::collections::VecDeque;
 
 use crate::log::journal::chunk::{CHUNK_HEADER_BYTES, ENTRY_HEADER_BYTES, sectors};
 use crate::log::{Lsn, Slot};
 
-/// Memory that a kept batch takes up in addition to its bytes: its entries in the log's tail and in [`Memory`].
+/// Memory overhead per batch, in bytes. It covers the batch's entries in `Log::tail` and in [`Memory`].
 const BOOKKEEPING_BYTES: u64 = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     held: VecDeque<Held>,
-    /// Position of the end of the newest batch. Positions count journal bytes, and begin at 0 when the shard starts.
+    /// End position of the newest batch, in journal bytes since the shard started.
     end: u64,
     /// Sequence number of the journal chunk that holds the newest batch.
     chunk: u64,

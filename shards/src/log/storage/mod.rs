@@ -95,25 +95,26 @@ pub struct Storage {
     is_pressed: bool,
     /// Every journal chunk up to this sequence number is durable.
     flushed: u64,
-    /// Logs that have entries to apply to their segments and no work in progress. They are ordered by the first such
-    /// entry.
+    /// Logs that have unapplied journal entries and no file work in progress. They are ordered by their first
+    /// unapplied journal entry.
     waiting: BTreeSet<(Lsn, Slot)>,
-    /// Logs that have entries to apply to their segments and work in progress. They are ordered by the first such
-    /// entry.
+    /// Like `waiting`, but for logs that have file work in progress.
     busy: BTreeSet<(Lsn, Slot)>,
-    /// Logs to work on next, each with the journal chunk that must be durable before the work begins.
+    /// `(chunk sequence, log)` for the logs whose files are updated next. An update may begin only once that journal
+    /// chunk is durable.
     ripe: VecDeque<(u64, Slot)>,
     /// Logs whose folders must still be searched for leftover files.
     untidy: VecDeque<Slot>,
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
     /// checkpoint references.
     is_clean_start: bool,
-    /// Logs whose file updates are suspended until the journal is fully replayed and can create new files.
+    /// Logs whose file updates are suspended, because the journal is still being replayed or has failed to create its
+    /// next file.
     parked: Vec<Slot>,
     /// Partitions whose folder is being removed.
     removing: BTreeMap<PartitionId, Removing>,
-    /// Dropped partitions, each with the last journal entry of its dropped log. A partition stays here as long as the
-    /// journal may hold entries of that log.
+    /// Maps each dropped partition to the position of its old log's last journal entry. A partition stays here as long
+    /// as the journal may hold entries of that log.
     tombs: BTreeMap<PartitionId, Lsn>,
     /// Dropped logs whose [`Note::Dropped`] the journal has not accepted yet.
     undropped: VecDeque<Slot>,
@@ -126,11 +127,12 @@ pub struct Storage {
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
-    /// Deleted segments that were journal files, queued for recycling or removal. Only the first has a disk
-    /// operation in flight.
+    /// Deleted segments that are hard-linked journal files, queued for recycling or removal. Only the head of the queue
+    /// has a disk operation in flight.
     returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
-    /// Queued disk reads that `views` needs in order to finish reading a segment that is a hard-linked journal file.
+    /// Follow-up disk reads that `views` has requested. Reading a segment that is a hard-linked journal file may take
+    /// several disk reads.
     view_reads: VecDeque<DiskOp>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
     expiries: BTreeSet<(i64, Slot)>,
@@ -180,7 +182,7 @@ struct Removing {
 enum UnderWay {
     /// Writes batches to a segment, or hard-links their journal file as a segment.
     Put(Slot),
-    /// Writes entries to the index file of a segment. If they are lost, reads are slower but correct.
+    /// Writes entries to a segment's index file. Losing these entries makes reads slower, but not wrong.
     PutIndex(Slot),
     List(Slot),
     Read(Slot),
@@ -389,8 +391,8 @@ impl Storage {
         self.evict();
     }
 
-    /// Whether an append of `len` bytes must wait for the disk to catch up. If lagging segment writes are the cause,
-    /// this call also speeds them up.
+    /// Whether an append of `len` bytes must wait for the disk to catch up. If too many bytes are not yet in segments,
+    /// this call also sets `is_pressed`, which speeds up segment writes.
     pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
         // The last of the room is left to followers, offset commits and retention.
         let reserved = self.config.journal.backlog_bytes_max.min(self.config.unmoved_bytes_max as usize) / 16;

@@ -2,9 +2,10 @@
 //!
 //! Work on a log begins in one of these cases:
 //!
-//! - The log has enough flushed bytes.
+//! - The log has accumulated enough flushed batches for a segment write.
 //! - A [`Note`] in the journal truncates the log, advances its start or drops it, and this entry is flushed.
-//! - All logs together have too many bytes that are not yet in segments. The log with the oldest entry comes first.
+//! - All logs together have too many bytes that are not yet in segments. In this case, the log with the oldest
+//!   unapplied entry goes first.
 //! - A checkpoint is waiting for one of the log's entries to be applied.
 
 use std::collections::VecDeque;
@@ -46,7 +47,7 @@ impl Storage {
         }
     }
 
-    /// Returns the first journal entry of any log that is not applied to the segments yet.
+    /// Returns the position of the oldest journal entry, across all logs, that is not yet applied to the segments.
     pub(super) fn first_unmoved(&self) -> Option<Lsn> {
         [self.waiting.first(), self.busy.first()].into_iter().flatten().map(|&(lsn, _)| lsn).min()
     }
@@ -127,8 +128,8 @@ impl Storage {
         self.rekey(slot);
     }
 
-    /// Begins one piece of work on a log. Returns `true` if it was
-    /// done without a disk operation, so that the next one may begin.
+    /// Begins one piece of work on a log. Returns `true` if the work needed no disk operation and is already complete.
+    /// The caller may then begin the next piece.
     fn begin_one(&mut self, slot: Slot, noted: &dyn Noted) -> bool {
         let flushed = self.flushed;
         let Some(log) = self.log(slot) else { return false };
@@ -228,8 +229,8 @@ impl Storage {
         }
     }
 
-    /// Begins to read the index file of the active segment. Returns `true` without a read if the index is known to be
-    /// empty.
+    /// Begins to read the index file of the active segment, and returns `false`. If the index is known to be empty,
+    /// skips the read and returns `true`.
     fn begin_load_index(&mut self, slot: Slot) -> bool {
         let is_clean = self.is_clean_start;
         let log = self.log_mut(slot).expect("the caller found it");
@@ -285,8 +286,9 @@ impl Storage {
         self.amend(slot, &removed, VecDeque::new(), then)
     }
 
-    /// Deletes the segments in `removed` and makes the file changes in `todo`. Once they are done, applies the effect
-    /// `then` to the log in memory. Returns `true` if no file had to change and `then` was applied at once.
+    /// Deletes the segments in `removed` and makes the file changes in `todo`. Once all files are changed, applies the
+    /// update `then` to the log's in-memory state. Returns `true` if no file had to change and `then` was applied at
+    /// once.
     pub(super) fn amend(
         &mut self,
         slot: Slot,

@@ -30,8 +30,8 @@ struct Pending {
 
 #[derive(Clone, Copy, Debug)]
 enum What {
-    /// A read request, and the first offset that was in memory when the read started. Segments are read only below this
-    /// offset.
+    /// A read request, and the offset at which the log's in-memory batches began when the read started. Segments are
+    /// read only below this offset.
     Read(ReadRequest, Offset),
     Find(Find),
 }
@@ -47,8 +47,8 @@ struct Find {
     searched: Offset,
 }
 
-/// Returns the segments to read. While a truncation or a new log start is being applied, these are
-/// the segments as they will be afterwards, since truncated batches must no longer be returned.
+/// Returns the segments that reads may use. If a truncation or a new log start is being applied to the files, returns
+/// the list that will result from it, so that reads never see removed batches.
 fn readable(log: &Log) -> &[SegmentMeta] {
     match log.work.as_deref() {
         Some(Work::Amend(Amend { then: Then::Noted { segments, .. }, .. })) => segments,

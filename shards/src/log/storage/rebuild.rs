@@ -3,9 +3,9 @@
 //! Every frame of every segment is read and checked. A segment ends before the first frame that is missing or damaged.
 //! There may be gaps between segments. Whether such a gap is damage is decided after the journal has been replayed.
 //!
-//! An uncompacted segment ends no later than the base offset of the next uncompacted segment. Any records it holds past
-//! that offset were never covered by a checkpoint. In any other overlap, the later generation supersedes the earlier
-//! one. A segment without a valid header was never finished and is skipped.
+//! Segments on disk may overlap. If both are uncompacted, the first is read only up to the base offset of the second:
+//! no checkpoint ever covered its records past that offset. In any other overlap, the segment with the higher
+//! compaction generation wins. A segment without a valid header was never finished and is skipped.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -51,8 +51,8 @@ pub(super) struct Rebuild {
 struct Rebuilding {
     state: LogState,
     producers: BTreeMap<ProducerId, ProducerState>,
-    /// Segments that are still to be read, with their sizes. They are ordered by base offset, with
-    /// the latest generation first.
+    /// Segments that are still to be read, with their sizes. They are ordered by base offset. For equal offsets, the
+    /// highest compaction generation comes first.
     files: VecDeque<(SegmentName, u64)>,
     /// Truncation marker files. A hard-linked journal file cannot be truncated, so a marker records its logical end.
     end_marks: Vec<SegmentName>,
@@ -163,8 +163,9 @@ impl Rebuilding {
         known.batches.push(ProducedBatch { first: producer.base_sequence, last, base });
     }
 
-    /// Scans a part of the current segment. Returns the file and position of the next part to read, or
-    /// `None` at the segment's end. Fails with the file's format version if this release cannot read it.
+    /// Scans a part of the current segment. Returns the file and position of the next part to read, or `None` at the
+    /// segment's end. If this release does not support the file's format, the error holds the file's name and format
+    /// version.
     fn window(&mut self, window: &Bytes) -> Result<Option<(FileName, u64)>, (FileName, u32)> {
         let mut segment = self.segment.take().expect("a window belongs to a segment");
         let file = FileName::Segment(segment.name);

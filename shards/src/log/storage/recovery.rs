@@ -1,13 +1,13 @@
 //! Recovers the logs at startup, from the checkpoint and the journal entries after it.
 //!
-//! Each log is restored as its segments were at the checkpoint, without reading them. Then the journal is replayed.
-//! Each log applies the entries that its segments do not hold yet. These entries must continue the log without an
-//! offset gap.
+//! First, each log is restored to the state that the checkpoint records. No segment is read for this. Then the journal
+//! is replayed. Each log applies the entries that its segments do not hold yet. These entries must continue the log
+//! without an offset gap.
 //!
 //! If the checkpoint is missing or damaged, logs are rebuilt from their segments (`rebuild.rs`). A rebuilt log may end
-//! before or after the point where the journal begins. Segment data that no checkpoint had synced may be missing. The
-//! journal, however, is complete from its beginning. So each rebuilt log is truncated to the offset of its first batch
-//! in the journal, and the journal supplies that batch and everything after it.
+//! before or after its first batch in the journal. Where the segments and the journal overlap, the journal wins: it is
+//! complete from its beginning, whereas segments may have lost data that no checkpoint had synced. So each rebuilt log
+//! is truncated to the base offset of that first batch, and the journal supplies the rest.
 //!
 //! A gap in a log is not damage if a later journal entry removes the gap, by truncating the log, advancing its start or
 //! dropping it. So gaps are judged only after the replay.
@@ -40,8 +40,7 @@ pub(super) struct Recovery {
     noted: Vec<Lsn>,
     /// Rebuilt logs for which at least one batch has been replayed from the journal.
     met: BTreeSet<Slot>,
-    /// Partitions that the checkpoint lists as dropped. Each is removed from this set when the replay finds its
-    /// [`Note::Dropped`].
+    /// Partitions that the checkpoint lists as dropped, but whose [`Note::Dropped`] the replay has not found yet.
     told: BTreeSet<PartitionId>,
     /// Gaps in the logs, in ascending order for each log.
     holes: BTreeMap<Slot, Vec<Hole>>,
@@ -397,17 +396,18 @@ impl Storage {
         self.events.push_back(StorageEvent::Recovered(Box::new(report)));
     }
 
-    /// Whether a dropped partition may have a folder left over from an earlier run: it has no new log, and no removal
-    /// of its folder is pending.
+    /// Whether a dropped partition may have a folder left over from an earlier run. This is the case if the partition
+    /// has no new log and no folder removal is pending.
     fn is_ghost(&self, partition: &PartitionId) -> bool {
         self.slot(*partition).is_none() && !self.removing.contains_key(partition)
     }
 
-    /// Queues a partition's deletion entry ([`Note::Dropped`]) again, since the journal may have had no room for it.
-    /// The entry is written before anything else is appended, and the folder is removed when the entry is durable.
+    /// Queues a partition's deletion entry ([`Note::Dropped`]) again, since the journal may have had no room for it
+    /// before the restart. The entry is written before anything else is appended, and the folder is removed when the
+    /// entry is durable.
     ///
-    /// If the entry were missing, a rebuild without the checkpoint would find the old log, and mistake the entries of a
-    /// later log for its continuation.
+    /// If the entry were missing, a rebuild without the checkpoint would find the old log. If the partition was
+    /// recreated, the rebuild would then append the new log's entries to the old log.
     fn drop_again(&mut self, partition: PartitionId) {
         let gone = self.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
         let slot = self.add(Log::new(partition, gone));

@@ -14,7 +14,7 @@ use crate::log::segment::format::SEGMENT_HEADER_BYTES;
 use crate::log::{Note, Slot};
 use crate::time::Instant;
 
-/// Time after which a log is examined again if its expired segment could not be deleted.
+/// Delay before retention is retried for a log whose expired segment could not be deleted.
 const AGAIN_MS: i64 = 10_000;
 
 /// Timestamps that are ahead of the clock by more than this are ignored. Otherwise a producer that sends
@@ -83,8 +83,8 @@ impl Storage {
         self.slots().filter_map(|slot| Some((self.live(slot)?.partition, self.size_bytes(slot)))).collect()
     }
 
-    /// Schedules a retention check for the expiry time of the log's first segment. If the log has no segment, the
-    /// expiry time of its first batch is used.
+    /// Schedules a retention check for the time when the log's first segment expires. If the log has no segment yet,
+    /// uses the time when its first batch expires.
     pub(super) fn note_expiry(&mut self, slot: Slot) {
         self.forget_expiry(slot);
         let clocks = self.clocks();

@@ -1,9 +1,9 @@
 //! Recycles deleted segments that were hard-linked journal files, by returning them to the journal.
 //!
-//! Overwriting a file is faster than writing into new space. The file's header identifies the journal that it came
-//! from. If that journal needs no spare file, or the file has another hard link, the segment is removed like any other.
-//! Segments are processed one at a time, so a file that several segments share has a link count of 1 when the last of
-//! them is processed.
+//! The journal reuses files because overwriting is faster than writing to newly allocated blocks. A file's header
+//! identifies the journal that created it. If that journal needs no spare file, or the file has another hard link, the
+//! segment is removed like any other. Several segments may share one file. Segments are processed one at a time, so the
+//! last one sees a link count of 1 and can recycle the file.
 
 use super::{Storage, UnderWay};
 use crate::log::Slot;

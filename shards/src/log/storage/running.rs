@@ -7,8 +7,9 @@ use crate::log::journal::{AppendRefused, JournalEvent};
 use crate::time::Instant;
 
 impl Storage {
-    /// Returns the next disk operation. After every batch of inputs, the caller must drain the events and then the
-    /// operations, until there is neither. The journal then writes all entries of the batch together (group commit).
+    /// Returns the next disk operation. After each round of inputs, the caller must drain the events and then the
+    /// operations, and repeat until both are empty. The journal writes all entries of one round together (group
+    /// commit).
     pub fn poll_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         let op = self.poll_real_op(now, noted);
         if let Some(op) = &op
@@ -19,8 +20,8 @@ impl Storage {
         op
     }
 
-    /// Returns the next physical disk operation. Reads of segments that are hard-linked journal files are
-    /// translated by `views`.
+    /// Returns the next physical disk operation. If a segment is a hard-linked journal file, `views` translates a read
+    /// of the segment into reads of that file.
     fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         while let Some(op) = self.poll_any_op(now, noted) {
             if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(UnderWay::Return(_))))
@@ -181,8 +182,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Dispatches the result of one of the storage's own disk operations. The journal, the reader and compaction handle
-    /// theirs separately.
+    /// Dispatches the result of a disk operation that `Storage` itself issued. The journal, the reader and the
+    /// compaction job handle the results of their own operations.
     pub(super) fn on_done(&mut self, what: UnderWay, event: DiskEvent) {
         match what {
             UnderWay::Return(step) => self.on_return_event(step, event),

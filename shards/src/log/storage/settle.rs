@@ -357,8 +357,8 @@ impl Storage {
         }
     }
 
-    /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, the previous
-    /// process may already have removed those records from the files.
+    /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, those records
+    /// may be missing from the files: the previous process may have applied the same entry before the restart.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -368,7 +368,8 @@ impl Storage {
         self.log(slot).is_some_and(|log| log.notes.iter().any(takes_away))
     }
 
-    /// Suspends the log's file updates until the journal is fully replayed and can create new files.
+    /// Suspends the log's file updates until `unpark` is called. Used while the journal is being replayed or has failed
+    /// to create its next file.
     pub(super) fn park(&mut self, slot: Slot) {
         self.wait(slot);
         self.parked.push(slot);
@@ -439,9 +440,9 @@ impl Storage {
         self.amend(slot, &removed, todo, then);
     }
 
-    /// Applies a replayed truncation whose position is past the end of the file. This happens if a later truncation
-    /// ([`Note`]) had already shortened the file before the restart. The segment accepts no writes until that later
-    /// truncation is applied again.
+    /// Applies a replayed truncation whose position is past the end of the file. This happens if the previous process
+    /// had already applied a later truncation ([`Note`]), which cut the file even shorter. The segment accepts no
+    /// writes until that later truncation is replayed too.
     fn cut_loosely(&mut self, slot: Slot, position: u64) {
         let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
         let Seek { lsn, end, at, .. } = *seek;

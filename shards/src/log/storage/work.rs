@@ -32,8 +32,12 @@ pub(super) enum Work {
     /// Files are being removed and truncated.
     Amend(Amend),
     RemoveFolder,
-    /// The log has no disk operation in flight. It waits for the removal of an earlier log's folder, for a compaction,
-    /// for a journal file to link as a segment, or for the end of the replay.
+    /// The log has no disk operation in flight. It waits for one of these:
+    ///
+    /// - the removal of the partition's old folder
+    /// - the end of a compaction
+    /// - a journal file that it can hard-link as a segment
+    /// - the end of the journal replay
     Wait,
 }
 
@@ -96,10 +100,10 @@ pub(super) enum Amendment {
 
 /// If `file` is an *end mark*, returns the `SegmentName` in its file name. `bytes` is the file's size.
 ///
-/// A segment that is a hard-linked journal file cannot be truncated. An end mark records the truncation for rebuilds
-/// instead: it is an empty index file, named after the segment's generation and new end offset. A mark is needed only
-/// when committed records are lost, as in an unclean election. It is kept until the folder is deleted, because a
-/// removed segment may reappear after a crash.
+/// A segment that is a hard-linked journal file cannot be truncated. Instead, an end mark tells a later rebuild where
+/// the segment ends. The mark is an empty index file, named after the segment's generation and new end offset. A mark
+/// is needed only when committed records are lost, as in an unclean election. It is kept until the folder is deleted,
+/// because a removed segment may reappear after a crash.
 pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
     match file {
         FileName::Index(name) if name.is_adopted() && bytes == 0 => Some(name),
@@ -111,9 +115,9 @@ pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
 #[derive(Debug)]
 pub(super) enum Then {
     Tidied,
-    /// The compacted segments of a rebuilt log are durable, so the files that they replace may be removed.
+    /// The compacted segments of a rebuilt log have been synced. The older files that they replace may now be removed.
     Secured,
-    /// The bytes that a failed write had left are removed.
+    /// The partial data of a failed write has been removed.
     Cleared,
     IndexLoaded(GrowingIndex),
     /// A truncation or a new log start is applied to the segments. The fields hold the resulting state.
@@ -134,8 +138,8 @@ pub(super) enum Growth {
     /// The last segment was truncated, and this is its new index.
     /// Batches may be appended unless the segment is compacted.
     Cut(GrowingIndex),
-    /// No batch may be appended. The file is already shorter than this truncation
-    /// requires, and a later journal entry will truncate or remove it.
+    /// No batch may be appended. A replayed truncation found that the segment file already ends before the truncation
+    /// point. A later journal entry will truncate or remove the file.
     Closed,
 }
 

@@ -36,8 +36,8 @@ pub(super) struct Limits {
     pub wall_ms: i64,
 }
 
-/// Gathers frames into the parts of one write. Small batches are
-/// copied into a buffer, and each large one is a part of its own.
+/// Gathers frames into the parts (iovecs) of one vectored write. Small batches are copied into a shared buffer. Each
+/// large batch becomes a separate part, without a copy.
 #[derive(Default)]
 struct Gather {
     parts: Vec<Bytes>,

@@ -15,7 +15,7 @@ fn rig(change: impl FnOnce(&mut Rig)) -> Rig {
     rig
 }
 
-/// Fills about six journal files, with batches for `logs` logs in turn.
+/// Fills about six journal files by appending batches round-robin. `logs` is the number of logs to append to.
 fn bulk(rig: &mut Rig, logs: u32) {
     for i in 0..100 {
         rig.append(i % logs, 3900, Urgency::Sync).unwrap();

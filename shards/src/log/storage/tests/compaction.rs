@@ -1,5 +1,5 @@
-//! Tests of compaction as a part of the log: crashes after every operation, and reads, truncations and deletions while
-//! a job runs.
+//! Tests of compaction within a shard's log. Some crash after every disk operation. Others read, truncate or delete
+//! while a compaction job runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -145,8 +145,8 @@ fn step(rig: &mut Rig, count: usize, done_max: u64) -> bool {
     true
 }
 
-/// Runs a short, fixed history until the disk has completed `done_max` operations. Returns `true` if the history ran to
-/// its end.
+/// Runs a short, fixed workload, but stops early once the disk has completed `done_max` operations. Returns `true` if
+/// the workload ran to its end.
 fn script(rig: &mut Rig, done_max: u64, after: &dyn Fn(&mut Rig)) -> bool {
     for i in 0..60 {
         put(rig, u32::from(i % 5 == 0), 150);
@@ -166,7 +166,8 @@ fn script(rig: &mut Rig, done_max: u64, after: &dyn Fn(&mut Rig)) -> bool {
     is_whole
 }
 
-/// Repeats the fixed history, with a crash after each `stride`-th operation. Returns the number of operations.
+/// Runs `script` repeatedly, and crashes each run `stride` disk operations later than the previous run. Returns the
+/// crash point of the first run that completes, which is about the script's number of operations.
 fn crash_everywhere(seed: u64, stride: u64, after: &dyn Fn(&mut Rig)) -> u64 {
     let mut at = 1;
     loop {

@@ -90,7 +90,7 @@ pub struct Disk {
     pub segment_reads: u64,
     /// Whether the file system refuses hard links.
     pub lacks_links: bool,
-    /// Number of adopted files that went back to the journal.
+    /// Number of deleted segments whose hard-linked files were returned to the journal for reuse.
     pub returned: u64,
 }
 
@@ -319,8 +319,8 @@ impl Disk {
         }
     }
 
-    /// Completes or loses each operation in flight, and ends the
-    /// process. If `with_power`, the machine loses power, too.
+    /// Simulates a process crash: each operation in flight either completes or is lost. If `with_power` is set, also
+    /// simulates a power loss.
     pub fn crash(&mut self, random: &mut Random, with_power: bool) {
         while !self.in_flight.is_empty() {
             let index = random.below(self.in_flight.len());

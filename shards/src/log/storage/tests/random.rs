@@ -1,4 +1,4 @@
-//! Tests with random histories, and with crashes at any operation.
+//! Tests that run random workloads and crash at arbitrary disk operations.
 
 use super::rig::Rig;
 use crate::ids::Offset;

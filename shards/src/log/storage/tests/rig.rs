@@ -340,7 +340,7 @@ impl Rig {
         self.history.iter().map(|(chunk, ..)| *chunk).max().unwrap_or(0)
     }
 
-    /// Ends the process and begins the next incarnation. If `with_power`, the machine loses power, too.
+    /// Simulates a process crash and a restart. If `with_power` is set, also simulates a power loss.
     pub fn crash(&mut self, with_power: bool) {
         self.disk.crash(&mut self.random, with_power);
         self.restart();
@@ -411,7 +411,7 @@ impl Rig {
         }
     }
 
-    /// Checks after a recovery that the logs hold exactly the part of the history that survived.
+    /// Checks that the recovered logs match the recorded `history`, up to the last change that survived the crash.
     pub fn check_recovered(&mut self) {
         assert_eq!(self.fatal, None);
         let recovered: BTreeMap<PartitionId, (Offset, Offset)> = self
