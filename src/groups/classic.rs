@@ -20,8 +20,8 @@ use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 /// The default for the shortest session timeout that a member may request.
 pub const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
-/// Minimum rebalance timeout. A group with only absent static members keeps restarting its rebalance timer, so zero
-/// would cause a busy loop.
+/// Minimum rebalance timeout. If only static members remain and none has rejoined, the rebalance timer keeps
+/// restarting. A timeout of zero would then cause a busy loop.
 const REBALANCE_MIN: Duration = Duration::from_millis(10);
 /// Bytes budgeted per member in the metadata log, excluding its subscription and assignment.
 const MEMBER_BYTES: usize = 400;
@@ -44,8 +44,8 @@ pub struct Group {
     sync_until: Option<Instant>,
     /// When the group became empty, in ms since the epoch.
     since_ms: i64,
-    /// Group states that wait to be stored in the metadata log, oldest first. Each has an action to take once it is
-    /// stored.
+    /// Group states that wait to be stored in the metadata log, oldest first. Each state is paired with the action to
+    /// take after storing it.
     stores: VecDeque<(ClassicGroup, Then)>,
 }
 
@@ -53,9 +53,10 @@ pub struct Group {
 enum Phase {
     #[default]
     Empty,
-    /// Waiting for members to join. The wait ends at `until`. Only an empty group's first rebalance sets `first`: the
-    /// time by which the wait may still be extended. The wait is extended only if a new member joined during it
-    /// (`has_newcomer`).
+    /// The group waits for members to join, up to the deadline `until`.
+    ///
+    /// In the first rebalance of an empty group, the deadline is extended if a new member joined during the wait
+    /// (`has_newcomer`). `first` is the extra time that is left for such extensions. It is `None` in other rebalances.
     Joining {
         until: Instant,
         first: Option<Duration>,

@@ -55,8 +55,8 @@ impl Known {
         self.was_converted |= self.is_storing;
     }
 
-    /// Completes the in-flight proposal and releases the replies held for it. Returns `true` if the caller must pass
-    /// `result` on to `group`, and `false` if the group has changed protocol since the proposal.
+    /// Completes the in-flight proposal and releases the replies held for it. Returns whether the caller must pass
+    /// `result` on to `self.group`. The caller must not do so if the group has changed protocol since the proposal.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,

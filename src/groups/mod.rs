@@ -2,9 +2,9 @@
 //!
 //! This module is pure and runs on the control core. Read [`coordinator`] first: it manages this node's groups. Each
 //! group maps to a partition of the offsets topic (a "slot"), and the slot's leader coordinates the group. `group.rs`
-//! is one group, which uses the protocol in `classic.rs` or `consumer/`; `convert.rs` converts between the two.
-//! `slot.rs` reads and appends a slot's offsets, and `offsets.rs` defines their format. [`highwater_metadata::groups`]
-//! defines the group state in the cluster metadata.
+//! implements a single group. `classic.rs` and `consumer/` implement the two group protocols, and `convert.rs` converts
+//! a group between them. `slot.rs` reads and appends a slot's offsets, and `offsets.rs` defines their format.
+//! [`highwater_metadata::groups`] defines the group state in the cluster metadata.
 //!
 //! [`transactions`] is the transaction coordinator, which keeps its state in slots of another topic.
 

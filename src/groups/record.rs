@@ -6,7 +6,7 @@ use highwater_shards::ids::ProducerId;
 use highwater_shards::transaction::marker::TxnMarker;
 use highwater_shards::transaction::{Outcome, Producer};
 
-/// Records are combined into one append up to this size, in bytes. It is half of Kafka's default `max.message.bytes`.
+/// Size limit for combining records into one append, in bytes. It is half of Kafka's default `max.message.bytes`.
 pub const APPEND_BYTES_MAX: usize = 512 * 1024;
 /// Maximum decompressed size of one batch's records, in bytes. The coordinator never writes a larger
 /// batch, but another tool could.
@@ -19,10 +19,10 @@ pub trait Record: Sized {
 
     fn key(&self) -> Vec<u8>;
 
-    /// Returns `None` for a tombstone.
+    /// Encodes the record's value. Returns `None` for a tombstone.
     fn value(&self) -> Option<Vec<u8>>;
 
-    /// Returns `None` for records of other kinds, which other tools may have written.
+    /// Decodes a record. Returns `None` if it is of another kind, such as a record that another tool wrote.
     fn decode(key: &[u8], value: Option<&[u8]>) -> Option<Self>;
 }
 

@@ -1,10 +1,10 @@
-//! A partition of an internal topic (a "slot") that this node leads: loads its records and appends new ones.
+//! Loads and appends the records of a "slot": a partition of an internal topic that this node leads.
 //!
 //! This module is pure. After an election, the coordinator loads the partition up to the high watermark. The shard
-//! withholds the high watermark until the watermark reaches the start of the new leader epoch, so the load misses no
-//! committed record. From then on, the state in memory matches the log. If an append has an unknown outcome, the slot
-//! reads the log to catch up. Transactional writes are always read back from the log, because only the shard knows
-//! which transaction markers are duplicates.
+//! reports the high watermark only once it has reached the new leader epoch's start offset. All records committed in
+//! earlier epochs are below that offset, so the load misses none. From then on, the state in memory matches the log. If
+//! an append has an unknown outcome, the slot reads the log to catch up. Transactional writes are always read back from
+//! the log, because only the shard knows which transaction markers are duplicates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

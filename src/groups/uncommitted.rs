@@ -29,8 +29,8 @@ impl Uncommitted {
         writers.push((producer, new));
     }
 
-    /// Drops the uncommitted offsets for the group and partition of `change`, a later non-transactional write that
-    /// supersedes them.
+    /// Drops the uncommitted offsets that `change` supersedes: those for the same group and partition. `change` must be
+    /// a later, non-transactional write.
     pub fn supersede(&mut self, change: &Change) {
         if let Some(offsets) = self.by_group.get_mut(&change.group) {
             offsets.remove(&(change.topic.clone(), change.partition));

@@ -45,7 +45,8 @@ impl<T: Send + 'static> Pending<T> {
         }
     }
 
-    /// Returns a sender and its pending result. If the sender is dropped, the result is the error from `unanswered`.
+    /// Returns a sender and the `Pending` that it completes. If the sender is dropped without sending, the `Pending`
+    /// fails with the error from `unanswered`.
     pub(crate) fn channel(unanswered: fn() -> Error) -> (oneshot::Sender<Result<T>>, Self) {
         let (sender, outcome) = oneshot::channel();
         (sender, Self::new(async move { outcome.await.unwrap_or_else(|_| Err(unanswered())) }))

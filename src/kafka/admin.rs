@@ -1,5 +1,6 @@
-//! Translates CreateTopics, DeleteTopics and CreatePartitions into requests to the control core, and its replies into
-//! client responses. This module rejects only input that it cannot translate; the control core validates the rest.
+//! Translates CreateTopics, DeleteTopics and CreatePartitions into requests to the control core, and translates the
+//! replies into client responses. This module rejects only input that it cannot translate; the control core validates
+//! the rest.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
@@ -35,8 +36,8 @@ pub(super) enum Waiting {
     Partitions(Asking<CreatePartitionsTopicResult>),
 }
 
-/// Returns the timeout for a change. A zero or negative `ms` gets a default, because the client still
-/// expects the change to be made.
+/// Converts a request's timeout for a metadata change. If `ms` is zero or negative, returns a default timeout, because
+/// the client still expects the change to be made.
 pub(super) fn timeout(ms: i32) -> Duration {
     Duration::from_millis(u64::try_from(ms).ok().filter(|&ms| ms > 0).unwrap_or(10_000))
 }

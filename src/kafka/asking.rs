@@ -54,8 +54,9 @@ impl<E: Element> Asking<E> {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
 
-    /// Adds `element` to the response. A valid change (`question` is `Ok`) is appended to `questions` for the control
-    /// core; otherwise the error is set on `element`.
+    /// Adds `element` to the response, and appends its change, `question`, to `questions` for the control core. If
+    /// `question` is an error or the client is over its mutation quota, sets an error on `element` instead of
+    /// appending.
     pub fn put<Q>(
         &mut self,
         kafka: &mut Kafka,

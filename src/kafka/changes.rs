@@ -1,6 +1,6 @@
-//! Requests that change metadata, from their arrival to their responses. Many changes of one connection can wait for
-//! the control core at the same time. The control core handles them in arrival order, and can batch several into one
-//! metadata log entry.
+//! Tracks requests that change metadata ("changes") until they are answered. One connection can have many changes
+//! waiting for the control core at the same time. The control core handles them in arrival order, and can batch several
+//! into one metadata log entry.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 

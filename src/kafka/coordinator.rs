@@ -119,7 +119,8 @@ fn coordinator(
     }
 }
 
-/// Returns the id, host and port of the coordinator: the broker that leads the internal topic partition in `slot`.
+/// Returns the coordinator's broker id, host and port. The coordinator is the leader of `slot`, a partition of an
+/// internal topic.
 fn leader_of(brokers: Brokers<'_>, listener: &Listener, slot: Slot) -> Option<(i32, String, i32)> {
     let node = slot.coordinator.filter(|&node| brokers.serves(node))?;
     let id = brokers.replica(node, slot.partition);

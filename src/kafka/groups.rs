@@ -40,8 +40,8 @@ pub(super) enum Waiting {
     Sync,
     Heartbeat,
     ConsumerHeartbeat,
-    /// A heartbeat that is delayed for batching until the request's timer fires. Holds the request, and the state to
-    /// enter once the request is sent.
+    /// A heartbeat that is held for batching until its timer fires. Contains the coordinator request, and the `Waiting`
+    /// state to enter once that request is sent.
     Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
     /// The partial response. Partitions that have no error yet get the coordinator's error code.

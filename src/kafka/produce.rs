@@ -33,7 +33,8 @@ pub(super) struct Produce {
     partitions: Vec<Partition>,
     /// Number of partitions whose shards have not replied yet.
     waiting: usize,
-    /// The producer's throttle time: the maximum over the request's partitions.
+    /// How long the producer must pause so that the disk can keep up. It is the longest pause that any of the request's
+    /// partitions asks for.
     throttle: Duration,
 }
 

@@ -90,8 +90,8 @@ pub struct Kafka {
     pub(super) config: KafkaConfig,
     pub(super) stats: Stats,
     pub(super) clients: Clients,
-    /// Log rate limits for unsupported requests, by `(API key, version)`. Only the first `UNSERVED_MAX` pairs get their
-    /// own entry. Further pairs and malformed requests share the entry `None`.
+    /// Rate limiters for the log messages about unsupported requests, by `(API key, version)`. Only the first
+    /// `UNSERVED_MAX` pairs get their own entry. Further pairs and malformed requests share the entry `None`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: Listed,
     pub(super) fetch_sessions: Sessions,
@@ -173,8 +173,8 @@ const PART_BITS: u32 = 20;
 const PART_MASK: u64 = (1 << PART_BITS) - 1;
 /// Mask for the request number in a [`Token`]. Request numbers wrap to 0 after this value.
 pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
-/// The partition index in a [`Token`] that stands for the request as a
-/// whole. No request has so many partitions ([`super::wire::ELEMENTS_MAX`]).
+/// A reserved partition index in a [`Token`], which stands for the request as a whole. It cannot collide with a real
+/// index, because a request has at most [`super::wire::ELEMENTS_MAX`] partitions.
 const WHOLE: u64 = PART_MASK;
 /// The token of the timer that ends throttling. Its value is above any partition index that a request can have.
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);

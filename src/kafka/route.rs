@@ -36,7 +36,8 @@ pub fn read_topic<'i>(
     })
 }
 
-/// Returns the minimum size of an encoded topic with its array of partitions, in bytes, for [`Reader::count`].
+/// Returns the minimum encoded size of a topic and its partition array, in bytes. [`Reader::count`] uses this size to
+/// validate the number of topics.
 pub fn topic_size_min(v: Version, by_id: bool) -> usize {
     let key = if by_id { 16 } else { String::size_min(v) };
     key + Vec::<i32>::size_min(v) + usize::from(v.flexible)

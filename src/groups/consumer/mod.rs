@@ -565,8 +565,8 @@ impl Group {
         self.members.values().map(of).min()
     }
 
-    /// Removes and returns the members that let their session expire, or did not revoke partitions or rejoin by
-    /// `act_until`.
+    /// Removes and returns the members that missed a deadline: either the session timeout or `act_until`, the deadline
+    /// to revoke partitions or rejoin.
     pub fn on_timeout(&mut self, cx: &Cx<'_>) -> Vec<String> {
         let is_late = |member: &Member| {
             member.expires <= cx.now || member.act_until.is_some_and(|until| until <= cx.now)
@@ -614,7 +614,8 @@ fn rebalance_timeout(kept: &ConsumerMember) -> Duration {
     Duration::from_millis(kept.rebalance_timeout_ms.into())
 }
 
-/// Returns a member's session timeout. A classic member chooses its own, and the others have `of_group`.
+/// Returns a member's session timeout. A classic-protocol member chooses its own timeout. Other members use the group's
+/// timeout, `of_group`.
 fn session_of(kept: &ConsumerMember, of_group: Duration) -> Duration {
     kept.classic.as_ref().map_or(of_group, |classic| Duration::from_millis(classic.session_timeout_ms.into()))
 }

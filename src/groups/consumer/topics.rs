@@ -51,15 +51,15 @@ pub enum Rights {
 
 #[derive(Debug, Default)]
 pub struct Topics {
-    /// The partition count of each existing topic that a member subscribes to.
+    /// The partition count of each existing topic that at least one member subscribes to.
     pub all: BTreeMap<TopicId, u32>,
     /// The metadata revision from which `all` was computed.
     revision: Revision,
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
     /// The earliest time at which regex subscriptions are matched against new topics again.
     patterns_due: Instant,
-    /// By member id, the topics that match the member's regex and that the ACLs permit. A member has an entry only if
-    /// the ACLs forbid some of the matching topics.
+    /// Maps a member id to the permitted topics that match the member's regex. A member has an entry only if the ACLs
+    /// forbid some of the matching topics.
     restricted: BTreeMap<String, BTreeSet<TopicId>>,
 }
 

@@ -60,7 +60,7 @@ pub struct GroupStats {
     pub offsets: u64,
     /// Number of group generations begun since startup.
     pub rebalances: u64,
-    /// Number of members whose session expired.
+    /// Number of members removed because their session or another deadline expired.
     pub expired: u64,
     /// Number of offsets committed since startup.
     pub commits: u64,
@@ -520,8 +520,8 @@ impl Coordinator {
         self.commit(&group, changes, Waiter::Commit(ask, self.now), txn);
     }
 
-    /// Answers the OffsetFetch requests for offsets partition `index` whose preceding commits have completed. If this
-    /// node no longer leads the partition, all requests that wait on the partition fail.
+    /// Answers each OffsetFetch that waits on offsets partition `index`, if the commits before it have completed. If
+    /// this node no longer leads the partition, fails all of these requests.
     fn answer_fetches(&mut self, index: PartitionIndex) {
         let state = self.slots.get(&index).map(|slot| (slot.ended, slot.is_ready()));
         let is_due = |f: &Fetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);

@@ -1,4 +1,4 @@
-//! Keeps members in their groups, and reading, while the coordinator itself is unavailable. Pure.
+//! Lets members stay in their groups and keep consuming while the coordinator is unavailable. Pure.
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use highwater_shards::time::Instant;
 
 use super::Coordinator;
 
-/// How long after its last contact with the controller a node without a lease expects to get one again.
+/// How long a node without a leadership lease still expects a new lease, measured from its last contact with the
+/// controller.
 const LEASE_EXPECTED_FOR: Duration = Duration::from_secs(10);
 
 impl Coordinator {
@@ -29,11 +30,13 @@ impl Coordinator {
         self.lease_until.is_none_or(|until| until > self.now)
     }
 
-    /// Checks that this node may answer an OffsetFetch request of the group.
+    /// Checks that this node may answer an OffsetFetch request for the group. Without a lease (`leads` is false), the
+    /// node answers `Loading` at first. After `LEASE_EXPECTED_FOR` it answers `NotCoordinator`, so that clients look
+    /// for another coordinator.
     ///
-    /// librdkafka repeats the request after `Loading`. After `NotCoordinator` it gives up, and does not read its new
-    /// partitions until the next rebalance. A new controller commits waiting assignments before it grants leases, so
-    /// their members would all stop. A node that is cut off for longer says `NotCoordinator`, so that clients move on.
+    /// `Loading` comes first because librdkafka retries after that error. After `NotCoordinator`, librdkafka does not
+    /// read its new partitions until the next rebalance. This matters in a controller failover: the new controller
+    /// commits pending assignments before it grants leases, so members fetch offsets while this node has no lease.
     pub(super) fn check_fetch(&self, group: &str, leads: bool) -> Result<(), GroupError> {
         let contact = self.lease_until.map_or(self.image_at, |until| until.max(self.image_at));
         if !leads && self.now >= contact + LEASE_EXPECTED_FOR {

@@ -1,4 +1,4 @@
-//! Offset commits within transactions, the markers that end them, and fetches of stable offsets (KIP-447). Pure.
+//! Transactional offset commits, transaction markers, and fetches of stable offsets (KIP-447). Pure.
 
 use std::collections::BTreeSet;
 

@@ -39,8 +39,8 @@ impl Rig {
         (rig, producer)
     }
 
-    /// Sets the leader epochs of the coordinator's `__transaction_state` partition and of the data partition. If
-    /// `partition` is `None`, the data topic is deleted.
+    /// Sets two leader epochs: `coordinator` for the `__transaction_state` partition, and `partition` for the data
+    /// partition. If `partition` is `None`, the data topic is deleted.
     fn elect(&mut self, coordinator: u32, partition: Option<u32>) {
         let led = |epoch| PartitionState {
             leader: Some(ME),

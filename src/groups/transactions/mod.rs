@@ -5,8 +5,8 @@
 //! `stored.rs` has the record format. `progress.rs` sequences requests, log writes and markers. This file loads the
 //! slots and exchanges operations with the shards.
 //!
-//! Once a slot is loaded, the state in memory runs ahead of the log: a failed write is retried with the newest state. A
-//! reply or marker is sent only after the state that it depends on is replicated.
+//! Once a slot is loaded, each change is applied in memory first and written to the log afterwards. A failed write is
+//! retried with the newest state. A reply or marker is sent only after the state that it depends on is replicated.
 
 mod progress;
 mod rules;
@@ -66,12 +66,12 @@ struct Entry {
 #[derive(Debug)]
 struct Marking {
     ending: Ending,
-    /// The partitions that still need the marker. If a request is in flight, the value is the leader epoch that it
-    /// names.
+    /// The partitions that still need the marker. The value is the leader epoch in the partition's in-flight marker
+    /// request, or `None` if no request is in flight.
     left: BTreeMap<PartitionId, Option<LeaderEpoch>>,
 }
 
-/// Markers to send to one node. Pass the result to [`TxnCoordinator::on_marked`].
+/// Transaction markers to send to one node. Pass the node's response to [`TxnCoordinator::on_marked`].
 #[derive(Clone, Debug)]
 pub struct Markers {
     no: No,
@@ -107,7 +107,7 @@ pub struct TxnCoordinator {
     slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
     /// The slots that may have an operation to submit, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
-    /// By slot, the transactional ids whose changed state goes into the slot's next append.
+    /// The transactional ids with unwritten changes, by slot. The slot's next append writes their state.
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,

@@ -14,10 +14,10 @@ use crate::AskId;
 const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Retry interval for markers. A marker is resent if its write failed or its partition has a new leader.
 const RETRY: Duration = Duration::from_millis(50);
-/// How long a transactional id without transactions is kept (Kafka's `transactional.id.expiration.ms`).
+/// How long an idle transactional id is kept (Kafka's `transactional.id.expiration.ms`).
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Returns `(timeout, start)` for the current state of `txn`. The timeout runs from `start`, in ms since the Unix
+/// Returns `(timeout, start)` for the current state of `txn`. `start` is when the timeout began, in ms since the Unix
 /// epoch.
 fn lifetime(txn: &Transaction) -> (Duration, i64) {
     match txn.state {
@@ -43,8 +43,8 @@ impl TxnCoordinator {
         Stamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
     }
 
-    /// Runs the state transition `change`. If the state or the producer's id or epoch changed, queues the transaction
-    /// for storing and restarts its timer.
+    /// Runs the state transition `change`. If it changes the transaction state, producer id or producer epoch, this
+    /// method queues the transaction for storing and restarts the transaction's timer.
     fn change<T>(&mut self, no: No, change: impl FnOnce(&mut Rules<'_>, &mut Option<Transaction>) -> T) -> T {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let phase = |txn: &Transaction| (txn.state, txn.producer);

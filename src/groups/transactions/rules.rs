@@ -12,7 +12,8 @@ use highwater_shards::transaction::{Outcome, Producer, Stamp};
 use super::stored::value_bytes_max;
 use crate::record::APPEND_BYTES_MAX;
 
-/// The highest producer epoch. Only markers use it, so a higher epoch always remains with which to fence a producer.
+/// The highest producer epoch. It is reserved for markers and never given to a producer, so any producer can still be
+/// fenced by an epoch bump.
 const EPOCH_MAX: ProducerEpoch = ProducerEpoch(i16::MAX as u16);
 
 /// The context that the state transitions of a transactional id need.
@@ -182,8 +183,8 @@ impl Rules<'_> {
         (txn.state, txn.updated_ms) = (state, self.wall_ms);
     }
 
-    /// Bumps the producer epoch to fence the current producer. To obtain the new epoch later, a producer must present
-    /// the id and epoch in `previous`.
+    /// Bumps the producer epoch to fence the current producer. `previous` is the producer id and epoch that may still
+    /// obtain the new epoch through InitProducerId.
     fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);
         if epoch == EPOCH_MAX {

@@ -2,9 +2,9 @@
 //! error, or the client's maximum wait is over. Record bytes are sent without being copied.
 //!
 //! A client may send its rack (KIP-392). A leader in another rack then redirects the client to an in-sync follower in
-//! the client's rack, provided that the follower is known to have the requested offset. Every in-sync follower serves
-//! such a client, up to the follower's high watermark. If a follower rejects the fetch, the client falls back to the
-//! leader. A client without a rack reads from leaders only.
+//! the client's rack, provided that the follower is known to have the requested offset. Any in-sync follower serves a
+//! client that sends a rack, up to the follower's own high watermark. If a follower rejects the fetch, the client falls
+//! back to the leader. A client without a rack reads from leaders only.
 //!
 //! This module is pure and runs on the shard core that has the client's connection. With [`sessions`], a request reads
 //! only the partitions that may have changed.
@@ -51,8 +51,8 @@ pub(super) struct Fetch {
     timer_set: bool,
     /// Index of the first partition that has not been read yet.
     next: usize,
-    /// Bytes that further reads can add to the response. Excludes buffered records and bytes reserved by
-    /// in-flight reads.
+    /// Bytes that further reads can add to the response: the response's limit, minus the buffered records and the bytes
+    /// reserved by in-flight reads.
     budget: usize,
     /// Number of record bytes that are held for the response.
     held: usize,

@@ -17,7 +17,8 @@ pub(crate) struct Sessions {
     pub(super) last_id: i32,
 }
 
-/// One fetch session. Between requests, each entry is either in `due` or in `parked`.
+/// One fetch session. Between requests, each of its partitions is either in `due` (to be read) or in `parked` (idle
+/// until new records arrive).
 #[derive(Debug, Default)]
 pub(super) struct Session {
     pub(super) id: i32,

@@ -35,7 +35,8 @@ messages! {
     }
 }
 
-/// A member's assignment. It is the only nullable structure: a leading byte says whether it is present.
+/// A member's assignment. Unlike the other message structures, it can be null. On the wire, a leading byte says whether
+/// it is present.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Assignment {
     /// The partitions assigned to the member, by topic id.

@@ -1,5 +1,5 @@
-//! Fetch (key 1) as message tables, for clients and tests. The node uses a dedicated codec instead, which sends record
-//! bytes without copying them.
+//! The Fetch messages (key 1), declared with `messages!` for clients and tests. The node uses a dedicated codec
+//! instead, which sends record bytes without copying them.
 
 use std::sync::Arc;
 

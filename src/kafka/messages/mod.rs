@@ -1,10 +1,11 @@
-//! Kafka's messages as tables that read like their schemas (Apache Kafka 4.1, `common/message/*.json`).
+//! Declares Kafka's messages as tables of fields, which mirror Kafka's JSON schemas (Apache Kafka 4.1,
+//! `common/message/*.json`).
 //!
 //! This module is pure. A line of a table is `name: Type [versions] = default, tag N;`, and only the name and the type
 //! are required:
 //!
-//! - `[versions]` are the versions of the message that have the field. Without them, all versions have it.
-//! - `= default` is the field's value in all other versions. Without it, this is the default of the type.
+//! - `[versions]` lists the message versions that have the field. If omitted, all versions have the field.
+//! - `= default` is the field's value in all other versions. If omitted, the type's default is used.
 //! - `tag N` makes the field one of the tagged fields of flexible
 //!   versions. It is sent only if it differs from its default.
 //!

@@ -1,5 +1,5 @@
-//! Produce (key 0) as message tables, for clients and tests. The node uses a dedicated codec instead, which does not
-//! copy records and needs no structure per topic.
+//! The Produce messages (key 0), declared with `messages!` for clients and tests. The node uses a dedicated codec
+//! instead, which does not copy records or build a struct for each topic.
 
 use std::sync::Arc;
 

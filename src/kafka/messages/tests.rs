@@ -1,5 +1,4 @@
-//! Compares every message in every version with that of the
-//! `kafka-protocol` crate, which is generated from Kafka's schemas.
+//! Checks every version of every message against the `kafka-protocol` crate, which is generated from Kafka's schemas.
 
 use std::fmt::Debug;
 use std::sync::Arc;

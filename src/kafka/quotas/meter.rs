@@ -20,8 +20,8 @@ use crate::wire::{DecodeError, Reader};
 /// The cost of one request against the request quota, in percent of a second. The cost is fixed because shards work in
 /// batches and do not time individual requests.
 const REQUEST_PERCENT: f64 = 0.005;
-/// Maximum throttle time for the request and connection quotas. Responses do not report this delay, so it must
-/// stay below client timeouts.
+/// Maximum throttle time for the request and connection quotas. Responses do not report this delay, so clients cannot
+/// allow for it. It must stay below their timeouts.
 const UNANNOUNCED_MAX: Duration = Duration::from_secs(1);
 
 /// The sender of a request.
@@ -40,7 +40,7 @@ struct Allowance {
     per_second: f64,
 }
 
-/// The cached quotas of one connection. `quotas`, `user` and `client_id` are the inputs of the last lookup.
+/// The cached quotas of one connection. The cache is valid as long as `quotas`, `user` and `client_id` are unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     quotas: OrdMap<Entity, Rates>,

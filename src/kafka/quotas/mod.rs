@@ -1,5 +1,5 @@
 //! Client quotas. This file has DescribeClientQuotas and AlterClientQuotas (KIP-546), [`meter`] charges a connection's
-//! requests to its quotas, and [`usage`] keeps the accounts of the whole node.
+//! requests to its quotas, and [`usage`] tracks quota usage across the whole node.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 

@@ -2,8 +2,8 @@
 //!
 //! A client's connections may be on any shards, so all shards share this table of atomics. Only requests that have a
 //! quota touch it. Usage is charged to accounts, which follow the generic cell rate algorithm (GCRA). An account stores
-//! one timestamp: the time at which its past usage will be paid off at the quota's rate. Once that time has passed, the
-//! account's slot is free.
+//! one timestamp: the time at which its past usage will be paid off at the quota's rate. Once that time has passed,
+//! another account can reuse the table slot.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -15,7 +15,7 @@ use highwater_shards::time::Instant;
 /// Number of hash buckets. If a bucket has more than [`WAYS`] active accounts, the extra accounts share a slot.
 const BUCKETS: usize = 8192;
 const WAYS: usize = 8;
-/// The burst allowance. A client that was idle may use its quota rate times this duration at once.
+/// The burst allowance. After being idle, a client may use this much time's worth of its quota at once.
 const BURST: Duration = Duration::from_secs(1);
 /// Maximum throttle time. Excess usage that would need a longer throttle time is forgiven.
 const THROTTLE_MAX: Duration = Duration::from_secs(300);

@@ -46,7 +46,7 @@ impl Kafka {
         if self.config.security.acls { self.clients.of(header.conn).subject.as_ref() } else { None }
     }
 
-    /// Whether the sender may do `operation`. A refusal is not logged, so this is the check for filtering lists.
+    /// Whether the sender may do `operation`. Unlike `authorize`, this does not log a refusal. Use it to filter lists.
     pub(crate) fn allows(
         &self,
         image: &Image,
