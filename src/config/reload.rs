@@ -64,8 +64,8 @@ pub fn adopt(running: &Config, new: &Config) -> Config {
     config
 }
 
-/// Sets one key that can change at runtime. Rejects `security` keys: secrets must come from the node's own files, or a
-/// restart would lose them.
+/// Sets one key that can change at runtime. Rejects `security` keys: a secret set this way would be lost at
+/// restart, so it must come from the node's own files.
 pub fn set(config: &mut Config, path: &str, value: &str) -> Result<(), String> {
     let settable = || KEYS.iter().filter(|key| is_live(key.path) && !key.path.starts_with("security."));
     let Some(key) = settable().find(|key| key.path == path) else {

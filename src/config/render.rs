@@ -1,5 +1,5 @@
-//! Renders a configuration as YAML: either the effective one with
-//! the origin of each value, or the reference with documentation.
+//! Renders two YAML documents: the effective configuration, which shows where each value came from, and the
+//! reference file, which documents every key.
 //!
 //! Both use the table of keys, so neither can miss a key. `load` reads their output back to the same values.
 
@@ -9,7 +9,7 @@ use super::Config;
 use super::keys::{KEYS, SECTIONS};
 use super::layers::{Loaded, env_name};
 
-/// Column of the comments in [`render_effective`], unless a value is too long for that.
+/// Column at which [`render_effective`] aligns its comments. A long value pushes its comment further right.
 const COMMENT_COLUMN: usize = 44;
 
 /// Renders every key with its value, and a comment that says where the value came from.

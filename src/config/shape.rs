@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::cores::CoreId;
 use super::yaml::{Node, Value};
 
-/// A value from a file, a variable or a flag, before a [`Shape`] has parsed it.
+/// A value from a file, an environment variable or a flag, before a [`Shape`] has parsed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Raw {
     Empty,
@@ -45,12 +45,12 @@ impl Raw {
         }
     }
 
-    /// Reads the value of a variable or a flag, where blank text means no value.
+    /// Reads the value of an environment variable or a flag. Blank text means no value.
     pub fn of_text(text: &str) -> Self {
         if text.trim().is_empty() { Self::Empty } else { Self::Text(text.into()) }
     }
 
-    /// Describes what was found, for a message. Long values are shortened so that the message stays on one line.
+    /// Describes this value for an error message. Long values are shortened so that the message stays on one line.
     pub fn describe(&self) -> String {
         match self {
             Self::Empty => "nothing".into(),
@@ -317,7 +317,7 @@ pub trait Words: Copy + PartialEq + 'static {
     }
 }
 
-/// One word of an enum that implements [`Words`].
+/// A variant of the enum `T`, written as one of its [`Words`].
 pub struct OneOf<T>(pub std::marker::PhantomData<T>);
 
 impl<T: Words> Shape for OneOf<T> {
@@ -521,7 +521,8 @@ impl Shape for Text {
     }
 }
 
-/// An optional value, parsed by `S`. An empty value means `None`, and so does the keyword in the first field.
+/// An optional value. The fields are `(keyword that means None, shape of any other value)`. An empty value also
+/// means `None`.
 pub struct Or<S>(pub &'static str, pub S);
 
 impl<S: Shape> Shape for Or<S> {

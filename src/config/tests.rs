@@ -1,4 +1,4 @@
-//! The configuration as a whole: layers, refusals, and what is printed.
+//! Tests of the whole configuration: precedence of its sources, rejection of invalid values, and printed output.
 
 use super::keys::{KEYS, profile_text};
 use super::layers::{ENV_CONFIG, ENV_RUST_LOG, PROBLEMS_MAX, env_name, load_on};

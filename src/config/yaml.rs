@@ -1,9 +1,9 @@
 //! Parses a YAML file into a small tree that remembers the line of every key and value.
 //!
-//! This runs once, before any core starts. The parser library only emits events, and this module
-//! limits their number. A hostile file therefore costs no more than reading [`FILE_BYTES_MAX`]
-//! bytes. Anchors are never resolved, because they allow exponential expansion. Types are never
-//! guessed: a scalar stays text until its key parses it. This module opens no files.
+//! This runs once, before any core starts. The parser library only emits events, and this module limits their
+//! number. A hostile file therefore costs no more than reading [`FILE_BYTES_MAX`] bytes. Anchors are never
+//! resolved, because they allow exponential expansion. Types are never guessed: a scalar stays text until it is
+//! parsed as the type that its key expects. This module opens no files.
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
@@ -39,7 +39,7 @@ pub struct Entry {
     pub value: Node,
 }
 
-/// Why a text is not a configuration tree. `line` counts from 1.
+/// An error from parsing the YAML text. `line` counts from 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
 pub struct YamlError {

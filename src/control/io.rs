@@ -68,8 +68,8 @@ pub enum Input {
     /// The full metadata from an installed snapshot, which covers entries that this node never received. It is never
     /// older than the node's current metadata, and has no partition-to-shard mapping.
     ///
-    /// A proposal in flight is still answered. If it is unknown whether the snapshot includes its entry, the answer is
-    /// [`Input::ProposalFailed`], although the entry may have been committed.
+    /// The driver still reports the outcome of a proposal in flight. If the driver cannot tell whether the snapshot
+    /// includes the proposed entry, it sends [`Input::ProposalFailed`], although the entry may have been committed.
     Image(Box<Image>),
     /// The leader of the metadata log, as far as this node knows; sent at each change.
     Leadership {
@@ -86,7 +86,8 @@ pub enum Input {
     },
     /// It is time to renew the partition leadership lease (see [`super::lease`]); sent regularly.
     RenewLease {
-        /// The state of this node's Raft leadership; `None` unless it leads and a majority has responded.
+        /// This node's Raft term and the age of its last contact with a quorum. `None` unless this node is the Raft
+        /// leader and a majority has responded to it.
         standing: Option<Standing>,
     },
     /// Another node requests a lease from this node, the Raft leader. Answered by [`Output::AnswerLease`].
@@ -192,7 +193,7 @@ pub enum Output {
         id: TxnCallId,
         /// The node to call.
         node: NodeId,
-        /// The request to verify partitions or to append markers.
+        /// The request: verify that partitions are part of a transaction, or append transaction markers.
         request: TxnRequest,
     },
     /// Deliver the reply to a request from this process.
@@ -236,7 +237,8 @@ pub enum ControlFatal {
         /// The later incarnation that is now registered.
         incarnation: Incarnation,
     },
-    /// Two shards recovered records of one partition, so the files of the data directory do not belong together.
+    /// Two shards recovered records of the same partition. Only one shard may own a partition, so the files in the data
+    /// directory are inconsistent.
     #[error(
         "shard {first} and shard {second} both hold records of partition {partition}: the files of the data \
          directory do not belong together. Restore all of them from one copy"

@@ -5,8 +5,8 @@
 //! node refuses all requests that only a leader may answer, so the clients of an isolated node turn to other nodes.
 //!
 //! Two nodes may briefly act as leaders of one partition. The lease does not prevent this, and no guarantee depends on
-//! the lease. If gossip reports a node dead and the Raft leader has also lost contact with it, the node is replaced
-//! immediately, before its lease expires.
+//! the lease. If gossip reports a node dead and the Raft leader has also lost contact with it, its partitions get new
+//! leaders immediately, before its lease expires.
 //!
 //! The leader epoch makes this safe. The new leader is one of the old leader's in-sync replicas, and has moved to a
 //! newer epoch. It no longer fetches from the old leader, which therefore can neither acknowledge `acks=all` nor
@@ -46,8 +46,8 @@ const LEASE_FACTOR: u32 = 5;
 pub struct Times {
     /// Duration of a granted lease, measured from the request.
     pub lease: Duration,
-    /// The controller grants a lease only if a quorum and the requesting node have each acknowledged a Raft message
-    /// that is at most this old.
+    /// The controller grants a lease only after recent contact with both a quorum and the requesting node. Each must
+    /// have acknowledged a Raft message that was sent at most this long ago.
     pub word_age_max: Duration,
 }
 

@@ -27,7 +27,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const KEEP_RETRY: Duration = Duration::from_secs(1);
 /// Grace period after the shutdown deadline. A shard that is still running after this period is reported as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
-/// The wait for shards to stop is counted in steps of this length. A pause of the process uses up one step at most.
+/// The shards' shutdown timeout is counted down in steps of this length. If the process is paused, only one step of the
+/// timeout is lost, however long the pause.
 pub const STOP_STEP: Duration = Duration::from_millis(100);
 /// How long requests wait for a leader of the metadata log; about two elections. After that, they are
 /// refused until a leader is elected.
@@ -46,7 +47,8 @@ pub const GATHER_MAX: Duration = Duration::from_millis(1);
 pub const GATHER_SKIPS_MAX: u32 = 1024;
 /// Maximum number of metadata deltas in flight to the shards. Further changes are merged into one delta.
 pub const DELTAS_MAX: usize = 16;
-/// Maximum number of local partitions with changes not yet sent to the shards. At the limit, no request is proposed.
+/// Maximum number of local partitions with changes not yet sent to the shards. At the limit, new requests stay queued
+/// instead of being proposed to the metadata log.
 pub const CHANGES_WAITING_MAX: usize = 10_000;
 /// How long a stopping node waits for other nodes to take over its leaderships.
 pub const LEAVE_MAX: Duration = Duration::from_secs(5);

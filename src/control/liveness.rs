@@ -1,7 +1,7 @@
 //! The failure detector: decides which nodes the controller fences. It uses gossip hints and each node's *silence*: the
 //! time since the Raft leader's last contact with the node.
 //!
-//! Control core of the node that leads the metadata log; pure. Neither hints nor silence are authoritative: only a
+//! This module runs on the Raft leader's control core and is pure. Neither hints nor silence are authoritative: only a
 //! committed entry fences a node, and a fenced node that is alive unfences itself.
 //!
 //! 1. A node that is silent for [`SILENCE_MAX`] is fenced, regardless of gossip.
@@ -114,8 +114,8 @@ struct Known {
     gone: Option<Gone>,
     /// Time at which the node was last fenced.
     fenced_at: Option<Instant>,
-    /// How often this incarnation was fenced because gossip reported it dead. The count decays over time; this
-    /// is its value at `fenced_at`.
+    /// Number of times this incarnation was fenced because gossip reported it dead. The count decays over time; this is
+    /// its value at `fenced_at`.
     returns: u32,
     /// The node is not fenced again before this time; cleared when the proposal fails.
     not_before: Option<Instant>,
@@ -164,8 +164,8 @@ impl Liveness {
         }
     }
 
-    /// Takes the nodes to fence with the next proposal, and updates their fence counts. Counting happens only here,
-    /// because [`Self::on_heard`] may still revoke a decision until it is taken.
+    /// Removes and returns the nodes to fence with the next proposal, and updates their fence counts. The counts are
+    /// not updated earlier, because [`Self::on_heard`] may revoke a decision until this call.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");

@@ -1,10 +1,10 @@
 //! Reassigns the replicas of dead nodes that were removed from the cluster. Also adds replicas to the internal topics
 //! as nodes join.
 //!
-//! Control core of the node that leads the metadata log; pure. A removed dead node stays in the image as a fenced node
-//! and keeps its replicas. Its partitions therefore keep their replication factor and count as under-replicated. Each
-//! replica is reassigned as soon as another node can take it, by the same placement rules as for new partitions. Once
-//! the removed node has no replicas left, it leaves the image.
+//! This module runs on the Raft leader's control core and is pure. A removed dead node stays in the image as a fenced
+//! node and keeps its replicas. Its partitions therefore keep their replication factor and count as under-replicated.
+//! Each replica is reassigned as soon as another node can take it, by the same placement rules as for new partitions.
+//! Once the removed node has no replicas left, it leaves the image.
 //!
 //! A node that lost its disk and comes back with a new one keeps its replicas. All decisions derive from the image and
 //! the members of the metadata log, so a new controller continues where the last one stopped.
@@ -34,7 +34,7 @@ pub struct Refill {
     gone: Vec<NodeId>,
     /// Nodes that could take replicas at the last [`Self::look`].
     takers: Vec<NodeId>,
-    /// The topic to continue with; `None` when all were checked.
+    /// The topic at which the scan resumes; `None` once all topics have been checked.
     next: Option<TopicId>,
 }
 

@@ -1,9 +1,9 @@
 //! Moves leadership back to preferred replicas that are in sync and able to lead (rule R29 in `shards/README.md`). Also
 //! cancels any reassignment that can never complete because all of its target nodes have left the cluster.
 //!
-//! Control core of the node that leads the metadata log; pure. This module handles only changes that can wait; urgent
-//! elections happen when entries are applied. It decides from the image alone, so it may be interrupted at any time: a
-//! new controller reaches the same result.
+//! This module runs on the Raft leader's control core and is pure. It handles only changes that can wait; urgent
+//! elections happen when entries are applied. Decisions depend on the metadata alone, so the scan may be interrupted at
+//! any time: a new controller reaches the same result.
 
 use highwater_shards::ids::{PartitionIndex, TopicId};
 
@@ -13,7 +13,7 @@ use highwater_metadata::image::{Image, PartitionState};
 /// The controller's progress in checking the leaders of all topics.
 #[derive(Debug, Default)]
 pub struct Review {
-    /// The topic to continue with; `None` when all were checked.
+    /// The topic at which the scan resumes; `None` once all topics have been checked.
     next: Option<TopicId>,
 }
 

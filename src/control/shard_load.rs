@@ -28,8 +28,9 @@ impl ShardLoad {
         self.owned[usize::from(shard.0)] -= 1;
     }
 
-    /// Chooses a shard for each of the topic's partitions that has a replica on `node` and no shard yet. The shard with
-    /// the fewest partitions of this topic wins, with ties broken by total partition count, then by lowest shard id.
+    /// Chooses a shard for each of the topic's partitions that has a replica on `node` and no shard yet. Picks the
+    /// shard with the fewest partitions of this topic. Ties go to the shard with the fewest partitions overall, then to
+    /// the lowest shard id.
     pub fn place(&mut self, topic: &Topic, node: NodeId, image: &Image) -> Vec<(PartitionId, ShardId)> {
         let mut of_topic = vec![0_usize; self.owned.len()];
         let mut homeless = Vec::new();

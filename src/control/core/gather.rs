@@ -5,9 +5,9 @@
 //! requests of the other clients. The clients then form two groups that take turns, and need two entries where one
 //! would do.
 //!
-//! This module runs on the control core and is pure. The number of requests to wait for is estimated from those just
-//! answered and those already queued. After a delay times out, the next entry is proposed immediately. Each further
-//! consecutive timeout doubles the number of entries proposed without a delay.
+//! This module runs on the control core and is pure. It estimates how many requests to wait for from the number just
+//! answered and the number already queued. After a delay times out, the next entry is proposed immediately. Each
+//! further consecutive timeout doubles the number of entries proposed without a delay.
 
 use crate::limits::{GATHER_ENOUGH, GATHER_MIN, GATHER_SKIPS_MAX};
 

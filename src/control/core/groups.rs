@@ -100,7 +100,8 @@ impl Control {
         }
     }
 
-    /// Returns a command that stores pending group state changes.
+    /// Returns a command that stores up to `room` bytes of pending group state changes. If `is_first` is true, the
+    /// first change is included even if it exceeds `room`.
     pub(super) fn group_command(&mut self, room: usize, is_first: bool) -> Option<Command> {
         let changes = self.groups.changes(&mut Entropy(&mut self.entropy), room, is_first);
         (!changes.is_empty()).then(|| Command::ChangeGroups { node: self.node(), changes })

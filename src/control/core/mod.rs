@@ -1,13 +1,13 @@
-//! The control core's state machine: it turns requests into proposals for the metadata log,
-//! applies committed entries to the image, and sends each shard the changes to its partitions.
+//! The control core's state machine: it turns requests into proposals for the metadata log, applies committed entries
+//! to the metadata, and sends each shard the changes to its partitions.
 //!
 //! This module runs on the control core and is pure. At most one proposal is in flight; requests that arrive meanwhile
 //! share the next entry and its flush. Every node, leader or not, plans proposals against its own image (its copy of
 //! the metadata). Conflicts are resolved when entries are applied.
 //!
 //! The node durably stores which shard owns a partition before it assigns the partition to that shard. A request is
-//! answered once the shards have applied its change. The exception is the shard that forwarded the request: that shard
-//! receives the change before the reply and handles messages in order, so the node need not wait for it.
+//! answered once the shards have applied its change. The node need not wait for the shard that forwarded the request,
+//! because that shard handles messages in order and receives the change before the reply.
 
 mod gather;
 mod groups;
@@ -61,7 +61,7 @@ pub struct ControlConfig {
     pub shards: u16,
     /// Values for the settings that a topic does not set itself.
     pub defaults: TopicDefaults,
-    /// Chooses the nodes of new replicas.
+    /// The rules for choosing which nodes get new replicas.
     pub placement: Placement,
     /// How long leadership leases last.
     pub lease: Times,
@@ -132,10 +132,10 @@ pub struct Control {
     lease: Option<Instant>,
     /// Time of the last input.
     now: Instant,
-    /// The wall clock, in ms since the epoch, and when it was read.
+    /// The last wall clock reading: `(monotonic time of the reading, ms since the Unix epoch)`.
     wall: (Instant, i64),
     groups: Coordinator,
-    /// The sender of each pending request to the group coordinator.
+    /// Who gets the reply to each request that is pending at the group coordinator.
     group_askers: BTreeMap<AskId, Asker>,
     ask_last: u64,
     transactions: TxnCoordinator,
@@ -147,7 +147,7 @@ pub struct Control {
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
-    /// How much longer the node waits for its shards to stop, after the step that [`Timer::Stop`] ends.
+    /// Time left for the shards to stop, counted from when [`Timer::Stop`] next fires.
     stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
@@ -206,8 +206,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Partitions that the shard recovered from its journal. `None` before recovery, and again once they have been
-    /// checked against the stored partition-to-shard mapping.
+    /// Partitions that the shard recovered from its journal. `None` until recovery ends. Reset to `None` once the list
+    /// has been checked against the stored partition-to-shard mapping.
     recovered: Option<Vec<PartitionId>>,
     applied: Revision,
     stopped: bool,
@@ -239,7 +239,7 @@ enum Timer {
     Gather,
     /// Fires when the metadata log has been without a leader for [`LEADER_WAIT`].
     Leader,
-    /// Starts the periodic search for partitions that another replica should lead.
+    /// Starts the periodic preferred leader election.
     Balance,
     Keep,
     Leave,
@@ -399,7 +399,7 @@ impl Control {
         self.config.register.node
     }
 
-    /// Returns the committed registration for this node's id. Another incarnation of the node may have made it.
+    /// Returns the committed registration for this node's id. The registration may belong to another incarnation.
     fn this(&self) -> Option<&NodeInfo> {
         self.image.nodes.get(&self.node()).map(AsRef::as_ref)
     }

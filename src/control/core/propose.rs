@@ -38,7 +38,8 @@ pub(super) struct Proposed {
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
-    /// The next unused request number when the entry was built. The entry is the read barrier for all earlier requests.
+    /// The entry is the read barrier for all requests numbered below this value, which are the requests that arrived
+    /// before the entry was built.
     request_next: RequestNo,
 }
 
@@ -48,7 +49,8 @@ enum Own {
     Listeners,
     Unfence,
     TakeControl,
-    /// Sets cluster-wide defaults from this node's config file, for those settings that must be the same on all nodes.
+    /// Copies the settings that must be the same on all nodes from this node's config file to the cluster-wide
+    /// defaults.
     Defaults,
     ReserveIds,
     AlterIsr,
@@ -68,8 +70,8 @@ struct InEntry {
     goes_on: bool,
     /// Whether the request must wait for this entry as its read barrier, because the image may be stale.
     needs_barrier: bool,
-    /// One pair per command of the request: the command's index in the entry, and the indexes of the request items that
-    /// get its results.
+    /// One pair per command of the request:
+    /// `(index of the command in the entry, indexes of the request items that get the command's results)`.
     steps: Vec<(usize, Vec<usize>)>,
     /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
     held: Vec<(Step, Outcome)>,
@@ -547,7 +549,7 @@ impl Control {
     }
 }
 
-/// Whether senders retry this kind of request for as long as it is refused. Such requests get no read barrier, because
+/// Whether this kind of request is retried automatically until it succeeds. Such requests get no read barrier, because
 /// one barrier entry per retry would flood the log.
 fn is_repeated(request: &Request) -> bool {
     match request {

@@ -112,10 +112,12 @@ impl Control {
         self.push_publication(all, strays.into_iter().collect(), changes);
     }
 
-    /// Reconciles the stored partition-to-shard mapping with the logs that the shards recovered. The logs take
-    /// precedence, for two reasons: a log may exist although its placement was never stored, and logs move when the
-    /// node starts with a different number of shards. A log is unassigned if its partition no longer has a replica on
-    /// this node, for example because the topic was deleted.
+    /// Reconciles the stored partition-to-shard mapping with the logs that the shards recovered. Where they disagree,
+    /// the logs win. A log may exist although its shard was never recorded in the mapping. Logs also move between
+    /// shards when the node starts with a different shard count.
+    ///
+    /// A log is unassigned if its partition no longer has a replica on this node, for example because the topic was
+    /// deleted.
     fn reconcile(&mut self) -> Result<Reconciled, ControlFatal> {
         let mut changes = Vec::new();
         let mut held: BTreeMap<PartitionId, Vec<ShardId>> = BTreeMap::new();
@@ -174,7 +176,7 @@ impl Control {
         }
     }
 
-    /// Removes the placement of a partition that does not belong to this node any more.
+    /// Removes a partition from the partition-to-shard mapping, because it no longer has a replica on this node.
     fn displace(&mut self, partition: PartitionId, out: &mut Moved) {
         if let Some(shard) = self.image.local_shard(partition) {
             self.image.remove_local_shard(partition);

@@ -67,9 +67,10 @@ impl Control {
         self.wait_for_shards();
     }
 
-    /// Waits one more step for the shards, unless all have stopped or their time is over.
+    /// Waits up to one more `STOP_STEP` for the shards, unless all have stopped or the timeout is used up.
     ///
-    /// The wait is counted in steps, because the clock goes on while the process is paused and the shards do not.
+    /// The timeout is counted in short steps instead of as one deadline. Otherwise, pausing the process could use up
+    /// the whole timeout while the shards cannot run.
     pub(super) fn wait_for_shards(&mut self) {
         if self.stop_wait.is_zero() || self.shards.iter().all(|s| s.stopped) {
             return self.on_all_stopped();

@@ -1,8 +1,8 @@
 //! Connects the transaction coordinator with clients, shards, the group coordinator and other nodes.
 //!
 //! This module runs on the control core and is pure. A node has two roles. As a coordinator, it handles producers'
-//! requests and sends markers. As a partition leader, it requests verifications and appends markers. A call to the node
-//! itself skips the network.
+//! requests and sends markers. As a partition leader, it appends markers and asks coordinators to verify that a
+//! partition is part of a transaction. A node's calls to itself skip the network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -190,7 +190,7 @@ impl Control {
         }
     }
 
-    /// Handles the group coordinator's reply to a request to append a transaction marker to `__consumer_offsets`.
+    /// Handles the group coordinator's reply after it was asked to append a transaction marker to `__consumer_offsets`.
     pub(super) fn on_offsets_marked(&mut self, ask: AskId, reply: &GroupReply) {
         let result = match reply {
             GroupReply::CommitOffsets(Ok(())) => Ok(()),

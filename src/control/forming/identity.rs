@@ -36,8 +36,8 @@ impl Founders {
         unique.then_some(Self(members))
     }
 
-    /// Whether founders that a peer sent are valid: at most
-    /// [`SEEDS_MAX`](super::SEEDS_MAX) members, sorted by id, and no id twice.
+    /// Whether this list, as received from a peer, is valid: at most [`SEEDS_MAX`](super::SEEDS_MAX) members, sorted by
+    /// id, and no id twice.
     pub fn is_valid(&self) -> bool {
         self.0.len() <= super::SEEDS_MAX && self.0.windows(2).all(|pair| pair[0].node < pair[1].node)
     }

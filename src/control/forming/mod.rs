@@ -11,11 +11,11 @@
 //!   cluster of its own.
 //! - No further round can help: the result is [`Fatal`].
 //!
-//! Why at most one cluster is founded: a node proposes one set of founders at a time. It counts a response only if it
-//! already proposed that set when it sent the request. Suppose node x founded a cluster with set S, node y founded
-//! another with set T, and both disks still exist. After its final switch to S, x saw y propose S, so y's final switch
-//! to T came later. By symmetry, x's final switch came later than y's: a contradiction. The same ordering holds if the
-//! sets contain a node's disk from before or after a wipe.
+//! Why at most one cluster is founded: a node proposes one set of founders at a time. It counts a peer's matching
+//! response only if its own proposal was already the same when it sent the request. Suppose node x founded a cluster
+//! with set S, node y founded another with set T, and both disks still exist. After its final switch to S, x saw y
+//! propose S, so y's final switch to T came later. By symmetry, x's final switch came later than y's: a contradiction.
+//! The argument also holds if a node's disk was wiped, whether the sets contain its old disk or its new one.
 //!
 //! No formation state has to survive a crash: a restarted node proposes anew. Only the result is stored.
 
@@ -57,7 +57,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a node keeps retrying after it is rejected for a disk id mismatch. The rejection may be temporary: some
-/// seeds may not know yet that the old disk was declared lost.
+/// seeds may not know yet that an operator has allowed the disk to be replaced.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
 /// Delay before a node first logs why it is waiting. Also the minimum delay before it logs a different reason.
 const SAY_AFTER: Duration = Duration::from_secs(1);
@@ -114,8 +114,8 @@ pub struct CallId(pub u64);
 pub enum Input {
     /// The time that `poll_timeout` returned has come.
     Timeout,
-    /// The result of [`Output::Ask`]: one [`Heard`] for each address that the name resolves to now, at most
-    /// [`ADDRESSES_MAX`] of them. If the name has no address, the error gives the reason.
+    /// The result of [`Output::Ask`]: one [`Heard`] for each address of the seed's host name, up to [`ADDRESSES_MAX`].
+    /// If the name does not resolve, the error gives the reason.
     Heard {
         /// The id from the [`Output::Ask`] that is answered.
         call: CallId,
@@ -131,7 +131,8 @@ pub enum Input {
     },
     /// Another node sent [`wire::CALL_WHO`] to this node, which shows that the sender is running.
     AskedBy(NodeId),
-    /// An operator supplied an address to join through, besides the seeds. It replaces any address supplied earlier.
+    /// An operator supplied the address of a cluster member. The node tries to join through this address as well as
+    /// through the seeds. The address replaces any that was supplied earlier.
     JoinThrough(Endpoint),
 }
 
@@ -140,7 +141,7 @@ pub enum Input {
 pub enum Heard {
     /// The node at the address answered with its identity.
     Who(Box<Who>),
-    /// The address leads back to this very process.
+    /// The address belongs to this process itself.
     Myself,
     /// The nodes authenticated each other, and one of them refused to continue.
     Rejected(Rejection),
@@ -151,7 +152,7 @@ pub enum Heard {
 /// Why a node refuses all communication with another one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rejection {
-    /// The other node has the same id as this node, but another disk.
+    /// The other node uses this node's id but has a different disk id.
     SameNodeId,
     /// The cluster has a different disk id on record for this node.
     DiskReplaced,
@@ -160,7 +161,7 @@ pub enum Rejection {
 /// An action that [`Forming`] asks its driver to perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Output {
-    /// Resolve the name anew and send [`wire::CALL_WHO`] to its addresses; answer with [`Input::Heard`].
+    /// Resolve the seed's host name again and send [`wire::CALL_WHO`] to each address; answer with [`Input::Heard`].
     Ask {
         /// The id to pass back in [`Input::Heard`].
         call: CallId,
@@ -204,7 +205,7 @@ pub enum Output {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fatal {
-    /// A node with another disk answers under this node's id.
+    /// Another node uses this node's id but has a different disk id.
     #[error(
         "{} answers under the id of this node, {node}: give every node a `cluster.node_id` of its own; if it is an \
          old process of this node, from before its data directory was emptied, stop that process first",
@@ -226,7 +227,7 @@ pub enum Fatal {
     UnderOldIdentity {
         /// This node's id.
         node: NodeId,
-        /// The address of the node that knows the old disk.
+        /// The address of the node that has the old disk id on record.
         at: Endpoint,
     },
     /// Never reported; kept for API compatibility. See [`Self::UnderOldIdentity`].

@@ -205,8 +205,8 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     }
 }
 
-/// Returns `(the seed's node, digest of that node's proposed founders)`. The seed's host name must resolve to exactly
-/// one node. An error explains why the seed cannot take part in founding a cluster.
+/// Returns the node at a seed's address, and the digest of the founders that the seed proposes. The seed's host name
+/// must resolve to exactly one node. An error explains why the seed cannot take part in founding a cluster.
 fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Member, Option<Digest>), String> {
     let name = show(&asked.target);
     let mut found: Option<(&Member, Option<&Who>)> = None;

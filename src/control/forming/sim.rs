@@ -1,9 +1,14 @@
 //! Simulates nodes that form a cluster, in virtual time: with
 //! random starts, lost and late messages, crashes and wiped disks.
 //!
-//! The checker enforces three invariants. Surviving disks never belong to different clusters. All nodes know the same
-//! founders. No node founds a cluster before every seed has started. Once the faults stop, every node must get into the
-//! cluster, except those whose disks were replaced. [`Planted`] bugs show that the checker catches errors.
+//! The checker enforces three invariants:
+//!
+//! - Surviving disks never belong to different clusters.
+//! - All nodes know the same founders.
+//! - No node founds a cluster before every seed has started.
+//!
+//! Once the faults stop, every node must get into the cluster, except those whose disks were replaced. [`Planted`] bugs
+//! show that the checker catches errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +33,7 @@ pub(super) struct Plan {
     pub joiners: usize,
     /// How many of 1000 messages are lost.
     pub lost: u64,
-    /// How much later than the other nodes the last seed starts.
+    /// Extra delay before the last seed starts.
     pub late: Duration,
     pub crashes: usize,
     pub wipes: usize,

@@ -82,7 +82,7 @@ impl Rig {
     }
 }
 
-/// Returns the answers of nodes 2 and 3, which are in no cluster and both make this proposal.
+/// Returns the answers of nodes 2 and 3. Neither is in a cluster, and both report `proposes` as their proposal.
 fn others(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
     move |seed| match seed.host.as_str() {
         "n2" => Ok(vec![fresh(member(2, 2), proposes)]),

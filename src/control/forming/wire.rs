@@ -57,7 +57,7 @@ pub enum JoinAnswer {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// The cluster has a member with this node id and another disk.
+    /// The cluster already has a member with this node id but a different disk id.
     #[error(
         "the disk of node {node} was replaced: the cluster knows it with another one. Put the old one back; or, if it is lost, \
          accept the new one with `highwater cluster replace {node}` on a running node, then start the refused node again"

@@ -1,13 +1,14 @@
 //! Decides the Raft leader's next membership change for the metadata log, mainly which nodes are voters.
 //!
-//! Control core of the leader, pure. [`next`] looks at the current members and returns one change, or none when nothing
-//! is to be done; the driver makes the change and calls [`next`] again. The result depends on the arguments alone, so a
-//! new leader continues where the old one stopped. It never proposes a set of voters without a live majority.
+//! This module runs on the Raft leader's control core and is pure. [`next`] looks at the current members and returns
+//! one change, or none when nothing is to be done; the driver makes the change and calls [`next`] again. The result
+//! depends on the arguments alone, so a new leader continues where the old one stopped. The module never proposes a set
+//! of voters without a live majority.
 //!
 //! Rules, the most important one first:
 //!
 //! 1. A node whose removal was requested leaves.
-//! 2. A leader whose disk is full lets another voter lead, because it accepts no changes itself.
+//! 2. A leader whose disk is full transfers leadership to another voter, because it cannot append to its log.
 //! 3. A live node replaces a dead voter.
 //! 4. The number of voters is odd, because `2n` voters tolerate no more failures than `2n - 1`.
 //! 5. Otherwise, the voters stay unchanged.
@@ -72,7 +73,8 @@ pub struct View {
     pub nodes: BTreeMap<NodeId, Node>,
     /// Whether a change of the members is in progress.
     pub is_changing: bool,
-    /// Whether an earlier leader left the group in joint consensus, so that both the old and the new voters count.
+    /// Whether the Raft group is still in a joint consensus that an earlier leader began. If so, both the old and the
+    /// new voters count.
     pub is_joint: bool,
     /// Target number of voters; `None` derives it from the cluster size.
     pub voters: Option<u32>,
@@ -178,7 +180,7 @@ impl View {
     }
 
     /// Returns a voter to replace a leader whose disk is full. The voter must have all log entries, which shows that it
-    /// has disk space. Returns `None` unless a majority of the voters qualify, because a new leader could not commit
+    /// has disk space. Returns `None` unless a majority of the voters have space, because a new leader could not commit
     /// otherwise.
     fn successor_with_space(&self) -> Option<NodeId> {
         let has_space = |(id, node): &(&NodeId, &Node)| {

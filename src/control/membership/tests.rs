@@ -23,7 +23,7 @@ fn node(id: u32, votes: bool) -> Node {
     }
 }
 
-/// Returns a cluster of these voters and these other nodes. The first voter leads.
+/// Returns a cluster with `voters` as its voters and `others` as its learners. The first voter leads.
 fn view(voters: &[u32], others: &[u32]) -> View {
     let nodes = voters.iter().map(|id| (NodeId(*id), node(*id, true)));
     let nodes = nodes.chain(others.iter().map(|id| (NodeId(*id), node(*id, false)))).collect();
@@ -198,7 +198,7 @@ fn members_are_admitted_by_node_and_disk_together() {
     assert_eq!(refused, Admission::Refuse(Refused::Full { max: NODES_MAX }));
 }
 
-/// Applies the step as the log would, after checking its invariants.
+/// Checks that the step is safe, then applies it to `view` as Raft would.
 fn take(view: &mut View, step: &Step) {
     let before = view.voters();
     assert!(view.has_majority(&before), "a step that cannot be committed: {step:?} of {view:?}");
@@ -234,7 +234,7 @@ fn take(view: &mut View, step: &Step) {
     }
 }
 
-/// Applies steps until there are none. Fails if they do not end.
+/// Applies membership changes until none is needed. Panics if the membership never converges.
 fn settle(view: &mut View) {
     for _ in 0..20 {
         match next(view) {

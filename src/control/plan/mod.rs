@@ -1,8 +1,8 @@
 //! Turns a request into commands for the metadata log, and builds the reply from the commands' outcomes.
 //!
 //! This module runs on the control core and is pure. A plan is made against the image that its commands will be applied
-//! to, so most refusals are found here and never reach the log. A request that is too large for one entry becomes
-//! several steps.
+//! to, so most refusals are found here and never reach the log. A request that is too large for one entry is split into
+//! several commands, called steps.
 
 mod configs;
 mod create;
@@ -158,8 +158,8 @@ pub struct Plan {
     slots: Vec<Option<Result<Done, Refusal>>>,
     /// Indexes of the items whose results rely on an entry that is not committed yet.
     tentative: Vec<usize>,
-    /// For an election request, the partition of each item; `None` for other requests. An election request may list no
-    /// partitions. The field then stays `None` until the plan selects the partitions that need an election.
+    /// For an election request, the partition of each item; `None` for other requests. If an election request lists no
+    /// partitions, this stays `None` until the plan has selected the partitions that need an election.
     partitions: Option<Vec<PartitionRef>>,
     /// Steps that are still to be proposed, in order.
     steps: VecDeque<Step>,
@@ -258,8 +258,8 @@ impl Plan {
         self.steps.push_back(Step { command, slots, weight, partitions });
     }
 
-    /// If an item needs a higher feature level than the cluster has, adds a first step that raises it. `levels` yields
-    /// the level that each item needs. Once the level is raised, nodes that do not support it cannot join.
+    /// If an item needs a higher feature level than the cluster has, prepends a step that raises the cluster's level.
+    /// `levels` yields the level that each item needs. Nodes that do not support the new level can no longer join.
     fn raise_level(&mut self, levels: impl Iterator<Item = FeatureLevel>, image: &Image) {
         let needed = levels.zip(0..).filter(|&(_, slot)| self.slots[slot].is_none()).max();
         if let Some((level, slot)) = needed.filter(|&(level, _)| level > image.feature_level) {
@@ -273,7 +273,7 @@ impl Plan {
         self.slots[slot] = Some(Err(refusal));
     }
 
-    /// Returns the next step to propose. Steps whose items all have a result already are dropped.
+    /// Returns the next step to propose. Drops a step if all of its items already have a result.
     pub fn next_step(&mut self) -> Option<&Step> {
         while let Some(step) = self.steps.front()
             && step.slots.iter().all(|&slot| self.slots[slot].is_some())

@@ -1,4 +1,4 @@
-//! Plans changes of users and ACLs, with one command for each. Control core, pure.
+//! Plans changes to users and ACLs, with one command per change. This module runs on the control core and is pure.
 
 use super::{Plan, check_level};
 use crate::limits::{ENTRY_PARTITIONS_MAX, ITEMS_MAX};
@@ -7,8 +7,8 @@ use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::SecurityChange;
 
-/// Converts the cost of a DeleteAcls filter into partition changes, the unit that limits the work per log entry.
-/// Matching a filter against this many ACLs takes about as long as changing one partition.
+/// Matching a DeleteAcls filter against this many ACLs takes about as long as changing one partition. The work per log
+/// entry is limited by a count of partition changes, so a filter is charged at this rate.
 const ACLS_PER_PARTITION: usize = 100;
 
 pub(super) fn changes(plan: &mut Plan, changes: &[SecurityChange], image: &Image) {

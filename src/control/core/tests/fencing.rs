@@ -6,7 +6,7 @@ use crate::liveness::{Heard, Hint, Sign};
 pub(super) const OTHER: NodeId = NodeId(2);
 
 impl World {
-    /// Starts two nodes that serve clients. The tested one leads the metadata log.
+    /// Starts two nodes that serve clients. The node under test leads the metadata log.
     pub(super) fn of_two() -> Self {
         let mut world = Self::serving(1);
         let node = RegisterNode {

@@ -1,4 +1,4 @@
-//! Tests of starts and restarts, changes of the log's leader, and the end of a node.
+//! Tests of node startup, restart and shutdown, and of Raft leader changes.
 
 use super::*;
 use crate::limits::STOP_GRACE;

@@ -1,4 +1,4 @@
-//! Tests of ISR proposals, leases and preferred leaders, and of a node that stops while others go on.
+//! Tests of ISR proposals, leases and preferred leaders, and of stopping one node while the others keep running.
 
 use highwater_shards::mail::IsrChange;
 
@@ -9,7 +9,8 @@ use highwater_metadata::command::{ElectLeaders, ElectionKind};
 use highwater_metadata::image::RegistrationEpoch;
 
 impl World {
-    /// Starts two nodes that both hold the partitions of one topic. This node leads all of them, on its only shard.
+    /// Starts two nodes that both hold the partitions of one topic. The node under test has one shard and leads every
+    /// partition.
     fn shared(partitions: usize) -> Self {
         let mut world = Self::of_two();
         let topic = CreateTopic {
