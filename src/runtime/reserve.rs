@@ -11,7 +11,7 @@ use std::path::Path;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 const NAME: &str = "reserve";
-/// Size of the reserved space in bytes. It is many times what a start writes to the databases.
+/// Size of the reserved space in bytes. This is far more than the node writes to its databases at startup.
 const BYTES: u64 = 4 * 1024 * 1024;
 
 /// Reserves disk space if enough is free. On a full disk, releases the reserve so that the node can start.

@@ -1,9 +1,9 @@
-//! Redistributes the partition logs when a node starts with more
-//! or fewer shards than its data directory was written with.
+//! Redistributes the partition logs when a node restarts with a different number of shards.
 //!
-//! Runs on the thread that starts the node, before its shards. The old shards are started without listeners and stopped
-//! cleanly. After that, all journaled records are in the segment files; each shard's checkpoint confirms this. The
-//! partition logs listed in the old checkpoints are then distributed over new checkpoints, in a separate folder:
+//! This code runs on the node's startup thread, before the new shards start. It starts the old number of shards without
+//! listeners, and stops them cleanly. After that, all journaled records are in the segment files; each shard's
+//! checkpoint confirms this. The partition logs listed in the old checkpoints are then distributed over new
+//! checkpoints, in a separate folder:
 //!
 //! ```text
 //! resharding/journal-<shard>/checkpoint    incomplete, removed by the next start
@@ -140,7 +140,7 @@ fn deal(logs: Vec<LogState>, shards: u16) -> Vec<Vec<LogState>> {
     hands
 }
 
-/// Writes a journal folder for each new shard, which contains only a checkpoint, and makes the folders durable.
+/// Durably creates a journal folder for each new shard. Each folder contains only a checkpoint.
 fn write(root: &Path, hands: Vec<Vec<LogState>>) -> io::Result<()> {
     fs::create_dir(root)?;
     fs::write(root.join(COUNT), hands.len().to_string())?;
@@ -161,7 +161,8 @@ fn write(root: &Path, hands: Vec<Vec<LogState>>) -> io::Result<()> {
     sync(root)
 }
 
-/// Replaces the old journal folders with the new ones. After an interruption at any point, it can be repeated.
+/// Replaces the old journal folders with the new ones. It is safe to call this again after an interruption at any
+/// point.
 fn put_in_place(root: &Path, data_dir: &DataDir) -> io::Result<()> {
     let made = root.join(MADE);
     let count = made.join(COUNT);
@@ -244,7 +245,7 @@ mod tests {
         }
     }
 
-    /// Interrupts the replacement of the folders after each of its steps, and then repeats it.
+    /// Interrupts the replacement of the journal folders after each step in turn, and then runs the replacement again.
     #[test]
     fn a_start_goes_on_where_the_last_one_ended() {
         for steps in 0..6 {

@@ -167,8 +167,8 @@ fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
     other.chain((factor(found) < replicas).then_some(fewer)).collect()
 }
 
-/// Returns the next request for restoring `topic`, which has `has` partitions so far. The request creates the topic if
-/// `has` is 0, and adds partitions otherwise.
+/// Returns the next request for restoring `topic`, given its current partition count, `has`. The request creates the
+/// topic if that count is 0, and adds partitions otherwise.
 fn grow(topic: &Topic, has: usize) -> Request {
     let (name, total) =
         (topic.name.to_string(), topic.partitions.len().min(has + PARTITIONS_PER_REQUEST_MAX) as u32);

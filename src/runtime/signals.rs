@@ -22,7 +22,7 @@ impl StopSignals {
         Self::catch(!ignores_hangup(&status))
     }
 
-    /// Like [`Self::take`], but catches SIGHUP under `nohup` too, for a process that reloads on it.
+    /// Like [`Self::take`], but catches SIGHUP under `nohup` too, for processes that use SIGHUP as a reload signal.
     ///
     /// # Errors
     /// See [`Self::take`].

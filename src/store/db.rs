@@ -3,7 +3,7 @@
 //! | table | key | value |
 //! |---|---|---|
 //! | `format` | () | the version of this layout |
-//! | `bodies` | `identity` | an envelope |
+//! | `bodies` | `identity` | the node's `Identity`, with a checksummed header (see `metadata::envelope`) |
 //! | `placement` | topic id and partition index, big endian | shard |
 //!
 //! Every commit is flushed before it returns. Opening the database checks the checksum of every page.
@@ -46,7 +46,7 @@ impl Db {
     }
 
     /// Closes the database and opens it again, which also clears the error that a failed
-    /// write leaves behind. If this fails, it must be repeated before any other call.
+    /// write leaves behind. If reopening fails, the caller must retry it before calling any other method.
     pub fn reopen(&mut self, opener: &mut Opener) -> Result<(), Failure> {
         self.database = None;
         let mut builder = Database::builder();

@@ -16,7 +16,7 @@ pub const BLOCK: usize = 4096;
 #[derive(Debug)]
 pub struct DirectFile {
     writer: File,
-    /// Reads go through the page cache, so that their buffers need no alignment.
+    /// A second handle for reads. It uses the page cache, so read buffers need no alignment.
     reader: File,
 }
 

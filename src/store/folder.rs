@@ -21,8 +21,8 @@ use super::direct::DirectFile;
 /// replays up to this many bytes.
 pub const ROUND_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Size of a new journal in bytes. A full journal is applied to the database in one transaction, which at this size
-/// blocks the database for a few milliseconds.
+/// Size in bytes of a new journal of the Raft log. A full journal is applied to the database in one transaction, which
+/// at this size blocks the database for a few milliseconds.
 const JOURNAL_BYTES: u64 = 512 * 1024;
 
 /// A folder with files. Creating, renaming or removing a file becomes durable when the folder is synced.

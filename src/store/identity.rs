@@ -10,10 +10,11 @@ use crate::raft::DiskId;
 
 pub(super) const IDENTITY: Schema = Schema { name: "node identity", kind: 3, schema: 3 };
 
-/// The node's identity as stored in its data directory. It is a file format, so a new field needs a new schema.
+/// The node's identity as stored in its data directory. This struct defines an on-disk format, so adding a field
+/// requires a new schema version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Identity {
-    /// The cluster that the node is in, or empty if it is in none yet.
+    /// The id of the node's cluster; empty until the node has formed or joined a cluster.
     pub cluster_id: String,
     /// The node's configured id (`cluster.node_id`).
     pub node: NodeId,
@@ -24,8 +25,8 @@ pub struct Identity {
     /// The nodes that formed the cluster, or empty if this node formed it alone.
     pub founders: Founders,
     /// The node's registration epoch at its last clean shutdown, when all data was flushed (rule R27 in
-    /// `shards/README.md`). It stays valid until the node registers again. If the node restarts and stops without
-    /// registering, no records have changed, so the value is kept.
+    /// `shards/README.md`). The value stays valid until the node registers with the controller again. It survives a run
+    /// in which the node never registers, because such a run changes no records.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

@@ -21,7 +21,8 @@ use crate::control::{Input, KeepId, Placements};
 use crate::metadata::image::Incarnation;
 use crate::raft::DiskId;
 
-/// Capacity of the thread's queue. The control core has only one write of shard placements in flight.
+/// Capacity of the thread's queue. A small queue is enough, because the control core has at most one write of the
+/// partition-to-shard mapping in flight.
 const WORK_MAX: usize = 16;
 /// Interval between attempts to open the database again while the disk is full.
 const REOPEN_EVERY: Duration = Duration::from_secs(1);
@@ -63,7 +64,7 @@ pub struct Found {
 ///
 /// # Errors
 ///
-/// When the store is damaged, in use, or of another node, cluster or version.
+/// When the store is damaged or in use, belongs to another node or cluster, or has an unsupported format version.
 pub fn open(config: &StoreConfig) -> Result<Found, StoreError> {
     let folder = Directory::at(&config.data_dir);
     let opener = {
@@ -110,7 +111,7 @@ fn check_identity(config: &StoreConfig, known: &Identity, file: &Path) -> Result
 
 impl Found {
     /// Begins a new incarnation of the node and starts the store's thread, which calls `events` with each event.
-    /// `disk` is the disk that the node's Raft log was created for, and `log_is_new` says whether that log is empty.
+    /// `disk` is the disk id with which the node's Raft log was created. `log_is_new` is true if that log is empty.
     ///
     /// # Errors
     ///

@@ -6,16 +6,17 @@
 //! | bytes | |
 //! |---|---|
 //! | 1 | version and addressing: `0x11` to one boot of one member, `0x13` the same but encrypted, `0x12` to any member (joins only) |
-//! | 1 | number of the key |
+//! | 1 | key id |
 //! | 8 | sender's id |
 //! | 8 | sender's boot |
-//! | 8 | sequence number of the sender's datagrams to this boot of the receiver |
+//! | 8 | sequence number; the sender counts separately for each boot of each receiver |
 //! | ... | body |
-//! | 16 | tag: HMAC-SHA256, cut to 16 bytes, of cluster, receiver's id and boot (not sent), and all bytes before |
+//! | 16 | tag: HMAC-SHA256, truncated to 16 bytes |
 //!
-//! Numbers are little endian.
+//! Numbers are little endian. The tag covers all preceding bytes, plus three values that are not sent: the cluster
+//! name, the receiver's id and the receiver's boot.
 //!
-//! In an encrypted datagram, all bytes between the key's number and the tag are encrypted with AES-256-CTR. The tag is
+//! In an encrypted datagram, all bytes between the key id and the tag are encrypted with AES-256-CTR. The tag is
 //! computed over the plaintext and serves as the initial counter. This is the SIV construction (Rogaway, Shrimpton
 //! 2006), which needs no unique nonce. Sequence numbers could not serve as nonces, because they repeat after a member
 //! has forgotten a peer.
@@ -59,7 +60,7 @@ pub enum Reject {
     Malformed,
     /// The datagram is an unexpected handshake message: a challenge, its echo, or a join request.
     Unasked,
-    /// The datagram is a request for an indirect probe that was refused: either a relay limit is reached, or the sender
+    /// The datagram requests an indirect probe, and this member refuses. Either a relay limit is reached, or the sender
     /// or the target is not a live member.
     Relay,
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::wire::{ALIVE_FIXED_BYTES, PING_BYTES};
 use super::{DATAGRAM_BYTES_MAX, METADATA_BYTES_MAX, NAME_BYTES_MAX};
 
-/// The settings of one member. The times should be the same on all members of a cluster.
+/// The settings of one member. The intervals and timeouts should be the same on all members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SwimConfig {
     /// The member's name, unique in the cluster, 1 to 64 bytes long.
@@ -17,8 +17,8 @@ pub struct SwimConfig {
     pub addr: SocketAddr,
     /// Application data that this member publishes to all members, at most 512 bytes.
     pub metadata: Vec<u8>,
-    /// How many times this member has started. The caller persists the count, because updates from a later start
-    /// override those from earlier starts.
+    /// How many times this member has started. The caller must persist this count and raise it at each start, so that
+    /// the member's new updates override those from its earlier runs.
     pub boot_count: u32,
     /// Time between regular probes, each of which goes to one other member.
     pub ping_interval: Duration,
@@ -62,19 +62,19 @@ pub struct Extensions {
     pub local_health: bool,
     /// Lifeguard's dynamic suspicion: a suspicion lasts long unless other members confirm it.
     pub dynamic_suspicion: bool,
-    /// Lifeguard's buddy system: a datagram to a suspect carries the suspicion first, so
-    /// that the suspect can refute it.
+    /// Lifeguard's buddy system: the first update in a datagram to a suspect is the suspicion against it, so that the
+    /// suspect can refute it quickly.
     pub buddy: bool,
     /// When a suspect is suspected again under a later incarnation, the timer of the suspicion restarts.
     pub fresh_timer: bool,
     /// If a claim that a member is suspect or dead names an outdated incarnation, the receiver responds by gossiping
     /// that member's current state.
     pub reassert: bool,
-    /// A datagram from a suspect restarts the timer of the suspicion, because it shows that the suspect is alive.
+    /// A datagram from a suspect shows that the suspect is alive, and so restarts its suspicion timer.
     pub evidence_veto: bool,
-    /// Keeps live members from slowing down when many others crash at once. A failed probe costs no local health if
-    /// most indirect probes return a nack, and costs less if other members also suspect the target. Suspects are not
-    /// chosen for indirect probes.
+    /// Keeps live members from slowing down when many others crash at once. A failed probe does not worsen the prober's
+    /// local health if most indirect probes return a nack. Otherwise, the penalty is reduced if other members also
+    /// suspect the target. Suspects are not chosen for indirect probes.
     pub fair_health: bool,
     /// A few of the members that learn of a suspicion probe the suspect immediately. So a crash is confirmed sooner,
     /// and a live suspect learns of the suspicion sooner and refutes it.

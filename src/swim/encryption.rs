@@ -1,11 +1,14 @@
 //! Decides which datagrams are encrypted, in a cluster whose members may differ in release and settings.
 //!
 //! This module runs on the control core and is pure. A member encodes its encryption setting in the upper 24 bits of
-//! its boot id (one id per process start); the other 40 bits are random. Members of every release gossip boot ids
-//! unchanged. A sender needs the receiver's boot id to compute the tag, so it always knows the receiver's setting. Thus
-//! even the first datagram to a member is encrypted, and an attacker without the key cannot force a downgrade. A member
-//! without encryption support has a fully random boot id. Once in eight million starts, that id encodes a valid setting
-//! by accident.
+//! its boot id (one id per process start); the other 40 bits are random. All releases, even those without encryption,
+//! pass on boot ids unchanged.
+//!
+//! A sender needs the receiver's boot id to compute the authentication tag, so it always knows the receiver's setting.
+//! Thus even the first datagram to a member is encrypted, and an attacker without the key cannot force a downgrade.
+//!
+//! A member without encryption support has a fully random boot id. Once in eight million starts, that id encodes a
+//! valid setting by accident.
 
 const RANDOM_BITS: u32 = 40;
 const MARK_ACCEPTS: u64 = 0xe7_c35a;
@@ -25,7 +28,8 @@ pub enum Encryption {
 }
 
 impl Encryption {
-    /// Whether two nodes encrypt: both must support it, and at least one must request it. `None` means no support.
+    /// Whether two nodes encrypt: both must support it, and at least one must request it. A setting of `None` means
+    /// that the node does not support encryption.
     pub fn is_agreed(settings: [Option<Self>; 2]) -> bool {
         !settings.contains(&None) && settings != [Some(Self::Off); 2]
     }

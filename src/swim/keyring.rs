@@ -1,8 +1,9 @@
 //! The keys of a cluster, and their rotation at run time. Incoming datagrams may use any installed key. Outgoing
 //! datagrams are sealed with the primary key.
 //!
-//! This module runs on the control core and is pure. To rotate keys, install the new secret on every member, then use
-//! it on every member. Remove the old one when [`Keyring::received`] shows that no more datagrams arrive under it.
+//! This module runs on the control core and is pure. To rotate keys, install the new secret on every member, then make
+//! it the primary key on every member. Remove the old key when [`Keyring::received`] shows that incoming datagrams no
+//! longer use it.
 //!
 //! The keyring stores only the MAC state and cipher state derived from a secret, and zeroes both on drop. The secret
 //! itself is neither stored nor printed.
@@ -19,8 +20,8 @@ use super::Encryption;
 const KEYS_MAX: usize = 4;
 const SECRET_BYTES_MIN: usize = 16;
 const CLUSTER_BYTES_MAX: usize = 255;
-/// The cipher key is the MAC of this label. The label is shorter than any datagram, so a datagram's tag is never
-/// computed over the same input and cannot reveal the key.
+/// The cipher key is the MAC of this label. Every datagram is longer than the label, so no datagram's tag has the same
+/// MAC input. A tag therefore cannot reveal the cipher key.
 const CIPHER_LABEL: &[u8] = b"cipher key";
 
 /// Length of a datagram's tag in bytes: half of what HMAC-SHA256 yields, as RFC 2104 allows.
@@ -142,8 +143,8 @@ impl Keyring {
         self.keys.iter().position(|key| key.id == id)
     }
 
-    /// Returns the authentication tag of `datagram` (header and body). The tag also covers the receiver's member id,
-    /// `to`, and the id of its current process run, `to_boot`.
+    /// Returns the authentication tag of `datagram` (header and body). The tag also covers the receiver's member id
+    /// (`to`) and boot id (`to_boot`, which changes with each process start).
     pub(super) fn tag(&self, to: u64, to_boot: u64, datagram: &[u8]) -> [u8; TAG_BYTES] {
         let full = self.mac(0, to, to_boot, datagram).finalize().into_bytes();
         let mut tag = [0; TAG_BYTES];

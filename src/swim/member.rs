@@ -38,9 +38,9 @@ pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether the peer has sent a datagram, which shows that it knows this member. Until then, the peer may have to
-    /// reply with a challenge, but it never sends an unknown sender more bytes than it received. Outgoing datagrams are
-    /// therefore padded to the length of a challenge.
+    /// Whether the peer has sent a datagram, which shows that it knows this member. While this is `false`, datagrams to
+    /// the peer are padded to the length of a challenge. The peer may need to reply with a challenge, and its reply to
+    /// an unknown sender must not be longer than the request.
     pub heard: bool,
     /// Whether this peer process was once removed from the member table, and so must prove that its
     /// datagrams are not replays.

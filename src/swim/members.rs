@@ -94,7 +94,7 @@ impl Members {
         self.hashes.iter().copied()
     }
 
-    /// Returns one hash of the whole table.
+    /// Returns a hash of all live members, which peers compare to detect that their tables differ.
     pub(super) fn view(&self) -> u32 {
         self.hashes.iter().fold(0, |sum: u32, hash| sum.wrapping_add(*hash))
     }

@@ -55,15 +55,15 @@
 //! - *Silence.* A member that receives nothing, although there are at least two others, assumes that the fault is
 //!   local. Its probes accuse nobody and its suspicion timers pause, for up to the maximum suspicion timeout.
 //!
-//! benches/README.md shows the effect of each extension in numbers.
+//! benches/README.md has measurements of each extension's effect.
 //!
 //! The driver must drain the outputs after each input, and deliver [`Input::Timeout`] at the time given by
 //! [`Membership::poll_timeout`]. It must deliver all waiting datagrams before each timeout. That way, a stalled process
 //! catches up before it suspects other members.
 //!
 //! A datagram that is not authentic, or was received before, changes nothing. Until an address has echoed a challenge,
-//! replies to it are never larger than its requests, which prevents amplification. This module's results are only
-//! hints: decisions are based on the committed metadata.
+//! replies to it are never larger than its requests, which prevents amplification. Highwater treats this module's
+//! results only as hints, and bases its decisions on the metadata committed through Raft.
 
 mod auth;
 mod config;
@@ -113,6 +113,6 @@ const SEEDS_MAX: usize = 16;
 const GREETED_MAX: usize = 256;
 /// Maximum number of datagrams that wait to be drained. Further ones are dropped, as a network may do.
 const OUTBOX_DATAGRAMS_MAX: usize = 8192;
-/// Maximum number of removed members whose boot ids (random, one per process start) are remembered. A sender with such
-/// an id must pass a new challenge, because its datagrams may be replays.
+/// Maximum number of boot ids (random, one per process start) that are remembered after their members were removed. A
+/// sender with such an id must pass a new challenge, because its datagrams may be replays.
 const RETIRED_MAX: usize = 1024;

@@ -27,8 +27,8 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    /// Begins a suspicion. `accuser` is [`Id::NOBODY`] if no live
-    /// accuser is known, as for suspicions found by comparing tables.
+    /// Begins a suspicion. `accuser` is [`Id::NOBODY`] if no live accuser is known, for example if the suspicion was
+    /// learned through anti-entropy.
     pub(super) fn new(now: Instant, accuser: Id, limits: &Limits) -> Self {
         let mut accusers = [Id::NOBODY; ACCUSERS_MAX];
         accusers[0] = accuser;

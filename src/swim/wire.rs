@@ -38,8 +38,8 @@ pub(super) const BUCKETS: usize = 64;
 pub(super) const PING_BYTES: usize = FRAME_BYTES + 9;
 /// Maximum length of a member's record without its name and metadata, in bytes.
 pub(super) const ALIVE_FIXED_BYTES: usize = 1 + 1 + 8 + 8 + 19 + 2;
-/// Length of a challenge in bytes, including header and tag. Shorter datagrams get no challenge, so that a reply is
-/// never larger than the datagram that caused it.
+/// Length of a challenge in bytes, including header and tag. A datagram shorter than this is never answered with a
+/// challenge, because a reply must not be larger than its request.
 pub(super) const CHALLENGE_BYTES: usize = FRAME_BYTES + 17;
 /// Length in bytes of a join request, including header and tag. The challenge sent in response has the same length.
 pub(super) const JOIN_BYTES: usize = FRAME_BYTES + 33;
@@ -117,7 +117,7 @@ pub(super) struct Record<'a> {
     pub status: Status,
 }
 
-/// Reads the body of a datagram. After the message, it iterates over the membership updates.
+/// A cursor over a datagram's body. Once the message has been read, the cursor iterates over the membership updates.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a>(&'a [u8]);
 
@@ -323,7 +323,7 @@ pub(super) fn put_entry(out: &mut Vec<u8>, id: Id, incarnation: Incarnation) {
     out.extend_from_slice(&incarnation.packed().to_le_bytes());
 }
 
-/// Wraps encoded values as the list of a [`Message`].
+/// Wraps already encoded `N`-byte values, for use as a list field in a [`Message`].
 pub(super) fn list<const N: usize>(bytes: &[u8]) -> Numbers<'_, N> {
     assert!(bytes.len().is_multiple_of(N), "a list has whole pieces");
     Numbers(bytes)

@@ -26,10 +26,10 @@ const STALE: Duration = Duration::from_secs(10);
 const FIRST_SPAN: Duration = Duration::from_millis(150);
 /// A shard that takes longer to answer is reported as silent.
 const SHARD_TIME_MAX: Duration = Duration::from_millis(600);
-/// Maximum number of replicas that are listed for one core.
+/// Maximum length of a core's list of busiest replicas.
 const BUSIEST_MAX: usize = 24;
 
-/// The figures of all shards at one moment.
+/// A snapshot of the metrics of all shards on this node.
 #[derive(Default)]
 pub struct Sample {
     pub cores: Vec<CoreDetail>,

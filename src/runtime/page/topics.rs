@@ -1,4 +1,4 @@
-//! The views of topics, of one topic's partitions and messages, and of moving partitions.
+//! The admin page's topic views: the topic list, one topic's partitions and messages, and partition reassignments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ struct TopicRow<'a> {
     figures: TopicFigures,
 }
 
-/// The figures of all topics, summed over the nodes that answered.
+/// Each topic's metrics, summed over the nodes that answered the query.
 struct Sums {
     topics: BTreeMap<TopicId, TopicFigures>,
     missing: Vec<NodeId>,
@@ -133,7 +133,8 @@ impl Page {
         Some(off_core(render).await)
     }
 
-    /// Returns messages of one partition or of the busiest ones, or `None` if there is no such topic or partition.
+    /// Returns messages from `partition`, or from the topic's busiest partitions if no partition is given. Returns
+    /// `None` if the topic or partition does not exist.
     pub async fn excerpts(
         &self,
         name: &str,

@@ -118,7 +118,7 @@ impl Socket {
         }
     }
 
-    /// Sends a datagram. Returns false if it could not be sent. It is lost then, as it could be on the network.
+    /// Sends a datagram. Returns `false` if the send fails. There is no retry: a failure is treated like packet loss.
     pub(super) fn send(&self, to: SocketAddr, bytes: &[u8]) -> bool {
         let to = match to {
             SocketAddr::V4(v4) if self.is_v6 => SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port()),

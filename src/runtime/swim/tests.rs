@@ -174,8 +174,8 @@ struct Tap {
 }
 
 impl Tap {
-    /// Forwards all waiting datagrams. Each is sent from the socket of its sender's proxy, so that the source address
-    /// is the one that the sender advertises.
+    /// Forwards all waiting datagrams. Every member advertises its proxy's address, so each datagram is sent from the
+    /// sender's proxy to get the expected source address.
     fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<(SocketAddr, Vec<u8>)>) {
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {

@@ -1,11 +1,11 @@
 //! Pairs a database file with a small write-ahead file, so that a flush costs a single write. A flush appends all
 //! changes to the write-ahead file as one record, instead of syncing pages scattered across the database file.
 //!
-//! This code runs on the thread of the database. It also writes the pages to the database's file, but does
-//! not flush them. When the records have filled the write-ahead file, the database's file is flushed once,
-//! and a new round of records begins at the start of the write-ahead file. Opening the database writes all
-//! records of the last round to the database's file again, which restores everything that was flushed. As
-//! after any crash, writes that were not flushed may be there or not. The two files belong together.
+//! This code runs on the database's thread. Changed pages are also written to the database file, but without a flush.
+//! When the write-ahead file is full, the database file is flushed once, and writing restarts at the beginning of the
+//! write-ahead file. Each such pass is called a round. Opening the database replays the last round into the database
+//! file, which restores everything that was flushed. Unflushed writes may or may not survive a crash. The two files
+//! must be kept together.
 //!
 //! After each record is flushed, an empty record is appended without a flush; the next record overwrites it. This
 //! lets recovery tell damage from a torn write. If an unreadable record has a successor in the same round, the record
@@ -30,7 +30,7 @@ use super::record::{Framing, Record};
 type Records = Framing<0, 8>;
 const RECORDS: Records = Framing { magic: *b"1AWH", owner: [] };
 const HEAD: usize = Records::HEAD;
-/// Sentinel in the length field of a logged write, which marks it as a resize of the database file.
+/// A write-ahead entry with this value in its length field resizes the database file instead of writing to it.
 const SET_LEN: u64 = u64::MAX;
 
 /// Returns the name of the write-ahead file for the database file `name`.
@@ -45,9 +45,9 @@ fn unfinished(name: &str) -> String {
 
 /// Opens the database `name` in the folder, or creates it. No other process may have it open.
 ///
-/// A file with this name is always a complete database. A new database is built under a temporary name and then
-/// renamed, and leftovers of an interrupted creation are removed. The folder is synced before the first record is
-/// written, because the database file may be inconsistent if a crash loses the write-ahead file.
+/// Creation is atomic: a new database is built under a temporary name and then renamed. Leftovers of an interrupted
+/// creation are removed. The folder is synced before the first record is written, because the database file may be
+/// inconsistent if a crash loses the write-ahead file.
 ///
 /// # Errors
 /// When a file cannot be read or written, or the database is damaged.
@@ -181,7 +181,7 @@ impl<B: StorageBackend> Ahead<B> {
 ///
 /// # Errors
 /// When a flushed record is unreadable. An unreadable first record always means damage, because that record is too
-/// small to be torn. A power failure leaves either the new round's first record or the previous round's, intact.
+/// small to be torn: a power failure leaves either the old or the new first record intact.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

@@ -21,7 +21,8 @@ use crate::outbox::Notice;
 use crate::wire::{self, CHALLENGE_BYTES, JOIN_BYTES, Message};
 use crate::{GREETED_MAX, SEEDS_MAX};
 
-/// How often the challenges change. A challenge is valid for the rest of its period and for the next one.
+/// Handshake challenges change once per period of this length. A challenge is valid in the period in which it was
+/// issued, and in the next period.
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of peer processes that can pass a challenge within two challenge periods. Others must retry later.
 const PROVEN_MAX: usize = 8192;
@@ -324,8 +325,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Sends this member's record to a peer that has passed its challenge. If the member table has a record from
-    /// another run of the peer's process, sends that record too.
+    /// Sends this member's record to a peer that has passed its challenge. If the member table lists the peer under
+    /// another boot id, the peer also gets that record of itself.
     pub(crate) fn welcome(&mut self, peer: Peer) {
         auth::begin(&mut self.packet);
         Message::Records.write(&mut self.packet);
@@ -341,7 +342,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Looks up the peer again after applying its updates, which may have made it a member or recorded its restart.
+    /// Looks up the peer again after its membership updates were applied. The updates may have added the peer to the
+    /// member table, or recorded that it restarted.
     pub(crate) fn settled(&self, peer: Peer, id: Id, boot: u64) -> Option<Peer> {
         match peer {
             Peer::Member(slot) => self.members.same(slot, id).then_some(peer),

@@ -40,8 +40,8 @@ use sync::Sync;
 pub struct Entropy(pub [u8; 32]);
 
 impl Entropy {
-    /// Derives a number for one purpose. The number reveals neither
-    /// the secret bytes nor the numbers for other purposes.
+    /// Derives a pseudorandom number from the secret bytes and `purpose`, a domain separator. The result reveals
+    /// neither the secret bytes nor the results for other `purpose` values.
     fn derive(&self, purpose: u8) -> u64 {
         let (key, rest) = self.0.split_at(16);
         let key: &[u8; 16] = key.try_into().expect("half of 32 bytes");

@@ -58,7 +58,8 @@ impl Allowance {
     }
 }
 
-/// The side effects of one datagram's membership updates, other than changes to the member table.
+/// Tracks what the updates in one datagram have caused so far: how many members they introduced, whether they accused
+/// the local member, and whether a record was requested from the sender.
 #[derive(Default)]
 struct Effects {
     new_members: usize,

@@ -1,10 +1,10 @@
 //! Detects that this member receives no datagrams at all, which suggests a local fault.
 //!
-//! This module runs on the control core and is pure. A member whose network is gone, or whose reads hang while its
-//! timers run, would accuse all others and finally declare them dead. So a member that receives nothing accuses nobody.
-//! It holds back only for a limited time, because the last live member of a cluster has to find out that all others
-//! have crashed. The rule does not apply with only one other member, because silence then does not show which side has
-//! failed.
+//! This module runs on the control core and is pure. A member may lose its network, or its reads may hang while its
+//! timers run. It would then suspect all other members and finally declare them dead. To prevent this, a member that
+//! receives nothing suspects nobody. This rule applies only for a limited time, because a cluster's last survivor must
+//! still find out that all others have crashed. The rule does not apply with only one other member, because silence
+//! then does not show which side has failed.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const USUAL_INTERVALS: u32 = 2;
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// Silence before this time has already been added to the suspicion timers.
+    /// Suspicion deadlines have already been postponed for any silence up to this time.
     waited: Instant,
 }
 
@@ -39,8 +39,8 @@ impl Silence {
         self.waited = self.waited + by;
     }
 
-    /// Returns how much further to postpone suspicions since the last call. The first `usual` of a silence does not
-    /// count, and one silence postpones them by at most `most` in total.
+    /// Returns by how much to postpone suspicions: the time spent in silence since the last call. Silence counts only
+    /// after the grace period `usual`. The total for one unbroken silence is capped at `most`.
     fn wait(&mut self, now: Instant, usual: Duration, most: Duration) -> Duration {
         let start = self.heard + usual;
         let from = self.waited.max(start);

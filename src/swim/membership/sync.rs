@@ -22,8 +22,8 @@ use crate::wire::{self, BUCKETS, Message, Numbers, PAGE_ENTRY_BYTES, PAGE_FIXED_
 const PAGES_MAX: usize = 4;
 /// Maximum number of datagrams of member records sent in response to one `Page` or `Pull` message.
 const RECORD_DATAGRAMS_MAX: usize = 10;
-/// Number of ping intervals between anti-entropy rounds while only a few updates are queued. Gossip spreads a small
-/// number of updates faster than anti-entropy does, so rounds can be rare.
+/// Number of ping intervals between anti-entropy rounds while the gossip queue is short but not empty. Gossip spreads a
+/// small number of updates faster than anti-entropy does, so rounds can be rare.
 const PATIENCE_INTERVALS: u32 = 10;
 const FEW_NEWS: usize = 16;
 

@@ -79,7 +79,7 @@ impl Net {
         }
     }
 
-    /// Returns a network in which all members know each other and all news has been sent.
+    /// Returns a network in which all members know each other and all membership updates have been gossiped.
     fn joined(nodes: usize) -> Self {
         let mut net = Self::new(nodes);
         for node in 0..nodes {

@@ -47,7 +47,7 @@ fn claim(kind: u8, of: &str, incarnation: Incarnation, accuser: &str) -> Vec<u8>
 
 const FIRST: Incarnation = Incarnation { boot_count: 1, refutation: 0 };
 
-/// Replays all datagrams that ever arrived to every member, and checks that this changes nothing.
+/// Sends every member a replay of all datagrams delivered so far, and checks that this changes nothing.
 fn replay_everything(net: &mut Net) {
     let record = std::mem::take(&mut net.delivered);
     let tables: Vec<_> = (0..net.nodes.len()).map(|node| net.table(node)).collect();
@@ -162,7 +162,8 @@ fn rule_3_checks_go_from_cheap_to_dear_and_at_most_one_mac_is_computed() {
     assert_eq!(&mac.finalize().into_bytes()[..16], tag);
 }
 
-/// Evaluates to whether a type implements a trait. Unlike a trait bound, it also compiles if the type does not.
+/// Evaluates to whether a type implements a trait. Unlike a trait bound, this also compiles if the trait is not
+/// implemented.
 macro_rules! has_trait {
     ($type:ty: $bound:path) => {{
         struct Ask<T: ?Sized>(std::marker::PhantomData<T>);
