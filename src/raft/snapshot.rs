@@ -9,8 +9,8 @@
 //! | offset | size | content |
 //! |---|---|---|
 //! | 0 | 4 | length of the first envelope in bytes, little endian |
-//! | 4 | | envelope with the state besides the image: last applied log id, membership, last applied proposals |
-//! | | | envelope with the image, or with a Raft store's state, up to the end of the file |
+//! | 4 | | envelope with the last applied log id, the membership and the last applied proposals |
+//! | | | envelope with the metadata image, or with a Raft store's state, up to the end of the file |
 
 use std::io;
 use std::sync::Arc;
@@ -142,8 +142,8 @@ pub(super) fn build(folder: &dyn Folder, machine: &Machine, state: &State) -> io
     Ok(SnapshotFile { file, len: at, crc: sum.get(), content: None })
 }
 
-/// Durably makes a finished snapshot the current one. `received` selects the snapshot from the leader instead of the
-/// locally built one.
+/// Durably makes a finished snapshot the current one. If `received` is true, this is the snapshot from the leader;
+/// otherwise it is the locally built snapshot.
 pub(super) fn put_in_place(folder: &dyn Folder, received: bool) -> io::Result<()> {
     folder.rename(if received { RECEIVING } else { BUILDING }, CURRENT)?;
     folder.sync()

@@ -1,9 +1,9 @@
 //! The state machine for openraft: it sends committed entries to the
 //! control loop as events, in order, and builds and installs snapshots.
 //!
-//! This code runs on the control core. The control loop owns the metadata image; this module has only the
-//! rest of the replicated state. For a snapshot, it requests a clone of the image from the control loop. The
-//! request is an event too, so the control loop handles it after all entries that were applied before it.
+//! This code runs on the control core. The control loop owns the metadata image; this module holds the rest of the
+//! replicated state. To build a snapshot, this module requests a clone of the image from the control loop. The request
+//! shares a queue with the committed entries, so the clone includes every entry applied before the request.
 
 use std::cell::RefCell;
 use std::io;
@@ -28,8 +28,8 @@ use crate::control::ProposalId;
 /// A snapshot is due once this many bytes of entries have been applied, regardless of the entry count.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
-/// The failure reason for a proposal that reached this node inside a snapshot. The proposal was applied, but its
-/// outcome is unknown.
+/// The failure reason for a proposal whose log entry this node skipped by installing a snapshot. The proposal was
+/// applied, but this node does not know the result.
 pub const REPLACED_BY_SNAPSHOT: &str =
     "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 
@@ -63,8 +63,8 @@ pub(super) struct Own {
 }
 
 impl Shared {
-    /// Waits for a leadership transfer in progress. Call this before each write to the log, because the transfer's
-    /// target loses its election if it lacks an entry.
+    /// Waits until any leadership transfer has ended. Call this before each log write, because a new entry could leave
+    /// the transfer's target behind and make it lose the election.
     pub(super) async fn wait_for_transfer(&self) {
         if self.transfer.try_lock().is_err() {
             drop(self.transfer.lock().await);

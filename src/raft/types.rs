@@ -38,7 +38,7 @@ pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>
 /// A member of the Raft group, as the group's membership stores it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Member {
-    /// The id of the data directory with which the node became a member.
+    /// The id of the data directory that the node had when it joined.
     pub disk: DiskId,
     /// Address at which other nodes reach the member, as host:port.
     pub cluster_addr: String,

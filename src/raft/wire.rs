@@ -31,7 +31,7 @@ pub const OLDER_COPY: u16 = 0x0106;
 /// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;
 
-/// Added to a call's kind to give the kind of its response.
+/// A response's kind is its call's kind plus this value.
 const ANSWER: u16 = 0x0080;
 
 /// The body of a call, with its name for error messages and the type of its answer.
@@ -106,7 +106,7 @@ pub enum ChunkAnswer {
     Next(u64),
     /// The snapshot is complete, and was installed or not needed. The field is the receiver's vote.
     Done(Vote),
-    /// The receiver has this vote, which is higher than the sender's.
+    /// The chunk is rejected because the receiver's vote is higher than the sender's. The field is the receiver's vote.
     HigherVote(Vote),
     /// The receiver is busy with another snapshot.
     Busy,

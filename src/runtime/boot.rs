@@ -35,7 +35,7 @@ use crate::raft::{self, DiskId, RaftConfig, RaftError};
 use crate::runtime::fronts::Protocol;
 use crate::store::{self, Identity, StoreConfig};
 
-/// Maximum number of protocols that a program adds to a node.
+/// Maximum number of protocols that an embedding program can add to a node.
 const PROTOCOLS_MAX: usize = 100;
 
 /// Resolves the `cores` configuration against this host's CPUs, and reserves the pinned cores until the
@@ -89,7 +89,8 @@ pub fn boot(config: &Config, plan: &CorePlan) -> Result<Node, NodeError> {
     boot_with(config, plan, &[], None)
 }
 
-/// Starts a node like [`boot`], with the embedding program's protocols and its executors, if any.
+/// Like [`boot`], but also serves the embedding program's `protocols`. If given, `executors` selects the executor on
+/// which each shard runs.
 ///
 /// # Errors
 /// See [`boot`].
@@ -256,7 +257,8 @@ fn store_config(config: &Config) -> Result<StoreConfig, NodeError> {
     })
 }
 
-/// Collects the settings for forming or joining a cluster. A standalone node has already formed a one-node cluster.
+/// Collects the settings for forming or joining a cluster. A standalone node counts as a one-node cluster that is
+/// already formed.
 fn cluster_setup(
     config: &Config,
     identity: &Identity,

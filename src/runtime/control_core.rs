@@ -48,7 +48,7 @@ const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
 /// Maximum number of group coordinator messages handled per loop iteration. A metadata change takes several iterations,
-/// and each iteration may first handle this many offset commits. A low limit keeps that delay short.
+/// and may wait behind this many offset commits in each. A low limit therefore keeps metadata changes fast.
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
@@ -67,7 +67,7 @@ pub(super) struct ControlCore {
     pub store_events: mpsc::UnboundedReceiver<StoreEvent>,
     pub commands: mpsc::Receiver<Command>,
     pub ready: watch::Sender<bool>,
-    /// The metadata that the shards were last sent.
+    /// Publishes the metadata image that was last sent to the shards.
     pub images: watch::Sender<Arc<Image>>,
     /// The lock on the data directory, which is held until the node has ended.
     pub data_dir: DataDir,
@@ -145,8 +145,8 @@ struct Loop {
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
     operations: JoinSet<(Operator, Reply)>,
-    /// Set once the node has stopped. Holds the shards that missed the stop deadline and, only after a clean stop,
-    /// this node's registration epoch.
+    /// `(late shards, registration epoch)`, set once the node has stopped. Late shards are those that missed the stop
+    /// deadline. The epoch is this node's, and is `Some` only after a clean stop.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
     watch: Watch,
     /// When the wall-clock time was last passed to the control core.

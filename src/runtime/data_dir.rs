@@ -107,8 +107,8 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the reason why starting from this directory is blocked, if any. The reason is kept in a file, because a
-    /// later start could not detect the problem (such as an outdated copy of the directory) again.
+    /// Returns the recorded reason why no node may start from this directory, if any. The reason is kept in a file
+    /// because some problems can be detected only once, for example that the directory is an outdated copy.
     pub fn refusal(&self) -> Option<String> {
         std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
     }

@@ -1,7 +1,9 @@
-//! The order of a shard's listen addresses, and what the node advertises for them.
+//! Defines the order of a shard's listen addresses, and the addresses that the node advertises to clients.
 //!
-//! The list starts with the shared address of each Kafka listener. With `routing: core`, the shard's own address for
-//! each listener comes next. The addresses of the embedding program's protocols come last.
+//! A shard's address list has three parts:
+//! 1. For each Kafka listener, the address that all shards share.
+//! 2. For each Kafka listener, the shard's own address. This part exists only with `routing: core`.
+//! 3. The addresses of the embedding program's protocols.
 
 use std::net::SocketAddr;
 

@@ -33,13 +33,14 @@ use crate::raft::{
 use crate::store::StoreError;
 use crate::store::folder::{Directory, Folder as _};
 
-/// Capacity of each of a member's two queues, for proposals and for other operations. Beyond it, operations fail.
+/// Capacity of a member's proposal queue, and of its queue for other operations. An operation fails if its queue is
+/// full.
 const WAITING_MAX: usize = 65_536;
 /// How long a new member may take to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
-/// The cluster id of all Raft stores, which separates them from Highwater nodes that use the same secret.
+/// The cluster id that all Raft stores use. It keeps stores and Highwater nodes apart even if they share a secret.
 const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
-/// The content of the file `member`: the member's id and its last incarnation.
+/// Schema of the `member` file, which stores the member's id and its last incarnation.
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
 
 /// A queued operation: an encoded command, or a linearizable read if `command` is `None`.
@@ -56,8 +57,8 @@ pub(super) enum Order {
     Stop,
 }
 
-/// The member's state as published to its handles. The channel closes once the member has
-/// stopped and unlocked its folder.
+/// The state that a member publishes to its handles on a watch channel. The channel closes once the member has stopped
+/// and unlocked its folder.
 pub(super) struct Progress {
     pub version: u64,
     pub failure: Option<Error>,

@@ -1,7 +1,7 @@
 //! A Raft group for an application's state machine. It uses the same log, snapshot and network code as a node.
 //!
-//! This file defines the handle, which any thread can use. Each member has its own thread, which runs the `founding`
-//! module and then `member`. The `replica` module holds the state machine on that thread.
+//! This file defines the handle, which any thread can use. Each member has its own thread. That thread bootstraps or
+//! joins the group (`founding`), runs the main loop (`member`), and owns the state machine (`replica`).
 
 mod founding;
 mod member;
@@ -80,7 +80,8 @@ impl StoreConfig {
     }
 }
 
-/// One member of a Raft group that replicates the state machine `M`. It needs no node and no async runtime.
+/// One member of a Raft group that replicates the state machine `M`. The caller needs neither a Highwater node nor an
+/// async runtime.
 ///
 /// Clones are handles to the same member, which stops when the last one is dropped.
 ///
@@ -155,7 +156,7 @@ impl<M: StateMachine> Store<M> {
     /// Rebuilds the state from the member's folder and starts its thread. Operations wait until the group is founded.
     ///
     /// # Errors
-    /// When the folder is damaged, in use or of another member, or the settings cannot work.
+    /// When the folder is damaged, is in use or belongs to another member, or when the settings are invalid.
     pub fn start(config: StoreConfig) -> Result<Self> {
         let (proposals, orders, progress) = member::start(config, Box::new(M::default()))?;
         Ok(Self { proposals, orders, progress, machine: PhantomData })

@@ -47,7 +47,8 @@ impl<M: StateMachine> Erased for M {
 
 pub(super) struct Versioned {
     pub machine: Box<dyn Erased>,
-    /// The revision of the last entry with commands, or of the last snapshot if that is later.
+    /// The revision of the last applied entry that contained commands, or of the last restored snapshot if that is
+    /// later.
     pub version: u64,
 }
 

@@ -1,4 +1,4 @@
-//! A Raft group in one process, on disks in memory, over a network that delays and loses messages and can be cut.
+//! A Raft group in one process, with in-memory disks. Its network delays and drops messages, and can be partitioned.
 //!
 //! Tokio's clock is paused, so it advances only when no task is ready. The log threads run in real time. To keep the
 //! clock from jumping ahead, one task keeps the runtime busy while a caller waits for a log write.
@@ -29,7 +29,7 @@ use crate::metadata::command::RegisterNode;
 use crate::net::{CallError, Class};
 use crate::store::crash_disk::resize;
 
-/// Time limit of a scenario. None takes this long in virtual time unless something is stuck.
+/// Time limit of a scenario, in virtual time. Only a stuck scenario reaches it.
 pub(super) const STUCK: Duration = Duration::from_secs(120);
 
 /// An in-memory file that survives when its database is closed. The two flags inject faults: `.1` makes operations
@@ -399,7 +399,7 @@ impl World {
         state.raft = Some(raft);
     }
 
-    /// Returns all nodes that run, except this one.
+    /// Returns all running nodes except `node`.
     pub fn others(&self, node: NodeId) -> Vec<NodeId> {
         self.running().into_iter().filter(|other| *other != node).collect()
     }
@@ -475,7 +475,7 @@ impl World {
         }
     }
 
-    /// Waits until all of these nodes name the same leader among them, and returns it.
+    /// Waits until all `nodes` agree on a leader that is one of `nodes`, and returns that leader.
     pub async fn leader_of(&self, nodes: &[NodeId]) -> NodeId {
         let agreed = |world: &Self| {
             let leaders: BTreeSet<_> = nodes.iter().map(|node| world.raft(*node).status().leader).collect();
@@ -508,7 +508,8 @@ impl World {
         self.until("a proposal", |world| world.seen(node).committed.contains(&id)).await;
     }
 
-    /// Reserves one producer id. The number of reserved ids shows how often such proposals were applied.
+    /// Commits a proposal that reserves one producer id. Tests count the reserved ids to detect lost or duplicated
+    /// proposals.
     pub async fn count(&mut self, node: NodeId) {
         self.commit(node, &take_one()).await;
     }

@@ -95,7 +95,7 @@ enum Subject {
 struct Site {
     name: String,
     subject: Option<Subject>,
-    /// The indexes of this listener's addresses in a shard's list of listen addresses.
+    /// The positions of this listener's addresses in each shard's address list.
     indexes: Vec<u8>,
     settings: Tls,
     loaded: Loaded,
@@ -178,12 +178,13 @@ pub(crate) struct Certificates {
     sender: watch::Sender<Vec<Site>>,
     sites: watch::Receiver<Vec<Site>>,
     interval: Duration,
-    /// For each listen address index, the digest of the certificate files that were last passed to the shards.
+    /// The digest of the certificate files that the shards last received, keyed by listen address index.
     handed_out: BTreeMap<u8, [u8; 32]>,
 }
 
 impl Certificates {
-    /// Loads the certificates of all listeners. The embedding program's `protocols` use the `security.tls` certificate.
+    /// Loads the certificates of all listeners. `protocols` is the number of protocols that the embedding program adds.
+    /// Their listeners use the `security.tls` certificate.
     pub fn load(config: &Config, protocols: usize) -> Result<Self, String> {
         let (shared, all) = (&config.security.tls, listeners::of_sessions(config));
         let mut sites = Vec::new();

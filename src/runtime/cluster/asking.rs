@@ -22,13 +22,13 @@ use crate::net::peers::Peers;
 use crate::net::{CallError, Class};
 use crate::raft::Raft;
 
-/// Timeout for resolving a seed's host name. Resolving and then querying a seed ([`ASK_TIME_MAX`]) must finish before
-/// the round of queries to all seeds times out.
+/// Timeout for resolving a seed's host name. Seeds are queried in rounds, and this timeout plus [`ASK_TIME_MAX`] must
+/// be shorter than the timeout of a round.
 const RESOLVE_TIME_MAX: Duration = Duration::from_secs(2);
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// Time limit for a request to join, which may wait for an election.
 const JOIN_TIME_MAX: Duration = Duration::from_secs(12);
-/// Delay between two attempts of a node to announce itself to its cluster.
+/// Delay before a node retries announcing itself to its cluster.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
 impl Cluster {

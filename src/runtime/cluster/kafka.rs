@@ -34,7 +34,8 @@ pub enum KafkaRoute {
 }
 
 impl KafkaRoute {
-    /// Starts a client of `node`, and blocks until the node has answered. `timeout` limits each step.
+    /// Creates a Kafka client for `node` over this route, and blocks until the node has answered. `timeout` limits each
+    /// step.
     pub(crate) fn into_client(self, node: NodeId, timeout: Duration) -> Result<NodeClient, Failure> {
         let failed = |why: String| Failure::new(ExitStatus::Unreachable, format!("node {node}: {why}"));
         match self {

@@ -21,8 +21,8 @@ const ASKED_MAX: usize = 4;
 
 /// The pending lease requests.
 pub(super) struct Leases {
-    /// Timeout of a lease request. It equals the lease duration. A lease runs from the time of the request, so a later
-    /// response could only grant an expired lease.
+    /// Timeout of a lease request, equal to the lease duration. A lease starts when it is requested, so a response
+    /// after this timeout could only grant an expired lease.
     answer_time_max: Duration,
     /// Counts this node's in-flight lease requests.
     asked: Slots,

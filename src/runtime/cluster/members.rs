@@ -470,11 +470,11 @@ impl Silences {
     }
 }
 
-/// Estimates how long a node has been silent if it has not responded in this term. For most nodes the result is
+/// Estimates how long a peer has been silent if it has not responded in this term. For most peers the result is
 /// `leading`, the time since this node became the leader.
 ///
-/// The previous leader's silence before this term counts too: `led` is the age of its last message. The extra time is
-/// capped at `patience`, so that the previous leader still has time to respond after a long leaderless period.
+/// If the peer is the previous leader, `led` is the age of its last message, and its silence before this term is added.
+/// At most `patience` is added, so that the peer still has time to respond after a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

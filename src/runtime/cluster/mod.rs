@@ -96,9 +96,9 @@ pub(in crate::runtime) struct Cluster {
     kafka: Option<mpsc::Receiver<KafkaStream>>,
     /// The shard that got the last Kafka connection.
     kafka_shard: ShardId,
-    /// For each shard, the number of its pending requests for connections to remote shards.
+    /// Counts each local shard's pending requests to connect to remote shards.
     dials: Vec<Slots>,
-    /// The node registrations from the cluster metadata that were last passed to `peers`.
+    /// The node registrations that were last passed to `peers`. They come from the cluster metadata.
     registered: Vec<(NodeId, Registration)>,
     state: State,
     /// The reason why this node has not formed or joined a cluster yet.

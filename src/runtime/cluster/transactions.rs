@@ -20,8 +20,8 @@ const RESULT: Schema = Schema { name: "answer about a transaction", kind: 0x0351
 /// Time limit of a call. The called node gives up a little earlier.
 const CALL_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// Maximum number of calls in flight to one node. The limit leaves room for Raft's calls. Calls beyond it fail and are
-/// retried.
+/// Maximum number of transaction calls in flight to one node, counted separately for markers and other requests. The
+/// limit leaves room for Raft's calls. Further calls fail and are retried.
 const CALLS_MAX: usize = 256;
 
 impl Cluster {

@@ -7,7 +7,7 @@
 //! | route | body | effect |
 //! |---|---|---|
 //! | `/cluster/join` | `{"through": "host:port"}` | joins the cluster of that node, if this node has none yet |
-//! | `/cluster/remove` | `{"node": 3}` | removes the node; repeat it until `/cluster` no longer lists it |
+//! | `/cluster/remove` | `{"node": 3}` | removes the node; repeat until `/cluster` no longer lists the node |
 //! | `/cluster/replace` | `{"node": 3}` | lets a dead node whose disk was lost come back with an empty disk |
 //! | `/cluster/transfer-leader` | `{"to": 2}` or `{}` | makes that voter, or any other one, the metadata leader |
 //!

@@ -27,8 +27,10 @@ use crate::metadata::image::Image;
 const HANDSHAKE_RECORD: u8 = 22;
 /// A wrong password is refused after this delay, which slows guessing down.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
-/// The paths, besides the health checks, that other hosts may read if the port has neither TLS nor a login.
-/// `admin.access: open` allows all paths. These paths also need no password on a loopback port with the default login.
+/// Paths that need no login in two cases:
+/// - On a port with neither TLS nor a login, other hosts may read only these paths and the health checks.
+///   `admin.access: open` lifts this restriction.
+/// - On a loopback port that requires a login by default, these paths need no password.
 const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -41,8 +43,8 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether this is a loopback port that requires a login by default. That is the case if the node has ACLs, or has
-    /// both SASL and a superuser. Such a port accepts passwords without TLS.
+    /// Whether the port is on loopback and requires a login by default. The default requires a login if the node has
+    /// ACLs, or has both SASL and a superuser. Such a port accepts passwords without TLS.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,

@@ -105,8 +105,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Answers the requests of one connection. `steps` is an activity counter for `crowded_out`: it grows with each
-/// request, and is odd while the connection is busy.
+/// Answers the requests of one connection. `steps` lets `crowded_out` detect an idle connection. The counter is
+/// incremented when a request starts and again when it ends, so it is odd while the connection is busy.
 async fn converse(
     socket: TcpStream,
     client: SocketAddr,

@@ -8,7 +8,7 @@
 //! | `/partitions/elect`, `/partitions/elect-unclean` | `[{"topic": "t", "partition": 0}]` | elects leaders |
 //! | `/nodes/order` | `{"node": 3, "order": "reload"}` | passes the order to that node's program |
 //! | `/metadata/backup` | `{}` | answers `{"base64": ...}` with a snapshot of the metadata |
-//! | `/metadata/restore` | `{"base64": ...}` | creates what the snapshot has and the cluster lacks |
+//! | `/metadata/restore` | `{"base64": ...}` | recreates missing metadata from the snapshot |
 
 use std::time::Duration;
 
@@ -168,7 +168,8 @@ fn respond(result: Result<String, Unchanged>) -> Answer {
     }
 }
 
-/// Prefixes a refusal with the partition's name, because the refusal has only the partition's id.
+/// Prefixes a refusal's message with `topic:index`, because the message identifies the partition only by its internal
+/// id.
 fn named((at, result): (PartitionRef, Result<(), Refusal>)) -> Result<(), Refusal> {
     result.map_err(|refusal| Refusal::new(refusal.why, format!("{}:{}: {refusal}", at.topic, at.index)))
 }

@@ -55,8 +55,8 @@ pub(super) struct LoginSetup {
 }
 
 impl LoginSetup {
-    /// Reads the configured files. The node proposes the initial user at every start, because its stored metadata may
-    /// be too old to show whether that user is needed.
+    /// Reads the initial user's file and the OAuth key file, if configured. The node proposes creating the initial user
+    /// at every start, because its stored metadata may be too old to show whether that user is needed.
     pub fn read(config: &Config, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
         let clients = &config.security.clients;
         let file = clients.first_user_file.as_deref();
@@ -89,7 +89,7 @@ fn first_user(path: &Path, superusers: &BTreeSet<String>) -> Result<SecurityChan
     change.check().map(|()| change).map_err(|refusal| refusal.message)
 }
 
-/// The session that waits for a verdict.
+/// Identifies the client session that waits for the result of a login check.
 pub(super) type Asker = (ShardId, ConnId, Token);
 
 /// The checks in progress.

@@ -1,4 +1,5 @@
-//! Lets many logins share one expensive update, and limits how often it runs. This code runs on the control core.
+//! Coalesces and rate-limits an expensive update that many logins wait for, such as reloading a token issuer's keys.
+//! This code runs on the control core.
 
 use std::time::Duration;
 
@@ -24,8 +25,8 @@ impl Refresh {
         Self { gap, waiters: Semaphore::new(WAITERS_MAX), last: Mutex::default() }
     }
 
-    /// Returns the result of an update that began after this call. If another caller has run one meanwhile, its result
-    /// is shared; otherwise this call runs `update`.
+    /// Returns the result of an update that began after this call did. If another caller runs such an update first,
+    /// this call shares its result. Otherwise this call runs `update`.
     pub async fn run(&self, update: impl Future<Output = Result<(), String>>) -> Result<(), String> {
         let _place =
             self.waiters.try_acquire().map_err(|_| format!("{WAITERS_MAX} logins wait for it already"))?;

@@ -1,8 +1,8 @@
 //! The lag of consumer groups by topic: high watermarks minus committed offsets.
 //!
-//! A group's coordinator has the committed offsets. It reads each high watermark from a local in-sync replica, or else
-//! sends ListOffsets to the partition's leader. A node snapshot holds a limited number of offsets, which bounds the
-//! number of series and requests.
+//! The node that coordinates a group has its committed offsets. That node reads each high watermark from a local
+//! in-sync replica, or else sends ListOffsets to the partition's leader. A `Snapshot` holds a limited number of
+//! committed offsets, which bounds the number of series and requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

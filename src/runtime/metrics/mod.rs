@@ -336,8 +336,8 @@ const PARTITION: [Family<PartitionStats>; 3] = [
     gauge("partition_log_end_offset", "The offset of the next record.", |p| p.log_end.0),
 ];
 
-/// Renders all metric families of the node. A group's lag on a topic is reported only if this node has an in-sync
-/// replica of every partition for which the group has committed an offset.
+/// Renders all metric families without contacting other nodes. Consumer lag therefore needs local in-sync replicas: a
+/// group's lag on a topic is omitted if any partition with a committed offset has no such replica.
 pub(crate) fn render_now(snapshot: &Snapshot) -> String {
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &lag::local(snapshot))
 }
@@ -351,7 +351,7 @@ pub(super) async fn scrape(
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &high_watermarks)
 }
 
-/// Renders the size and the free bytes of the data directory's file system.
+/// Renders the metrics of the data directory's file system. `space` is `(total bytes, free bytes)`.
 pub(super) fn disk(space: (u64, u64)) -> String {
     const DISK: [Family<(u64, u64)>; 2] = [
         gauge("disk_bytes", "Size of the data directory's file system.", |space| space.0),

@@ -50,7 +50,7 @@ const PEER: [Family<PeerStats>; 15] = [
     }),
 ];
 
-/// The label for one reason why calls got no response, and a function that reads its counter.
+/// One cause of failed calls, as `(metric label, function that reads its counter)`.
 type CallFailure = (&'static str, fn(&ClassStats) -> u64);
 
 const CALL_FAILURES: [CallFailure; 4] = [

@@ -1,7 +1,8 @@
 //! Metrics of replication, with one series for each shard.
 //!
-//! A partition is counted by the shard that leads it, so that sums over all nodes are right. Partitions without a
-//! leader are counted by every shard with a replica, and once in `highwater_partitions_without_leader`.
+//! Only the shard that leads a partition counts it, so a sum over all nodes includes each partition once. The exception
+//! is a leaderless partition, which every shard with a replica counts. `highwater_partitions_without_leader` counts
+//! such a partition once.
 
 use highwater_shards::ids::ShardId;
 use highwater_shards::stats::{FollowerStats, ReplicationStats, ShardStats};

@@ -1,4 +1,4 @@
-//! Answers queries about this node, for its own page and for the pages of other nodes.
+//! Answers queries about this node. They come from the admin page of this node or of another node.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

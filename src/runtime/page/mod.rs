@@ -71,7 +71,7 @@ struct Call {
     reply: oneshot::Sender<Result<Bytes, CallError>>,
 }
 
-/// The figures of replicas, by partition and node.
+/// Replica statistics, keyed by partition and node.
 #[derive(Default)]
 struct Replicas(BTreeMap<(PartitionId, NodeId), ReplicaFigures>);
 

@@ -45,8 +45,8 @@ pub struct Node {
     pub figures: Option<NodeFigures>,
 }
 
-/// The command-line flags that point a suggested command at this node. Each has a leading space, or is empty if the
-/// address is the default.
+/// The `--admin` and `-b` flags that make a suggested CLI command connect to this node. Each string has a leading
+/// space, or is empty if the address is the default.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Addresses {
     admin: String,

@@ -1,4 +1,4 @@
-//! The queries that one node sends to another for its page, and their answers. All rates are per second.
+//! The queries that a node sends to other nodes to fill its admin page, and their answers. All rates are per second.
 
 use highwater_shards::ids::{PartitionId, PartitionIndex, ShardId, TopicId};
 use highwater_shards::observation::{Replica, Stream, Trace};
@@ -167,7 +167,7 @@ pub struct Message {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Preview {
     pub text: String,
-    /// Whether the bytes are not text, so that `text` has them in hexadecimal.
+    /// Whether `text` is in hexadecimal, which is used for data that is not text.
     pub is_hex: bool,
     pub is_cut: bool,
     /// Length of the untruncated data.

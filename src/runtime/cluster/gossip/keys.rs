@@ -13,8 +13,9 @@
 //! | `key NUMBER HEX` | a key of 32 bytes; there is one line for each key |
 //! | `end` | the end of the file, which is missing if the file was cut off |
 //!
-//! If the configured cluster secret has changed and the file lacks the key derived from the new secret, the file is out
-//! of date and is removed. During a rotation of the cluster secret, the file's keys are still accepted.
+//! The file is stale if the cluster secret has changed and the file lacks the new secret's key. A stale file is
+//! removed, unless a secret rotation is in progress. During a rotation from the old secret, the file's keys are still
+//! accepted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -52,7 +53,8 @@ impl Key {
     }
 }
 
-/// The gossip keys derived from the cluster secret and, during a rotation, from the second secret.
+/// The gossip keys derived from the configured secrets. `first` comes from the cluster secret. `next` comes from the
+/// second secret that is configured during a rotation.
 #[derive(PartialEq)]
 pub(in crate::runtime) struct DerivedKeys {
     first: Key,
@@ -74,8 +76,8 @@ pub(super) struct KeyFile {
     path: PathBuf,
     /// SHA-256 of the key that is derived from the cluster's secret.
     origin: [u8; 32],
-    /// The ring's only key while there is no file: the one derived from the cluster's
-    /// secret. `None` once the file exists.
+    /// The key derived from the cluster secret. Until the file exists, this is the only key in the ring. `None` once
+    /// the file exists.
     only: Option<Box<Key>>,
 }
 

@@ -38,7 +38,7 @@ pub(in crate::runtime) struct GossipSetup {
     /// The address at which other nodes reach the socket.
     pub advertised: HostPort,
     pub config: config::Swim,
-    /// The folder for the file with keys that are changed at run time.
+    /// The data directory. Its `gossip-keys` file stores the key ring once a key is changed at run time.
     pub data_dir: PathBuf,
     pub encryption: Encryption,
     pub keys: DerivedKeys,
@@ -54,7 +54,7 @@ pub(super) struct Gossip {
     seeds: Vec<HostPort>,
     /// The gossip port of all nodes. `None` if each node uses the port number of its cluster address.
     port: Option<u16>,
-    /// The endpoints of the nodes in the cluster metadata, as of the last update of the seeds.
+    /// The node endpoints from the cluster metadata that were last added to the gossip seeds.
     nodes: Vec<Endpoint>,
     /// When this node last warned that other nodes use unknown keys.
     warned_of_keys: Option<Instant>,
