@@ -29,7 +29,7 @@ enum Item {
     Stop,
 }
 
-/// Keeps the log thread running. Dropping it writes out all queued lines, so it must be dropped last.
+/// Keeps the log thread running. Dropping this guard writes out all queued lines and stops the thread, so drop it last.
 #[derive(Debug)]
 pub struct Logging {
     queue: SyncSender<Item>,
@@ -38,7 +38,7 @@ pub struct Logging {
 }
 
 impl Logging {
-    /// Replaces `log.level`.
+    /// Changes the log level (`log.level`) at run time.
     pub fn set_level(&self, level: &str) -> Result<(), Failure> {
         self.level.reload(filter_of(level)?).map_err(|e| Failure::new(ExitStatus::Refused, e.to_string()))
     }
@@ -106,7 +106,8 @@ fn quiet_openraft(filter: Targets, level: &str) -> Targets {
     }
 }
 
-/// Formats a line for `log.format: json` outside of a log event. `fields` is a JSON object.
+/// Formats a JSON log line (`log.format: json`) for output that bypasses `tracing`, such as a panic message. `fields`
+/// must be a JSON object.
 pub fn json_line(level: &str, mut fields: Value) -> String {
     let mut time = String::new();
     // Writing to a string does not fail.
@@ -134,7 +135,7 @@ fn write_out(lines: &Receiver<Item>, dropped: &AtomicU64, format: LogFormat, out
     let _ = out.flush();
 }
 
-/// Hands each formatted event to the log thread. An event arrives in a single write.
+/// Hands each formatted event to the log thread. `tracing` passes a whole event to each `write` call.
 #[derive(Clone)]
 struct Writer {
     queue: SyncSender<Item>,

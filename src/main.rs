@@ -16,9 +16,9 @@ use highwater::runtime::boot::Addresses;
 use highwater::runtime::signals::StopSignals;
 use serde_json::json;
 
-/// The allocator of the process. The responses to a batch of pipelined requests
-/// are all allocated before the first of them is freed. glibc's per-thread cache
-/// is too small for that, so with glibc's allocator a shard needs 50% more time.
+/// The global allocator is mimalloc, because a shard takes 50% more time with glibc's allocator. A shard allocates all
+/// responses to a batch of pipelined requests before it frees any, and glibc's per-thread cache is too small for so
+/// many buffers.
 #[cfg(feature = "mimalloc")]
 #[global_allocator]
 static ALLOCATOR: Wiping<mimalloc::MiMalloc> = Wiping(mimalloc::MiMalloc);

@@ -43,7 +43,8 @@ use super::{
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::topic_config::timestamp_ahead_ms_max;
 
-/// Maximum number of unsupported `(API key, version)` pairs that get a separate log rate limit.
+/// Warnings about unsupported requests are rate-limited per `(API key, version)` pair. At most this many pairs are
+/// tracked; further pairs share one rate limit.
 const UNSERVED_MAX: usize = 64;
 
 /// The state of one connection.
@@ -51,8 +52,8 @@ const UNSERVED_MAX: usize = 64;
 pub struct Session {
     peer: SocketAddr,
     login: Login,
-    /// The sequence number of the next request to start. The previous number belongs to the request in `other`, or to
-    /// the newest request in `produces` or `changes`.
+    /// The sequence number of the next request to start. The newest in-flight request, whether in `produces`, `changes`
+    /// or `other`, has the number `next - 1` (wrapping).
     next: u64,
     /// Produce requests that are not answered yet, the oldest first. Only
     /// one of `produces`, `changes` and `other` can have requests at a time.
@@ -66,7 +67,7 @@ pub struct Session {
     waiting_bytes: usize,
     /// The end of the client's throttle time (KIP-219). No request from this client starts before it.
     paused_until: Option<Instant>,
-    /// The client's quotas; `None` while the cluster has none.
+    /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
     meter: Option<Box<Meter>>,
     /// Whether a request could not be decoded. No request after it starts,
     /// and the connection is closed once all requests before it are answered.
@@ -156,8 +157,9 @@ impl Front for Kafka {
         self.listed.on_view(now, view);
     }
 
-    /// Whether any node can serve clients. Requests are held until one can, because some clients take minutes to retry
-    /// after an empty broker list. Also true if the metadata has no nodes, since there is no cluster to wait for.
+    /// Whether any node can serve clients. While none can, requests are held: a response would list no brokers, and
+    /// some clients take minutes to retry after such a response. Also true if the metadata has no nodes, since there is
+    /// no cluster to wait for.
     fn is_ready(&self, view: &Self::View) -> bool {
         view.nodes.is_empty() || Brokers { image: view, this: self.config.node }.controller().is_some()
     }
@@ -311,9 +313,9 @@ impl Front for Kafka {
         }
     }
 
-    /// Starts the queued Produce requests of an `acks=0` client that has disconnected. Such a client may
-    /// disconnect right after writing its last request. Requests of other clients are dropped, because those
-    /// clients retry on a new connection.
+    /// Starts the queued Produce requests of an `acks=0` client that has disconnected. Such a client may disconnect
+    /// right after writing its last request. If the client expects acknowledgements, its queued requests are dropped
+    /// instead, because it will retry them on a new connection.
     fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frames: Vec<Bytes>) {
         for frame in std::mem::take(&mut session.waiting).into_iter().chain(frames) {
             let may_start =
@@ -618,7 +620,8 @@ impl Session {
         }
     }
 
-    /// Ends a heartbeat's batching delay early if another request is queued behind the heartbeat.
+    /// Group heartbeats are held back so that they reach the coordinator in batches. This sends a held heartbeat at
+    /// once if another request is queued behind it.
     fn release_heartbeat(&mut self, cx: &mut Cx<'_, Kafka>) {
         if let Some((header, Other::Group(request))) = &mut self.other
             && request.is_held()
@@ -639,7 +642,7 @@ impl Session {
         }
     }
 
-    /// Advances `next`, because a request has started.
+    /// Advances the sequence number `next`. Call this when a request starts.
     fn count(&mut self) {
         self.next = (self.next + 1) & NUMBER_MASK;
     }

@@ -1,8 +1,8 @@
 //! DescribeTopicPartitions (KIP-966): partitions with their eligible leader replicas, page by page.
 //!
-//! Only admin clients use this API. With `routing: core`, each shard is a broker, but this API always identifies a
-//! node by its first broker id. That way every node gives the same answer, and the replica list after a
-//! reassignment matches the requested list.
+//! Only admin clients use this API. With `routing: core`, each shard appears as a broker, so a node has several broker
+//! ids. This API always uses the node's first broker id. That way every node gives the same answer, and the replica
+//! list after a reassignment matches the requested list.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 

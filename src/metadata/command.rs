@@ -82,8 +82,8 @@ pub enum Command {
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Begins the controlled shutdown of a node. The node gives up its ISR membership and leadership of a partition if
-    /// another in-sync replica can lead that partition. Other partitions are unchanged until the node is fenced.
+    /// Begins the controlled shutdown of a node. Wherever another in-sync replica can lead a partition, the node leaves
+    /// that partition's ISR and hands over any leadership. Other partitions are unchanged until the node is fenced.
     StopNode {
         /// The node that is shutting down.
         node: NodeId,
@@ -121,9 +121,9 @@ pub enum Command {
     ElectLeaders(ElectLeaders),
     /// Begins, changes or cancels the reassignment of replicas (KIP-455).
     Reassign(Vec<ReassignTopic>),
-    /// Uploads some replica sets of a topic that is too large for one log entry. A replica set lists the nodes of one
-    /// partition. The sets take effect only when the same node proposes [`Command::CreateStaged`] or
-    /// [`Command::GrowStaged`].
+    /// Uploads part of a topic's replica assignment when the whole is too large for one log entry. The assignment has
+    /// one replica set (a list of nodes) per partition. The sets take effect only when the same node proposes
+    /// [`Command::CreateStaged`] or [`Command::GrowStaged`].
     Stage(Stage),
     /// Creates a topic whose first replica sets were uploaded with [`Command::Stage`]. `topic` holds the remaining
     /// sets.
@@ -144,8 +144,8 @@ pub enum Command {
         /// The partitions to add, with only the replica sets that were not staged.
         more: CreatePartitions,
     },
-    /// Marks the disk of a node as lost, at an operator's request. With `returns`, the node will come back with another
-    /// disk and keeps its replicas until then; otherwise it will not come back.
+    /// Marks the disk of a node as lost, at an operator's request. If `returns` is set, the node may register again
+    /// with a replacement disk, and its replicas stay assigned to it. Otherwise the node will not come back.
     ///
     /// This is refused unless the node is fenced. With `returns`, it is also refused while the node holds the only
     /// complete replica of any partition. It requires [`FeatureLevel::LOST_DISKS`].
@@ -194,7 +194,7 @@ pub struct RegisterNode {
     pub node: NodeId,
     /// The node's start counter, which must be higher than at every earlier start.
     pub incarnation: Incarnation,
-    /// Id of the node's data directory. It must match the disk id that the metadata has for the node, unless that id is
+    /// Id of the node's data directory. It must match the disk id recorded for the node, unless the recorded id is
     /// [`DiskId::ANY`].
     pub disk: DiskId,
     /// Whether the node may vote, lead partitions and hold replicas.
@@ -212,8 +212,8 @@ pub struct RegisterNode {
     /// The highest feature level that the node supports. It must be at least the cluster's level.
     pub feature_level: FeatureLevel,
     /// The node's registration epoch at its last clean stop; `None` if it never stopped cleanly. A clean stop flushes
-    /// everything. If the node's latest registration has another epoch, its last run did not stop cleanly and may have
-    /// lost unflushed records (rule R27 in `shards/README.md`).
+    /// everything. If this field differs from the epoch of the node's previous registration, the node stopped uncleanly
+    /// and may have lost unflushed records (rule R27 in `shards/README.md`).
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

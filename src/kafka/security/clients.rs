@@ -16,7 +16,7 @@ use highwater_metadata::security::authorizer::Subject;
 
 /// The user name for a client that has neither logged in nor presented a certificate.
 pub const ANONYMOUS: &str = "ANONYMOUS";
-/// Maximum number of warnings of one kind per shard and minute. Further ones are logged at `debug` level.
+/// Maximum number of warnings of one kind that a shard logs per minute. The excess is logged at `debug` level.
 const WARNINGS_MAX: u32 = 20;
 
 #[derive(Debug)]

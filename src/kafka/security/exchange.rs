@@ -37,14 +37,16 @@ pub(super) struct Exchange {
 enum State {
     #[default]
     Start,
-    /// The user is not in the local metadata; waiting for the metadata to catch up.
+    /// The user is not in this node's metadata, which may be stale. The exchange waits for the metadata to catch up.
     UnknownUser(Scram, ClientFirst),
     Challenged(ScramServer),
-    /// The proof does not match the credential in the local metadata; waiting for the metadata to catch up.
+    /// The client's proof does not match the credential in this node's metadata, which may be stale. The exchange waits
+    /// for the metadata to catch up.
     WrongProof(ScramServer),
     /// Waiting for the node to verify a password or a token.
     Checking,
-    /// The token was refused for this reason. The client must acknowledge [`INVALID_TOKEN`] before it is rejected.
+    /// The token was refused for this reason. The exchange fails once the client acknowledges the [`INVALID_TOKEN`]
+    /// challenge.
     InvalidToken(String),
 }
 

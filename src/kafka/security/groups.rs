@@ -50,8 +50,8 @@ pub(crate) fn authorize(
     }
 }
 
-/// Returns the groups on which the sender may do `operation`. Also reorders `groups` so that
-/// the denied groups come last.
+/// Returns the groups for which the sender is authorized to perform `operation`. Also reorders `groups` so that the
+/// denied groups come last.
 pub(crate) fn permitted(
     kafka: &Kafka,
     image: &Image,
@@ -66,7 +66,8 @@ pub(crate) fn permitted(
     allowed
 }
 
-/// Returns the results of the [`permitted`] groups, followed by authorization errors for the remaining groups.
+/// Yields `results`, one per [`permitted`] group, and then an endless run of authorization errors for the denied
+/// groups.
 pub(crate) fn then_denied<T>(
     results: Vec<Result<T, GroupError>>,
 ) -> impl Iterator<Item = Result<T, GroupError>> {

@@ -29,9 +29,9 @@ use highwater_metadata::request::{Reply, Request};
 
 /// A connection is closed unless it logs in within this time.
 pub(crate) const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
-/// Maximum length of a request before the login, and of any SASL message. Large tokens have about 16 KiB.
+/// Maximum length of a request before the login, and of any SASL message. A large OAuth token is about 16 KiB.
 pub(crate) const LOGIN_BYTES_MAX: u32 = 48 * 1024;
-/// Maximum number of requests without a valid login. Clients need at most five.
+/// Maximum number of requests that a client may send while it is not logged in. Logging in takes at most five.
 const REQUESTS_MAX: u8 = 8;
 const FOREVER: Instant = Instant::from_nanos(u64::MAX);
 
@@ -61,7 +61,8 @@ enum Phase {
 
 struct Attempt {
     exchange: Exchange,
-    /// The latest request. `None` after SaslHandshake v0, whose SASL messages have no Kafka headers.
+    /// The header of the latest SASL request. `None` after SaslHandshake v0, because the client then sends bare SASL
+    /// messages without Kafka headers.
     header: Option<Header>,
 }
 
@@ -95,7 +96,7 @@ impl Login {
         }
     }
 
-    /// Returns the time from which the client must log in again.
+    /// Returns when the login expires.
     pub fn expiry(&self) -> Instant {
         self.authenticated_until
     }

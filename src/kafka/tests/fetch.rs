@@ -1,4 +1,4 @@
-//! Tests of Fetch: long polls, limits on bytes, watches, and what is refused.
+//! Tests of Fetch: long polling, byte limits, watching partitions for new records, and refused requests.
 
 use std::time::Duration;
 

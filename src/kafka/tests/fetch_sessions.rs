@@ -1,4 +1,4 @@
-//! Tests of fetch sessions: a consumer against shards whose messages arrive late.
+//! Tests of fetch sessions (KIP-227). One consumer fetches from simulated shards whose replies can be delayed.
 
 use std::collections::VecDeque;
 

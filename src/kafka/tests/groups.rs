@@ -1,5 +1,5 @@
-//! Tests of the sessions of group members and tools. A test name prefix such as `g22` identifies the rule of Kafka's
-//! group protocol that the test checks.
+//! Tests of how a session handles group requests from consumers and admin tools. A test name prefix such as `g22`
+//! identifies the rule of Kafka's group protocol that the test checks.
 
 use super::*;
 use crate::heartbeats::{UNHELD_MAX, WINDOW};

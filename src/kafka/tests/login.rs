@@ -79,7 +79,7 @@ impl Client {
     }
 }
 
-/// Guards against the bugs reported in redpanda-data/redpanda#9567 and tulios/kafkajs#505.
+/// SCRAM uses `,` and `=` as separators, but both are valid in user names and passwords.
 #[test]
 fn names_and_passwords_may_contain_the_separators_of_scram() {
     for text in ["a,b=c", "=2C=3D", "jö rg@例.example+/"] {
@@ -110,7 +110,7 @@ fn after_version_0_of_the_handshake_messages_have_no_headers() {
     assert!(client.frames().iter().map(Bytes::is_empty).eq([true, false]));
 }
 
-/// Guards against the problem described in apache/kafka#23430.
+/// A password that was just set must work even on a node whose metadata lags behind.
 #[test]
 fn the_image_catches_up_before_a_login_is_refused() {
     let mut client = Client::at(SecurityProtocol::SaslPlaintext);

@@ -42,7 +42,7 @@ pub struct Submitted {
     pub partition: PartitionId,
     pub token: Token,
     pub op: Op,
-    /// Whether `op` was wrapped in [`Op::Committed`].
+    /// Whether `op` was wrapped in [`Op::Committed`], which selects `read_committed` isolation.
     pub is_committed: bool,
 }
 
@@ -56,14 +56,15 @@ pub struct Client {
     pub ops: Vec<Submitted>,
     pub asks: Vec<(Token, Request)>,
     pub timers: BTreeMap<Token, Instant>,
-    /// The parts of each answer that the session has sent.
+    /// The responses that the session has sent, each as a list of buffers.
     pub sent: Vec<Vec<Bytes>>,
     pub closed: Option<CloseReason>,
     pub frame_bytes_max: Option<u32>,
 }
 
 pub const TOPIC: TopicId = TopicId(0xabcd);
-/// Number of partitions of the topic "events". Shard p % 2 owns partition p, but another node leads the last one.
+/// Number of partitions of the topic "events". Partition `p` is on shard `p % 2`. This node leads all partitions except
+/// the last.
 pub const PARTITIONS: u32 = 5;
 
 pub fn image() -> Image {
@@ -156,7 +157,7 @@ impl Client {
         }
     }
 
-    /// Feeds the session a frame without its length.
+    /// Passes `frame` to the session. The frame must not include its length prefix.
     pub fn frame(&mut self, frame: Bytes) {
         self.call(|kafka, cx, session| kafka.on_frame(cx, session, frame));
     }

@@ -1,5 +1,6 @@
 //! Simulates the shards and the control core behind a session. Replies from different shards arrive in random order.
-//! Checks that every watch ends, and that every fetch is answered once and within its limits.
+//! Checks that every fetch is answered once and within its limits, and that no watch is leaked. A watch asks a shard to
+//! report new records in a partition.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -140,7 +141,7 @@ impl Model {
         })
     }
 
-    /// Appends a batch to a partition, and notifies the watches of that partition.
+    /// Appends a batch to a partition, and notifies the fetches that are waiting for records in that partition.
     pub fn append(&mut self, partition: PartitionId, size: usize) {
         self.logs.entry(partition).or_default().push(size);
         let told: Vec<_> = self.watches.iter().filter(|(p, _)| *p == partition).copied().collect();

@@ -62,7 +62,8 @@ impl Client {
         self.response::<C>(C::API.version_max()).1
     }
 
-    /// Sends a request and has the coordinator answer with `reply`. Returns the coordinator's request and the response.
+    /// Sends a request and has the coordinator answer with `reply`. Returns the request that the coordinator received
+    /// and the response that the client received.
     fn ask_group<C: Call>(&mut self, body: &C, reply: GroupReply) -> (GroupRequest, C::Response) {
         self.request(C::API.version_max(), 1, body);
         let (token, Request::Group(request)) = self.asks.remove(0) else { panic!() };
@@ -357,14 +358,14 @@ fn one<T: Default>() -> [T; 1] {
     [T::default()]
 }
 
-/// Calls `check` for the cluster's settings and for a topic's settings. The arguments are the config resource type, the
-/// name and the ACL resource.
+/// Calls `check(config resource type, resource name, ACL resource)` twice: for the cluster's settings and for a topic's
+/// settings.
 fn of_settings(check: impl Fn(i8, &str, Resource<'static>) -> ApiKey) -> ApiKey {
     check(4, "", CLUSTER);
     check(2, "events", EVENTS)
 }
 
-/// Guards against the problem described in redpanda-data/redpanda#1579.
+/// A prefixed ACL on topics must not grant access to a group whose name has the same prefix.
 #[test]
 fn a_topic_prefix_opens_no_group() {
     let mut client = Client::with_rights(&[]);
@@ -373,7 +374,7 @@ fn a_topic_prefix_opens_no_group() {
     assert!(client.gets_denied(9, &m!(groups::JoinGroupRequest, group_id = "events")));
 }
 
-/// Guards against the problem described in redpanda-data/redpanda#3366.
+/// The right to write to a topic is enough for InitProducerId. No right on the cluster is needed.
 #[test]
 fn an_idempotent_producer_needs_only_the_right_to_write() {
     needs(5, &[(Write, EVENTS)], m!(offsets::InitProducerIdRequest));

@@ -23,8 +23,8 @@ pub fn refused(request: &TxnRequest) -> TxnResult {
     }
 }
 
-/// Sends a request and has the control core refuse it. Returns the request that reached the control core, if any,
-/// and the client's response.
+/// Sends a request and has the control core refuse it. Returns the request that reached the control core, if any, and
+/// the response to the client.
 fn refuse<C: Call>(version: i16, body: &C) -> (Option<TxnRequest>, C::Response) {
     let mut client = Client::new();
     client.request(version, 1, body);

@@ -38,8 +38,8 @@ pub(super) enum Waiting {
     Tool(tools::Waiting),
 }
 
-/// The unfinished response to a producer. Partitions that have no error yet get the error code from the control core's
-/// reply.
+/// The unfinished response to a producer. When the control core replies, its result is filled in for every partition
+/// that has not already failed.
 #[derive(Debug)]
 pub(super) enum Response {
     Init,
@@ -49,7 +49,8 @@ pub(super) enum Response {
     End,
 }
 
-/// An unfinished response, with either the request for the control core or the error to return immediately.
+/// The plan for a producer's request: the unfinished response, and the next step. `Ok` holds a request to send to the
+/// control core; `Err` holds an error to return to the client at once.
 type Planned = (Response, Result<Request, ErrorCode>);
 
 /// The client that sent a request, for authorization.

@@ -78,7 +78,7 @@ fn list(request: ListTransactionsRequest) -> (Waiting, TxnRequest) {
     )
 }
 
-/// Starts a WriteTxnMarkers request, which may only abort. Commit markers come only from
+/// Starts a WriteTxnMarkers request. Only abort markers are accepted: commit markers come only from transaction
 /// coordinators, over the cluster port.
 fn abort(
     kafka: &mut Kafka,

@@ -1,10 +1,9 @@
-//! The primitive types of the Kafka protocol: a bounded [`Reader`], a [`Writer`], and [`Wire`],
-//! which a type implements to be used in message tables.
+//! The primitive types of the Kafka protocol: a bounded [`Reader`], a [`Writer`], and the [`Wire`] trait. Every field
+//! type of a Kafka message implements that trait.
 //!
 //! This module is pure and used on every shard core and by clients of the protocol (the command line, tests). Two
-//! checks
-//! keep a small frame from causing a large allocation. Declared lengths and counts are compared with the remaining
-//! bytes before anything is allocated, and one message has at most [`ELEMENTS_MAX`] array elements.
+//! checks keep a small frame from causing a large allocation. Declared lengths and counts are compared with the
+//! remaining bytes before anything is allocated, and one message has at most [`ELEMENTS_MAX`] array elements.
 //!
 //! Source: the Kafka protocol guide, "Protocol Primitive Types", and KIP-482 (flexible versions).
 
@@ -273,8 +272,8 @@ impl<'a> Reader<'a> {
         self.tags(v, |_, _| Ok(false))
     }
 
-    /// Reads the tagged fields at the end of a structure. `known` reads the content of
-    /// a tag, or returns `false` to have it skipped.
+    /// Reads the tagged fields at the end of a structure. `known` is called with each tag number. It either reads the
+    /// field and returns `true`, or returns `false` to skip the field.
     pub fn tags(&mut self, v: Version, mut known: impl FnMut(&mut Self, u32) -> Result<bool>) -> Result<()> {
         if !v.flexible {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The types that can be used in message tables, and how each is read and written.
+//! The field types of Kafka messages, and how each is read and written.
 //!
 //! This module is pure. [`super`] describes how memory is limited while messages are read.
 
@@ -205,7 +205,8 @@ impl<T: Wire> Nullable for Vec<T> {
     }
 }
 
-/// A structure that can be null is boxed. On the wire, a byte before it says whether it is present (KIP-893).
+/// `Box<T>` represents a nullable structure (KIP-893). On the wire, a leading byte says whether the structure is
+/// present.
 impl<T: Wire> Wire for Box<T> {
     fn size_min(_: Version) -> usize {
         1

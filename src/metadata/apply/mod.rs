@@ -288,8 +288,8 @@ impl Image {
         Ok(())
     }
 
-    /// Takes the replica sets that node `by` has staged for the topic, and returns them with `rest` appended. The
-    /// staged sets are consumed even on error.
+    /// Takes the replica sets that node `by` uploaded for the topic in earlier `Stage` commands, and returns them with
+    /// `rest` appended. The staged sets are consumed even on error.
     fn take_staged_sets(
         &mut self,
         by: NodeId,

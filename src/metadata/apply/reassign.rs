@@ -81,8 +81,9 @@ impl Image {
     }
 }
 
-/// Returns the replicas with the most complete logs. These are the ISR, else the ELR, else the last leader. Members of
-/// the ISR and the ELR have every acknowledged record. Elections use the same order (rule R25 in `shards/README.md`).
+/// Returns the replicas with the most complete logs. These are the ISR, or the ELR if the ISR is empty, or the last
+/// leader if both are empty. Members of the ISR and the ELR have every acknowledged record. Elections use the same
+/// order (rule R25 in `shards/README.md`).
 fn who_is_complete(state: &PartitionState) -> &[NodeId] {
     match (&state.isr[..], &state.elr[..]) {
         ([], []) => state.last_leader.as_slice(),
@@ -91,7 +92,7 @@ fn who_is_complete(state: &PartitionState) -> &[NodeId] {
     }
 }
 
-/// Returns the replicas without those that a reassignment is adding.
+/// Returns the partition's replicas as they were before the current reassignment added any.
 fn original(state: &PartitionState) -> Vec<NodeId> {
     state.replicas.iter().copied().filter(|node| !state.adding.contains(node)).collect()
 }

@@ -186,7 +186,8 @@ fn find_eligible(old: &PartitionState, new: &mut PartitionState, lost: Option<No
 
 enum Choice {
     Clean(NodeId),
-    /// The last leader, which may have lost acknowledged records.
+    /// The partition's most recent leader, chosen because the ISR and the ELR are both empty. It may have lost
+    /// acknowledged records.
     Last(NodeId),
     Unclean(NodeId),
 }

@@ -61,7 +61,7 @@ pub struct ConsumerMember {
     pub revoking: Partitions,
     /// The member's partitions in the group's target assignment.
     pub target: Partitions,
-    /// Present while the member uses the classic protocol.
+    /// The member's JoinGroup parameters if it still uses the classic protocol; otherwise `None`.
     pub classic: Option<ClassicProtocols>,
 }
 

@@ -40,7 +40,7 @@ pub struct ClassicGroup {
     pub protocol: String,
     /// The id of the member that computes the assignments. Empty without members.
     pub leader: String,
-    /// When the group entered the stored state, in ms since the Unix epoch.
+    /// When the group entered its current state, in ms since the Unix epoch.
     pub since_ms: i64,
     /// The members of this generation.
     pub members: Vec<ClassicMember>,
