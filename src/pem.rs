@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 #[cfg(not(feature = "tls"))]
 pub const NO_TLS: &str = "this program was built without the feature `tls`";
 
-/// Maximum size of a PEM file in bytes, about twenty times a bundle of all public CAs.
+/// Maximum size of a PEM file in bytes. A bundle of all public CAs takes about a twentieth of this.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The contents of a PEM file.

@@ -3,7 +3,7 @@
 //!
 //! Each pair of kind and schema maps to one Rust type, whose definition never changes. A new field needs a new schema,
 //! and readers decode the older schemas, too. The cluster's feature level determines which schemas a peer can read. The
-//! protocol that carries the bodies has a version of its own, which is in the peer's hello
+//! RPC protocol is versioned separately: each peer states its version in the handshake
 //! ([`super::auth::PeerIdentity::version`]).
 //!
 //! This module is pure. The connection does not look into bodies.

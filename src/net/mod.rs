@@ -1,8 +1,8 @@
 //! RPC between nodes: requests and responses over authenticated connections.
 //!
-//! This is I/O code, and all of it runs on the control core's thread, inside a `LocalSet`. This file is the
-//! interface. Callers use a [`Network`], and the called node gets an [`Incoming`]. Neither depends on sockets, so
-//! tests can use a network of their own. This module makes no decisions for the protocols that use it.
+//! This is I/O code, and all of it runs on the control core's thread, inside a `LocalSet`. This file is the interface.
+//! Callers use a [`Network`], and the called node gets an [`Incoming`]. Neither depends on sockets, so tests can use a
+//! network of their own. This module only carries messages and has no logic of the protocols above it.
 //!
 //! [`peers::Peers`] is the network over TCP, TLS or QUIC, with pooled connections and keepalive.
 //! It can be used on its own:

@@ -37,8 +37,8 @@ impl Refusals {
         *self.by_reason.entry(reason).or_default() += 1;
     }
 
-    /// Counts a refusal, and returns `None` if its log line is suppressed. Otherwise returns the number of lines
-    /// suppressed for this address since the last was logged. `now` is the time since any fixed point.
+    /// Counts a refusal. Returns `None` if its log line is to be suppressed. Otherwise returns how many lines were
+    /// suppressed since the previous line about `who`. `now` is a monotonic time with an arbitrary origin.
     pub fn note(&mut self, now: Duration, who: Who, reason: &'static str) -> Option<u64> {
         self.count(reason);
         let mut who = who;

@@ -55,13 +55,14 @@ pub struct PeerStats {
     pub reconnects: u64,
     /// Number of failed attempts to connect to the peer.
     pub dial_failures: u64,
-    /// Number of streams between shards that this node has opened to the peer. The shards count the bytes of streams.
+    /// Number of shard-to-shard streams that this node has opened to the peer. Their bytes are counted by the shards,
+    /// not here.
     pub streams_dialed: u64,
-    /// Number of streams between shards that the peer has opened to this node.
+    /// Number of shard-to-shard streams that the peer has opened to this node.
     pub streams_accepted: u64,
-    /// Number of streams between shards that this node failed to open to the peer.
+    /// Number of shard-to-shard streams that this node failed to open to the peer.
     pub streams_failed: u64,
-    /// Number of streams between shards, and of Kafka connections, that were opened without encryption.
+    /// Number of shard-to-shard streams and Kafka connections that were opened without encryption.
     pub streams_unencrypted: u64,
     /// Statistics of this node's calls in each class, indexed by [`Class`].
     pub classes: [ClassStats; 3],

@@ -98,10 +98,10 @@ pub struct Status {
     pub is_joint: bool,
     /// The log progress of each member. It is empty on nodes that are not the leader.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// Age of the newest message that each member acknowledged, measured from when the leader sent it. Omits members
-    /// that never responded; empty unless this node is the leader.
+    /// For each member, the time since the leader sent the newest message that the member has acknowledged. Omits
+    /// members that never responded; empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
-    /// The last other node that contacted this node as the leader, and the time since that node's last message.
+    /// The leader that this node last heard from, and the time since its last message. Never names this node itself.
     pub predecessor: Option<(NodeId, Duration)>,
     /// Age of the newest message acknowledged by a quorum, measured from when it was sent. Set only on the leader.
     pub quorum_age: Option<Duration>,

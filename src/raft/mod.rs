@@ -9,7 +9,7 @@
 //! with the metadata image as of some log index. The current state is only in memory: the
 //! control loop owns the image, and this module owns the rest, such as the membership.
 //!
-//! [`Store`] runs the same driver without a node, for a state machine of your own.
+//! [`Store`] runs the same driver outside a Highwater node, to replicate a state machine of your own.
 
 mod admin;
 pub mod host;
@@ -88,7 +88,7 @@ const EVENTS_MAX: usize = 1024;
 const PROPOSALS_MAX: usize = 64;
 /// Maximum size of a log entry in bytes. A larger entry would hold up votes and heartbeats.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// The leader is considered lost after this many times the maximum election timeout without contact.
+/// The leader is considered lost after no contact for `SILENCE_FACTOR * election_max`.
 const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
@@ -168,8 +168,8 @@ pub enum Event {
     /// An input for the control core's state machine: [`Input::Committed`],
     /// [`Input::ProposalFailed`], [`Input::Image`] or [`Input::Leadership`].
     Input(Input),
-    /// Requests a copy of the metadata for a snapshot. Events are handled in order, so the metadata will be at
-    /// `revision`.
+    /// Requests a copy of the metadata for a snapshot. The control loop handles events in order, so its metadata is at
+    /// `revision` when it handles this event.
     WantImage {
         /// The expected metadata revision.
         revision: Revision,
@@ -211,8 +211,8 @@ pub enum RaftError {
 pub struct Opened {
     /// The recovered log and snapshot, to pass to [`Raft::start`].
     pub storage: Storage,
-    /// The metadata image after all entries that are known to be committed. It lacks the placement of partitions on
-    /// shards. Later entries arrive as events.
+    /// The metadata image, with all entries applied that are known to be committed. It does not include the assignment
+    /// of partitions to shards. Later entries arrive as events.
     pub image: Image,
 }
 

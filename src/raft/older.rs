@@ -5,9 +5,8 @@
 //! data, so the node must not rejoin. Either of two signs reveals an older copy:
 //!
 //! - The node lacks a log entry that it has acknowledged to the leader.
-//! - The log has a proposal that this process did not make, yet the proposal carries this node's id and its current or
-//!   a later incarnation. This happens because the incarnation counter is stored in the data directory, so an older
-//!   copy reuses an incarnation number.
+//! - The log has a proposal from another process with this node's id and the same or a higher incarnation. The
+//!   incarnation counter is stored in the data directory, so an older copy reuses an incarnation number.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,11 +19,12 @@ use super::RaftError;
 use super::machine::Machine;
 use super::types::{DiskId, LogId, Tag, Vote};
 
-/// Minimum interval between notices to a member that has lost entries. This node logs a warning with each notice.
-/// Members on older releases do not understand the notice and keep running.
+/// Minimum interval at which the leader notifies a member that it has lost acknowledged entries. The leader logs a
+/// warning each time. The notice stops the member, unless the member's release is too old to understand it.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
-/// Identifies a member by node id and disk id, because a replaced disk starts with an empty log.
+/// Identifies a member by node id and disk id. A node with a replacement disk starts with an empty log, so the old
+/// disk's acknowledgements must not count for it.
 pub(super) type Disk = (NodeId, DiskId);
 
 /// The last entry that each member acknowledged to this leader, and the vote (term) under which it did so.

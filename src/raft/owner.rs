@@ -117,7 +117,8 @@ impl Owner {
     /// Sends a report to the owner, waiting while its queue is full.
     ///
     /// # Errors
-    /// When the owner has ended, or the metadata cannot be decoded. Skipping an entry would let replicas diverge.
+    /// When the owner has stopped, or the metadata cannot be decoded. An undecodable entry is an error because skipping
+    /// it would let replicas diverge.
     pub async fn tell(&self, report: Report) -> io::Result<()> {
         match self {
             Self::Control(events) => events.send(event_of(report)?).await.map_err(ended),

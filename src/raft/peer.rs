@@ -153,8 +153,8 @@ impl<N: Network> Peer<N> {
         });
     }
 
-    /// Sends a whole snapshot, and returns the receiver's vote once
-    /// the snapshot is installed or refused for a higher vote.
+    /// Sends a whole snapshot and returns the receiver's vote. Finishes when the receiver has installed the snapshot,
+    /// or has refused it because its own vote is higher than `vote`.
     async fn send(&self, vote: Vote, file: &SnapshotFile) -> Result<Vote, StreamingError<TypeConfig>> {
         let transfer = u64::from(file.crc) << 32 | (file.len & 0xffff_ffff);
         let (mut offset, mut tries, mut waits) = (0, 0, 0);

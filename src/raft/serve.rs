@@ -165,7 +165,7 @@ impl Server {
     }
 
     /// Delays the answer after many conflicts in a row. A leader normally finds the last common entry in a few steps,
-    /// but a leader built from commit 4281d30 or earlier searches forever if this node's log has lost entries.
+    /// but a leader on release 4281d30 or earlier searches forever if this node's log has lost entries.
     async fn slow_conflicts_down(&self, answer: &AppendEntriesResponse<TypeConfig>) {
         match answer {
             AppendEntriesResponse::Conflict => self.conflicts.set(self.conflicts.get().saturating_add(1)),
@@ -176,8 +176,8 @@ impl Server {
         }
     }
 
-    /// Stops the node if it lacks an entry that it has acknowledged to the
-    /// leader. A deposed leader may be wrong, so its calls are ignored.
+    /// Handles the leader's notice that this node has lost an acknowledged entry. Stops this node if the entry is
+    /// indeed missing. Ignores notices from a deposed leader, which may be wrong.
     async fn on_older_copy(&self, told: OlderCopy) {
         let last = self.group.metrics().borrow_watched().last_log_index;
         if self.log.vote().is_some_and(|mine| mine > told.vote) || last >= Some(told.acknowledged.index) {

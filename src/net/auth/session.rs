@@ -1,8 +1,9 @@
 //! The keys of one connection, and the tag at the end of each of its frames.
 //!
 //! This module is pure. A tag is the first [`TAG_LEN`] bytes of HMAC-SHA256 over the frame's number (8 bytes, little
-//! endian, counted from 0 in each direction) and its bytes. So a frame is rejected if it was modified, replayed or
-//! reordered, if an earlier frame is missing, or if it belongs to another connection or to the other direction.
+//! endian, counted from 0 in each direction) and the frame's bytes. Each direction of each connection has its own key.
+//! So a frame is rejected if it was modified, replayed or reordered, if an earlier frame is missing, or if it belongs
+//! to another connection or to the other direction.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
@@ -74,7 +75,8 @@ impl Keys {
     }
 }
 
-/// Derives the keys of a connection from the secret and the whole handshake, for the dialer or for the acceptor.
+/// Derives a connection's keys from the cluster secret and the whole handshake. Returns the dialer's keys if
+/// `is_dialer` is set, and the acceptor's otherwise.
 pub(super) fn keys(
     secret: &Secret,
     dialer: &[u8; HELLO_LEN],

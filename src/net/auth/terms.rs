@@ -1,7 +1,7 @@
 //! The terms that two nodes agree on for the traffic after their handshake: encryption, TLS credential and QUIC port.
 //!
-//! This module is pure. Both ends compute the terms from the two hellos. The proofs cover the hellos, so nobody without
-//! the secret can weaken the terms.
+//! This module is pure. Both ends compute the terms from the two hello messages. The handshake authenticates those
+//! messages, so an attacker without the cluster secret cannot downgrade the terms.
 
 use hmac::Mac as _;
 
@@ -22,7 +22,7 @@ pub(crate) enum Credential {
 pub(crate) struct Terms {
     /// The credential for TLS; `None` if the connection is not encrypted.
     pub tls: Option<Credential>,
-    /// Which of this node's cluster secrets the handshake used, as an index.
+    /// Index of the cluster secret that the handshake used. A node has two secrets during a rotation.
     pub secret: usize,
     /// A MAC over both hellos, used as the TLS session's only ALPN name. It binds the session to this handshake and
     /// to the identities of both nodes.

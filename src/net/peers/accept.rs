@@ -97,8 +97,8 @@ impl Inbound {
         }
     }
 
-    /// Removes an unauthenticated connection and aborts its task. Returns the address of
-    /// the other end. When a task removes its own connection, this must be its last step.
+    /// Removes an unauthenticated connection and aborts its task. Returns the address of the other end. A task that
+    /// removes its own connection aborts itself, so it must make this call last.
     fn remove_unproven(&mut self, id: u64) -> Option<IpAddr> {
         let Unproven { from, task, .. } = self.unproven.remove(&id)?;
         task.abort();
@@ -184,7 +184,8 @@ impl Inner {
         self.note_refusal(Who::Inbound(from), reason, &format!("from {from}: {why}"));
     }
 
-    /// Returns a reason to refuse a new connection regardless of the peer's identity, such as a connection limit.
+    /// Returns why a new connection must be refused, if it must. Checks only conditions that do not depend on the
+    /// peer's identity, such as connection limits.
     pub(super) fn obstacle(&self, from: IpAddr, purpose: Purpose) -> Option<Refusal> {
         match purpose {
             Purpose::Stream { to, .. } => return self.stream_obstacle(to),
@@ -198,7 +199,8 @@ impl Inner {
         (!has_room).then_some(Refusal::TooManyConnections)
     }
 
-    /// Reports the outcome of an inbound handshake, and returns whether both ends accept the connection.
+    /// Handles the outcome of an inbound handshake, and returns whether both ends accept the connection. A refusal is
+    /// counted, and a success ends this node's reconnect backoff for the peer.
     pub(super) fn on_judged(&self, from: IpAddr, judged: &Judged) -> bool {
         match (judged.refusal, judged.why()) {
             (Some(refusal), Some(why)) if refusal.is_passing() => {

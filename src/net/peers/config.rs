@@ -92,12 +92,12 @@ impl Default for Config {
 pub struct Options {
     /// A second cluster secret that is also accepted; see [`Peers::set_secrets`](super::Peers::set_secrets).
     pub next_secret: Option<Secret>,
-    /// When connections are encrypted. `None` means never, and is the only choice without the feature `tls`.
+    /// The encryption policy. `None` disables encryption, and is the only choice without the `tls` feature.
     pub encryption: Option<Encryption>,
     /// Number of TCP connections for calls to each peer, 1 to 3. With 2, bulk calls get their own connection;
     /// with 3, append calls do too.
     pub connections_per_peer: usize,
-    /// The kernel's name for the congestion control of all TCP connections. `None` means the host's default.
+    /// The congestion control algorithm for all TCP connections, such as `bbr`. `None` means the host's default.
     pub congestion: Option<&'static str>,
 }
 
@@ -113,7 +113,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Identifies the connection that carries `class`, by returning the most urgent class on that connection.
+    /// Returns the most urgent class on the connection that carries `class`. The result identifies that connection.
     pub(super) fn lane(&self, class: Class) -> Class {
         match (class, self.connections_per_peer) {
             (Class::Bulk, 2..) | (Class::Append, 3..) => class,

@@ -41,7 +41,7 @@ pub(super) trait Handler {
     /// Whether to buffer the body that begins with this frame. If not, the body is discarded.
     fn wanted(&mut self, header: &Header) -> bool;
     fn on_message(&mut self, message: Message) -> Result<(), FrameError>;
-    /// Whether the connection is no longer used.
+    /// Whether the connection has been unused for long enough to be closed.
     fn is_idle(&self) -> bool;
 }
 
@@ -71,7 +71,7 @@ pub(super) enum Ended {
 }
 
 impl Ended {
-    /// Returns the metrics label for a connection that ended on invalid bytes, or `None` for any other cause.
+    /// Returns a metrics label if an invalid frame or invalid TLS data ended the connection, and `None` otherwise.
     pub fn violation(&self) -> Option<&'static str> {
         match self {
             Self::Frame(_) => Some(super::BAD_FRAME),

@@ -34,8 +34,8 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Checks the dialer's proof against each secret in turn, by calling `under`. Returns the verdict for the first
-    /// secret that matches.
+    /// Tries each cluster secret in turn, and returns the handshake verdict for the first that matches. The callback
+    /// `under` checks the dialer's proof against one secret.
     pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
         for (index, secret) in self.secrets.iter().enumerate() {
             if let Ok((mut judged, verdict)) = under(secret) {
@@ -46,8 +46,8 @@ impl Credentials {
         Err(HandshakeError::WrongSecret)
     }
 
-    /// Returns the TLS key to present and the way to verify the peer for `credential`, or `None` if this node lacks
-    /// that credential.
+    /// Returns this node's TLS key for `credential`, together with the rule for verifying the peer. Returns `None` if
+    /// this node lacks that credential.
     #[cfg(feature = "tls")]
     pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
         Some(match credential {
@@ -91,8 +91,9 @@ impl Peers {
     }
 
     /// Makes new connections use this certificate, if the other node has one too. With
-    /// [`Encryption::Required`](crate::auth::Encryption::Required), nodes without a certificate are refused.
-    /// If a CA is no longer trusted, all connections for calls are closed, so that their peers are verified again.
+    /// [`Encryption::Required`](crate::auth::Encryption::Required), nodes without a certificate are refused. If
+    /// `certificate` drops a previously trusted CA, all RPC connections are closed, so that every peer is verified
+    /// again.
     #[cfg(feature = "tls")]
     pub fn set_certificate(&self, certificate: impl Into<Arc<Certificate>>) {
         let certificate = certificate.into();

@@ -54,8 +54,8 @@ pub use kafka::{Blocking, KafkaStream};
 pub use link::Backoff;
 pub use streams::{ACCEPTED_MAX, Registration, Stream};
 
-/// Maximum number of peers that have counters. No cluster has so many nodes. Without this
-/// limit, somebody who knows the secret could fill the memory with made-up node ids.
+/// Maximum number of peers for which statistics are kept. Real clusters are smaller. Without this limit,
+/// anyone who knows the cluster secret could exhaust memory with made-up node ids.
 const COUNTED_MAX: usize = 1024;
 
 /// The metrics label for a connection that was closed because of an invalid frame.
@@ -204,7 +204,7 @@ impl Peers {
         self.inner.me.get()
     }
 
-    /// Returns the identity of the node at an address. Both ends authenticate each other.
+    /// Connects to `at`, runs the mutual authentication, and returns the identity of the node there.
     pub async fn probe(&self, at: &Endpoint, deadline: Duration) -> Result<PeerIdentity, CallError> {
         let probe = async {
             let _one = self.inner.one_off()?;

@@ -3,9 +3,9 @@
 //! once, too many for the control core.
 //!
 //! Runs on the control core's thread. Each end accepts a stream only if the committed metadata lists the other node's
-//! current incarnation. The shard gets the other node's registration epoch, which is also in the metadata. Once a
-//! shard has the stream, the control core keeps no state for it. So if a node registers again, the shard has to close
-//! the stream itself.
+//! current incarnation. The shard gets the other node's registration epoch, which is also in the metadata. Once a shard
+//! has the stream, the control core keeps no state for it. So when the other node registers a new incarnation, the
+//! shard has to close the stale stream itself.
 //!
 //! Nothing that follows the handshake is lost. Handshake messages have fixed sizes, and exactly those bytes are read
 //! from the socket, without buffering. Any data that the peer sends right afterwards stays in the kernel until the
@@ -149,7 +149,7 @@ impl Inner {
         (registered.incarnation == incarnation).then_some(registered.epoch)
     }
 
-    /// Returns a reason to refuse a stream to shard `to`, regardless of the peer's identity.
+    /// Returns a refusal if shard `to` does not accept streams, or if the queue of accepted streams is full.
     pub(super) fn stream_obstacle(&self, to: ShardId) -> Option<Refusal> {
         match &self.streams.borrow().taker {
             Some(taker) if to.0 < taker.shards => {

@@ -46,8 +46,8 @@ impl Inner {
     /// Configures a socket so that small writes are not delayed and a dead host is detected.
     ///
     /// Shards send nothing on an idle stream, so only keepalive detects a dead host. The follower, which opened the
-    /// stream, also limits how long its bytes may remain unacknowledged. The leader must not: the kernel would count a
-    /// slow follower's zero receive window against that limit.
+    /// stream, also sets `TCP_USER_TIMEOUT` to limit how long its bytes may remain unacknowledged. The leader must not
+    /// set it: the timeout would also fire when a slow follower keeps its receive window at zero.
     ///
     /// RPC connections detect a dead host with their own pings, so their TCP timeouts are longer. They also limit the
     /// unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`), because urgent calls would queue behind those bytes.

@@ -15,7 +15,8 @@ use x509_cert::ext::pkix::name::GeneralName;
 /// A node's key and certificate, with the CAs that it trusts.
 ///
 /// A certificate names its cluster and its node in a URI SAN that ends in `/node/ID`, such as
-/// `highwater://production/node/3`. The part before that is the same on all nodes. Host names and addresses are not checked.
+/// `highwater://production/node/3`. The part before `/node/ID` identifies the cluster and is the same on all nodes.
+/// Host names and addresses are not checked.
 #[derive(Debug)]
 pub struct Certificate {
     pub(super) key: Arc<CertifiedKey>,
@@ -25,8 +26,8 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// Creates the certificate. First verifies `key` as a peer would: it must name `node` and chain to one of
-    /// `authorities`.
+    /// Bundles `key` with the trusted CAs. First verifies its certificate as a peer would: the certificate must name
+    /// `node` and chain to one of `authorities`.
     ///
     /// # Errors
     /// When the certificate does not name the node, is not valid now, or is not signed by one of the authorities.

@@ -175,7 +175,7 @@ impl Db {
             .expect("only the log thread takes it away, and it puts one back before it goes on"))
     }
 
-    /// Makes the changes durable in this order, either all or none, and returns where they were stored.
+    /// Makes `ops` durable, atomically and in order. Returns whether they went to the journal or to the database.
     pub fn write<'a>(&self, ops: impl Iterator<Item = Op<'a>>) -> Result<In, Failure> {
         let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
         let journal =
@@ -251,7 +251,7 @@ fn found_new(database: &Database, disk: DiskId) -> Result<(), Failure> {
     Ok(txn.commit()?)
 }
 
-/// Reads the log's disk id and the journal's current round (its pass through the file).
+/// Reads the log's disk id and the journal's current round. A round is one pass through the journal file.
 fn read_owner(database: &Database) -> Result<(DiskId, u64), Failure> {
     let marks = database.begin_read()?.open_table(MARKS)?;
     let disk = mark(&marks, "disk", DISK)?.ok_or_else(|| Failure::Damaged("it has no disk id".into()))?;
@@ -343,8 +343,7 @@ fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(What, u64, &'a [u8])> {
     Some((What::of(head[0])?, index, bytes))
 }
 
-/// Applies the changes to the tables. Also stores `round`, the number of the journal's next round (one pass through its
-/// file).
+/// Applies the changes to the tables. Also stores `round`, the number of the next pass through the journal file.
 fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), Failure> {
     let txn = begin_write(database)?;
     {

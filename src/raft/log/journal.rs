@@ -133,8 +133,8 @@ impl Journal {
         Records::taken(self.changes.len() - self.recorded) <= self.len - self.at
     }
 
-    /// Makes the pending changes durable. After an error they may or may not be durable, and it is safe to add and
-    /// write them again.
+    /// Makes the pending changes durable. After an error they may or may not be durable. The caller can safely retry
+    /// the whole batch.
     pub fn write(&mut self) -> io::Result<()> {
         let changes = &self.changes[self.recorded..];
         let len = Records::taken(changes.len());

@@ -45,12 +45,12 @@ pub const MARK_NAME: &str = "log.mark";
 
 /// Capacity of the log thread's write queue. openraft waits while the queue is full.
 const QUEUE_MAX: usize = 1024;
-/// Maximum size of one read in bytes, and therefore of the entries sent in one message. A single larger entry is still
-/// returned whole.
+/// Maximum number of bytes that one read of the log returns. This also limits the entries sent in one message. A single
+/// larger entry is still returned whole.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 /// Size limit of the in-memory tail in bytes. Above it, the oldest entries are evicted once they are in the database.
 const TAIL_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Interval at which readers try again while the database is being reopened, after the disk was full.
+/// Retry interval for reads while the database is being reopened. It is reopened after a write fails on a full disk.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 /// An open log whose writer does not run yet.
@@ -344,8 +344,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
 }
 
 impl LogStore {
-    /// Reserves a place in the queue. The caller can then change the
-    /// state in memory and send the write without an `await` in between.
+    /// Reserves a slot in the log thread's queue. The caller can then update the in-memory state and enqueue the write
+    /// with no `await` between the two.
     async fn place(&self) -> io::Result<mpsc::Permit<'_, Write>> {
         self.queue.reserve().await.map_err(|_| io::Error::other("the thread of the metadata log has ended"))
     }

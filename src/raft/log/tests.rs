@@ -1,4 +1,4 @@
-//! Tests of the log on a disk that forgets what was not flushed, and openraft's own tests of a storage.
+//! Crash tests of the log on a simulated disk that loses unflushed writes, and openraft's storage test suite.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -25,7 +25,7 @@ const DISK: DiskId = DiskId(7);
 /// Size of the journal. It is small, so that the journal often fills up and is applied to the database.
 const JOURNAL_BYTES: u64 = 20 * 1024;
 
-/// The disks of the log's database, of its journal and of the journal's mark.
+/// One simulated disk for each of the log's three files.
 #[derive(Clone, Default)]
 struct Disks {
     database: CrashDisk,
@@ -339,7 +339,7 @@ fn work_that_waits_together_is_flushed_together() {
     });
 }
 
-/// A control loop that only keeps the image.
+/// A stand-in for the control loop that only maintains the metadata image.
 async fn keep_image(mut events: mpsc::Receiver<Event>) {
     let mut image = Image::default();
     while let Some(event) = events.recv().await {

@@ -28,8 +28,8 @@ use crate::peers::{Inner, handshake};
 use crate::tls::SERVER_NAME;
 use crate::{CallError, Class};
 
-/// Maximum number of cached QUIC routes. At the limit, one route is evicted. The next TCP handshake with that peer adds
-/// the route again.
+/// Maximum number of cached `Route`s, one for each QUIC peer. At the limit, one route is evicted. The next TCP
+/// handshake with its peer restores it.
 const ROUTES_MAX: usize = 1024;
 /// Capacity of the TLS session cache for one peer.
 const SESSIONS_MAX: usize = 16;
@@ -105,8 +105,8 @@ impl Inner {
         });
     }
 
-    /// Opens a stream, or returns `None` if the peer has no usable route. `early` holds frames that are sent
-    /// without waiting for any handshake.
+    /// Opens a QUIC stream. Returns `None` if the peer is not known to offer QUIC, or if UDP to it seems blocked.
+    /// `early` holds frames to send before the handshakes complete, as 0-RTT data if possible.
     pub(in crate::peers) async fn connect_quic(
         &self,
         at: &Endpoint,

@@ -1,8 +1,8 @@
 //! Calls over QUIC: one connection to each peer, with one stream for each class of calls.
 //!
-//! Runs on the control core's thread. A node learns from a handshake over TCP that a peer offers QUIC, and returns to
-//! TCP whenever QUIC fails. So the nodes of a cluster can change their transport one by one. Each stream begins with
-//! the short form of the handshake (see [`crate::auth`]) and then carries the same frames as a TCP connection.
+//! Runs on the control core's thread. A node learns from a handshake over TCP that a peer offers QUIC, and falls back
+//! to TCP whenever QUIC fails. A cluster can therefore switch transports one node at a time. Each stream begins with a
+//! shortened node handshake (see [`crate::auth`]) and then carries the same frames as a TCP connection.
 //!
 //! `socket` shares the UDP port with gossip, `token` filters out dialers that lack the secret, and `dial` and
 //! `accept` are the two ends.
@@ -104,8 +104,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Closes the QUIC connections to a node's incarnations up to and including `ended`. When a process dies, the
-    /// kernel resets its TCP connections. Its QUIC connections would stay open until they time out.
+    /// Closes the QUIC connections to incarnation `ended` of `node` and to its earlier incarnations. The kernel resets
+    /// a dead process's TCP connections, but QUIC connections would stay open until they time out.
     pub fn close_quic(&self, node: NodeId, ended: Incarnation) {
         let Some(quic) = self.inner.quic.get() else { return };
         let has_ended = |peer: &PeerIdentity| peer.node == node && peer.incarnation <= ended;

@@ -102,8 +102,8 @@ impl SharedSocket {
         std::future::poll_fn(|cx| self.received().gossip.poll_ready(cx)).await;
     }
 
-    /// Returns the length and sender of the next gossip datagram. If none is queued, reads from the socket, so that
-    /// gossip sees all waiting datagrams before its timers fire after a stall.
+    /// Moves the next gossip datagram into `buffer`, and returns its length and sender. If none is queued, reads from
+    /// the socket. After a stall, gossip can thus handle all waiting datagrams before its timeouts fire.
     pub fn receive_gossip(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         for _ in 0..QUEUED_MAX {
             if let Some(meta) = self.received().gossip.pop(buffer) {

@@ -145,7 +145,7 @@ fn a_dialer_without_the_secret_gets_no_packet() {
     });
 }
 
-/// Guards against the problem described in quinn-rs/quinn#2399.
+/// A network device may fail a segmented send (GSO) with `EIO`. The datagrams must not be lost.
 #[test]
 fn when_segmentation_offload_fails_it_is_switched_off_and_the_data_is_sent_again() {
     run(async {

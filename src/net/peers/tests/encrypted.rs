@@ -214,7 +214,7 @@ fn removing_a_ca_ends_the_calls_of_its_nodes_in_both_directions() {
     });
 }
 
-/// Guards against the problem described in nats-io/nats-server#8309.
+/// A certificate is checked for its cluster and node id, not for the host name or IP address that was dialed.
 #[test]
 fn peers_that_are_reached_by_name_or_address_need_neither_in_their_certificate() {
     run(async {

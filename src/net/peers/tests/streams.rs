@@ -11,7 +11,7 @@ use highwater_metadata::image::Incarnation;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
-/// The incarnation of the nodes that `node` returns.
+/// The incarnation of every test node that the `node` helper starts.
 const LIFE: Incarnation = Incarnation(3);
 
 /// Sets the node ids and incarnations in a node's metadata. The registration epoch is ten times the incarnation.
