@@ -27,9 +27,11 @@ use crate::security::Security;
 #[serde(transparent)]
 pub struct Incarnation(pub u64);
 
-/// Random id of a data directory, generated at its creation. A node that restarts with a different id has lost its
-/// data. The id 0 matches any disk. A node has id 0 if its registration predates disk ids, or if its disk was declared
-/// lost and may be replaced.
+/// The random id of a data directory, generated when the directory is created. A node that restarts with a different
+/// disk id has lost its data.
+///
+/// The disk id 0 matches any disk. The metadata records 0 in two cases: the node registered before disk ids existed, or
+/// its disk was declared lost and may be replaced.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DiskId(pub u128);
@@ -47,8 +49,8 @@ impl fmt::Display for DiskId {
     }
 }
 
-/// The version of the formats that nodes may write. A format that an
-/// older release cannot read is written only once every node can read it.
+/// The cluster-wide format version, like Kafka's `metadata.version`. Nodes write a new format only once every node runs
+/// a release that can read it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct FeatureLevel(pub u16);
@@ -111,7 +113,7 @@ pub struct Image {
     pub cluster_id: Arc<str>,
     /// The Raft leader that most recently recorded itself as the controller in the metadata log.
     pub controller: Option<NodeId>,
-    /// The latest term in which a node became the controller.
+    /// The Raft term in which the latest controller took over.
     pub controller_term: u64,
     /// The cluster's active feature level, which limits the formats that nodes may write and never decreases.
     pub feature_level: FeatureLevel,
@@ -121,7 +123,7 @@ pub struct Image {
     pub cluster_config: Arc<BTreeMap<String, String>>,
     /// The first producer id that is not reserved yet.
     pub producer_id_next: ProducerId,
-    /// The key-value space of the embedding program.
+    /// Keys and values that a program which embeds Highwater stores in the metadata.
     pub store: KeyValues,
     /// Users and ACLs.
     pub security: Security,
@@ -129,17 +131,16 @@ pub struct Image {
     pub quotas: OrdMap<Entity, Rates>,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
-    /// Index for detecting name collisions: metric names cannot tell '.' from '_', so topic names must not differ only
-    /// in these characters. Holds each topic whose name contains '.' or '_'. The key is the name with '.' replaced by
-    /// '_'.
+    /// The topics whose names contain '.' or '_', keyed by the name with each '.' replaced by '_'. This index detects
+    /// topic names that differ only in these two characters, which would collide in metric names.
     blurred: OrdMap<Arc<str>, TopicId>,
     partitions: usize,
     replicas: usize,
     leaderless: usize,
     /// Number of replicas and of preferred leaderships of each node. Nodes without replicas are left out.
     loads: OrdMap<NodeId, NodeLoad>,
-    /// Replica sets uploaded in advance for topics too large for one log entry, by proposing node. Each node can stage
-    /// one topic at a time.
+    /// The replica sets that each node has staged. If a topic's assignment is too large for one metadata log entry, the
+    /// proposing node first uploads (stages) it in parts. A node can stage one topic at a time.
     staged: OrdMap<NodeId, Arc<Staged>>,
     /// The members and assignments of consumer groups, by group name.
     groups: OrdMap<Arc<str>, Arc<StoredGroup>>,
@@ -165,14 +166,14 @@ pub struct NodeInfo {
     pub rack: Option<String>,
     /// Address at which Kafka clients reach the node.
     pub client: Endpoint,
-    /// Address at which Kafka clients reach each shard, if clients see every
-    /// core as a broker of its own (`routing: core`); otherwise empty.
+    /// The address of each shard for Kafka clients. Empty unless `routing: core` is set, which presents every shard to
+    /// clients as a separate broker.
     pub shard_clients: Vec<Endpoint>,
-    /// The node's named listeners. If there are none, it has only `client` and `shard_clients`.
+    /// The node's named listeners. If there are none, clients reach the node only at `client` and `shard_clients`.
     pub listeners: Vec<Advertised>,
     /// Address at which other nodes reach the node's control core.
     pub cluster: Endpoint,
-    /// Port at which other nodes reach each shard, at the host of `cluster`.
+    /// The port of each shard for connections from other nodes. The host is the same as in `cluster`.
     pub shard_peers: Vec<u16>,
     /// The highest feature level that the node supports.
     pub feature_level: FeatureLevel,
@@ -206,7 +207,8 @@ impl NodeInfo {
     }
 }
 
-/// Replica sets that a node has stored in advance for a topic too large for one log entry.
+/// Replica sets that a node uploads in parts before it creates or extends a topic. This is needed when the whole
+/// assignment does not fit into one metadata log entry.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Staged {
     /// The topic that will be created or given more partitions.
@@ -250,16 +252,18 @@ pub struct PartitionState {
     pub replicas: Vec<NodeId>,
     /// In-sync replicas: a subset of `replicas`, with the leader if there is one.
     pub isr: Vec<NodeId>,
-    /// Eligible leader replicas, which can be elected when no replica is in sync
-    /// (KIP-966): a subset of `replicas`, disjoint from `isr`.
+    /// Eligible leader replicas (KIP-966), which can be elected when the ISR is empty. They are a subset of `replicas`,
+    /// disjoint from `isr`.
     pub elr: Vec<NodeId>,
     /// The leader at the time when the ISR became empty; `None` while there is a leader.
     pub last_leader: Option<NodeId>,
     /// Whether the leader may lack acknowledged records. The flag is cleared when the leader first proposes an ISR.
     pub recovering: bool,
-    /// Replicas that a reassignment adds, and that have to catch up: a subset of `replicas`.
+    /// The replicas that the current reassignment adds. They are a subset of `replicas`, and must catch up before the
+    /// reassignment completes.
     pub adding: Vec<NodeId>,
-    /// Replicas that leave once all of `adding` are in sync: a subset of `replicas`, disjoint from `adding`.
+    /// The replicas that the current reassignment removes once all replicas in `adding` are in sync. They are a subset
+    /// of `replicas`, disjoint from `adding`.
     pub removing: Vec<NodeId>,
 }
 
@@ -344,8 +348,8 @@ impl Image {
         })
     }
 
-    /// Whether `self` and `other` hold equal replicated metadata. `before` is `(earlier self, earlier other)`, two
-    /// images that are known to be equal. Only the topics that changed since then are compared.
+    /// Whether `self` and `other` hold equal replicated metadata. `before` must hold an earlier version of `self` and
+    /// an earlier version of `other`, and those two must be equal. Topics that have not changed since then are skipped.
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),

@@ -1,7 +1,8 @@
 //! The key-value space that an embedding program keeps in the cluster's metadata.
 //!
-//! This module runs on the control core and is pure. [`StoreOp`] is a file format. The size limits decide whether a
-//! logged write succeeds, so they must be the same on all nodes. Changing a limit requires a new feature level.
+//! This module runs on the control core and is pure. [`StoreOp`] is a file format. Each node checks the size limits
+//! when it applies a write from the metadata log, so all nodes must have the same limits. Changing a limit requires a
+//! new feature level.
 
 use std::ops::Bound;
 

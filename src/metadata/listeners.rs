@@ -10,14 +10,14 @@ pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
 /// The addresses at which clients reach one listener of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Advertised {
-    /// The listener's name. A client that connects to this listener is told only the addresses of listeners with the
-    /// same name.
+    /// The listener's name. As in Kafka, a client that connects through this listener is given each node's address for
+    /// the same listener name.
     pub name: String,
     /// A host name or an IP address.
     pub host: String,
     /// The port that all shards share.
     pub port: u16,
-    /// The port of each shard with `routing: core`; otherwise empty.
+    /// The port of each shard if `routing: core` is set; otherwise empty.
     pub shard_ports: Vec<u16>,
 }
 

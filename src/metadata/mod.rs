@@ -1,5 +1,7 @@
 //! The cluster's metadata: the commands in the metadata log, the image that results from them, and the changes between
-//! images. Control core, pure. Read [`image`], [`command`], [`apply`] and [`election`] first.
+//! images.
+//!
+//! This module runs on the control core and is pure. Read [`image`], [`command`], [`apply`] and [`election`] first.
 
 pub mod apply;
 pub mod cluster_id;

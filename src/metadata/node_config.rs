@@ -14,7 +14,8 @@ struct Setting {
 
 /// The setting that limits how fast a node's throttled replicas catch up.
 pub const FOLLOWER_RATE: &str = "follower.replication.throttled.rate";
-/// The setting that limits how fast a leader sends records of throttled replicas to lagging followers.
+/// The setting that limits how fast a node sends records to out-of-sync followers, for the throttled partitions that it
+/// leads.
 pub const LEADER_RATE: &str = "leader.replication.throttled.rate";
 
 /// The replication throttles that Kafka's tools set on every broker before a reassignment.

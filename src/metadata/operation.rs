@@ -62,7 +62,7 @@ pub struct QuorumMember {
     pub node: NodeId,
     /// Whether it votes.
     pub is_voter: bool,
-    /// The member's log end offset.
+    /// The member's log end offset, if this node knows it.
     pub log_end: Option<u64>,
     /// When the member last responded to the leader, in ms since the Unix epoch.
     pub heard_ms: Option<i64>,

@@ -22,8 +22,8 @@ pub enum EntityType {
     Ip,
 }
 
-/// The clients that a quota applies to. A `None` name is the default entity: it matches every name, and each name gets
-/// a separate quota.
+/// The clients that a quota applies to, as a name for each entity type. A name of `None` is Kafka's `<default>`: it
+/// matches every name, and the limit applies to each name separately.
 pub type Entity = BTreeMap<EntityType, Option<String>>;
 
 /// What a quota limits.

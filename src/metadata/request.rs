@@ -105,7 +105,7 @@ pub enum Request {
     Store(StoreOp),
     /// Changes users or ACLs. Each change succeeds or fails independently.
     Security(Vec<SecurityChange>),
-    /// An authentication check for a login. The control core's I/O driver answers it.
+    /// An authentication check for a login. The control core's I/O driver answers it, not the core's pure logic.
     Login(LoginCheck),
     /// An operator's request about the node's disk or its Raft group.
     Operation(NodeOperation),
@@ -120,8 +120,9 @@ pub enum NodeChange {
     Remove,
     /// Removes the node from the cluster and drops its replicas; refused if it holds the only replica of a partition.
     RemoveByForce,
-    /// Declares the node's disk lost. The node will come back under its id with another disk, and keeps its replicas
-    /// until then. Refused if the node is not fenced, or if it holds the only complete replica of any partition.
+    /// Declares the node's disk lost, so that the node can rejoin with the same node id and a new disk. Its replicas
+    /// stay assigned to it in the meantime. Refused if the node is not fenced, or if it holds the only complete replica
+    /// of any partition.
     ReplaceDisk,
     /// Declares the node's disk lost. The node will not come back.
     GiveUpDisk,
@@ -172,8 +173,8 @@ pub enum Reply {
     ChangeNode(Result<(), Refusal>),
     /// One result per partition. Success does not mean that the new replicas have caught up.
     Reassign(Vec<Result<(), Refusal>>),
-    /// One result per requested partition or, if the request has no partition list, per partition that needed an
-    /// election. Only a request without a list can be refused as a whole.
+    /// One result per requested partition. If the request lists no partitions (`None`), there is one result per
+    /// partition that needed an election. The outer `Err` occurs only for such a request.
     ElectLeaders(Result<Elections, Refusal>),
     /// Whether the cluster now has the requested feature level.
     SetFeatureLevel(Result<(), Refusal>),
@@ -316,7 +317,7 @@ pub enum Why {
     IneligibleNode,
     /// The node is not registered in the cluster.
     UnknownNode,
-    /// Another process, another disk or another incarnation uses this node id.
+    /// The node id is already registered with a different disk id, or with the same or a higher incarnation.
     DuplicateNode,
     /// The node still holds replicas.
     NodeInUse,

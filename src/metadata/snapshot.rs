@@ -43,14 +43,14 @@ struct Snapshot {
     staged: Vec<StoredStage>,
 }
 
-/// A [`Snapshot`] with the consumer groups of the cluster, in the order of their names.
+/// A [`Snapshot`] plus the cluster's consumer groups, sorted by name.
 #[derive(Serialize, Deserialize)]
 struct WithGroups {
     snapshot: Snapshot,
     groups: Vec<(String, StoredGroup)>,
 }
 
-/// A [`WithGroups`] with the key-value space, in the order of its keys.
+/// A [`WithGroups`] plus the key-value space, sorted by key.
 #[derive(Serialize, Deserialize)]
 struct WithStore {
     rest: WithGroups,
@@ -113,7 +113,8 @@ struct StoredStage {
     replicas: Vec<Vec<NodeId>>,
 }
 
-/// Encodes the metadata in an envelope, using the schema version that the cluster's feature level allows.
+/// Encodes the image as a snapshot, wrapped in an `envelope` header. Uses the newest schema version that the cluster's
+/// feature level allows.
 pub fn encode(image: &Image) -> Vec<u8> {
     let nodes = image.nodes.values().map(|node| Node {
         id: node.id,

@@ -16,7 +16,8 @@ use crate::groups::request::CommitOffsets;
 pub enum TxnRequest {
     /// A request from, or on behalf of, the producer with this `transactional.id`.
     Step(Arc<str>, TxnStep),
-    /// Appends a marker to partitions that this node leads in the given epochs. Answered by [`TxnReply::Marked`].
+    /// Appends a commit or abort marker to each listed partition. The receiving node must lead the partition in the
+    /// given leader epoch. Answered by [`TxnReply::Marked`].
     Mark(Ending, Vec<(PartitionId, LeaderEpoch)>),
     /// DescribeTransactions. Answered by [`TxnReply::Described`].
     Describe(Vec<String>),
@@ -35,7 +36,8 @@ pub enum TxnStep {
         /// producer.
         running: Option<Producer>,
     },
-    /// Adds partitions to the transaction, and begins one if necessary. Answered by [`TxnReply::Verified`].
+    /// Adds partitions to the ongoing transaction, or begins a transaction with them. Answered by
+    /// [`TxnReply::Verified`].
     Add(Producer, Vec<PartitionId>),
     /// Checks that the ongoing transaction has these partitions. Answered by [`TxnReply::Verified`].
     Verify(Producer, Vec<PartitionId>),
@@ -82,7 +84,8 @@ pub type TxnResult = Result<TxnReply, TxnError>;
 pub enum TxnReply {
     /// The producer id and epoch that the producer must use from now on.
     Producer(Producer),
-    /// The requested partitions belong to the ongoing transaction. The stamp is the logical time of that check.
+    /// The requested partitions belong to the ongoing transaction. The `Stamp` is a logical timestamp that orders this
+    /// confirmation relative to the producer's commit and abort markers.
     Verified(Stamp),
     /// For each partition, whether its marker is replicated.
     Marked(Vec<Result<(), TxnError>>),
@@ -95,10 +98,10 @@ pub enum TxnReply {
 /// The stored state of one transactional id.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The current producer id and epoch. While a transaction is ending, the markers carry them.
+    /// The current producer id and epoch. If a transaction is ending, its markers are written with this id and epoch.
     pub producer: Producer,
-    /// The producer id and epoch before the last epoch bump. While this is set, a producer may present this pair to
-    /// obtain the current id and epoch.
+    /// The producer id and epoch before the last epoch bump. A producer that missed the reply to that bump can retry
+    /// with this pair, and receives the current id and epoch.
     pub previous: Option<Producer>,
     /// The replacement producer id if the current id has run out of epochs. It takes effect once the markers are
     /// written.
@@ -109,9 +112,9 @@ pub struct Transaction {
     pub state: TxnState,
     /// The partitions that need a marker, by topic name.
     pub partitions: BTreeMap<Arc<str>, BTreeSet<PartitionIndex>>,
-    /// When the latest transaction began, in ms since the epoch; -1 if there was none.
+    /// When the latest transaction began, in ms since the Unix epoch; -1 if there was none.
     pub started_ms: i64,
-    /// When the state last changed, in ms since the epoch.
+    /// When the state last changed, in ms since the Unix epoch.
     pub updated_ms: i64,
 }
 
@@ -187,7 +190,7 @@ pub enum TxnError {
     /// The filter's pattern cannot be compiled.
     #[error("the pattern is not a valid regular expression")]
     InvalidPattern,
-    /// A marker was sent to a node that does not lead its partition in that epoch.
+    /// The node that received a marker does not lead the partition in the given leader epoch.
     #[error("this node does not lead the partition")]
     NotLeader,
 }

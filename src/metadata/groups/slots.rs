@@ -84,12 +84,13 @@ impl Image {
         self.topic(TRANSACTIONS_TOPIC).filter(|_| self.feature_level >= FeatureLevel::TRANSACTIONS)
     }
 
-    /// Returns the id's `__transaction_state` partition and its leader, or `None` while that topic does not exist.
+    /// Returns the `__transaction_state` partition and its leader for the transactional id `id`, or `None` while that
+    /// topic does not exist.
     pub fn slot_of_transaction(&self, id: &str) -> Option<Slot> {
         Slot::of(self.transactions_topic()?, id)
     }
 
-    /// Returns the internal topics that are in use.
+    /// Returns the internal topics that exist and that the cluster's feature level allows.
     pub fn internal_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
         self.offsets_topic().into_iter().chain(self.transactions_topic())
     }

@@ -1,6 +1,6 @@
 //! Tracks each node's load, remaining capacity and rack during replica placement.
 //!
-//! This module runs on the control core and is pure. A node is represented by a small index, in the order of node ids.
+//! This module runs on the control core and is pure. It identifies a node by its index in the sorted list of node ids.
 
 use std::collections::BTreeMap;
 
@@ -119,8 +119,8 @@ impl Board {
         set.iter().filter(|other| self.racks.get(**other) == Some(&rack)).count()
     }
 
-    /// Chooses a node to add to the replica set `set`. Prefers the racks with the fewest replicas of `set`, then the
-    /// lowest `rank`. Skips nodes for which `only` is false.
+    /// Chooses a node to add to the replica set `set`. Prefers the racks that `set` uses least, then the node with the
+    /// lowest `rank`. Skips nodes for which `only` returns false.
     pub(super) fn pick<R: Ord>(
         &self,
         set: &[usize],
@@ -135,9 +135,9 @@ impl Board {
     /// Compares the node's load with a band around the mean. Returns
     /// 0 below the band, 1 within it, and 2 or more above it.
     ///
-    /// The upper bound is 110 % of the final mean load, when all `total` replicas are placed. The lower bound is 90 %
-    /// of the current mean load, minus one replica. The lower bound uses the current mean, because all nodes start far
-    /// below the final mean.
+    /// The band's upper bound is 110 % of the mean load that results once all `total` replicas are placed. Its lower
+    /// bound is 90 % of the current mean load, minus one replica. A lower bound based on the final mean would not tell
+    /// nodes apart, because they all start far below that mean.
     pub(super) fn band(&self, node: usize, total: u64) -> u32 {
         let (load, nodes) = (u64::from(self.load[node]), self.len() as u64);
         if (load + 1) * 10 * nodes < 9 * self.total {
@@ -147,7 +147,7 @@ impl Board {
         if load < most { 1 } else { 2 + self.load[node] }
     }
 
-    /// Returns all nodes in an order in which neighbours are in different racks, as far as that is possible.
+    /// Returns all nodes, interleaved by rack so that consecutive nodes are in different racks where possible.
     pub(super) fn racks_in_turn(&self) -> Vec<usize> {
         let mut in_rack = vec![0; self.rack_count];
         let mut nodes: Vec<(usize, usize, usize)> = Vec::with_capacity(self.len());
@@ -174,9 +174,12 @@ impl Board {
 
     /// Returns the nodes or racks that the next partition must use so that all `left` remaining partitions still fit.
     ///
-    /// A node or rack takes one replica per partition, so its usable capacity is at most `left`. The partitions fit
-    /// while the total usable capacity is at least `left * factor`; any excess is slack. If a node or rack has room for
-    /// all `left` partitions, skipping it wastes one unit of its usable capacity, and so one unit of slack.
+    /// A node or rack takes at most one replica per partition, so it can use at most `left` of its free capacity. The
+    /// partitions fit as long as these usable capacities add up to at least `left * factor`. Any excess is slack.
+    ///
+    /// Suppose that a node or rack has room for all `left` partitions and the next partition skips it. It can then take
+    /// only `left - 1` replicas, which costs one unit of slack. So the slack limits how many such nodes or racks may be
+    /// skipped.
     pub(super) fn must_take(&self, left: usize, factor: usize) -> MustTake {
         if !self.bounded {
             return MustTake { of: Of::None, count: 0 };

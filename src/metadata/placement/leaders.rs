@@ -18,8 +18,9 @@ pub(super) fn choose(sets: &mut [Vec<usize>], leads: &mut [u32]) {
 
 /// Evens out how many partitions each node leads, as far as the replica sets allow.
 ///
-/// Leaderships move along chains: each node hands one leadership to the next node, so only the counts at the two ends
-/// change. The balance is optimal once no chain improves it (a balanced orientation by augmenting paths).
+/// Leaderships move along a chain of nodes: each node hands one leadership to the next, so only the first and the last
+/// node change their counts. The balance is optimal once no chain improves it. In graph terms, the chains are
+/// augmenting paths that yield a balanced orientation.
 pub(super) fn even_out(sets: &mut [Vec<usize>], leads: &mut [u32]) {
     let mut offers = Offers::new(sets, leads.len());
     // Nodes at which no chain can begin. This stays true for such a node `n`: all nodes that

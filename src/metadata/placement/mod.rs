@@ -66,9 +66,9 @@ pub const VIRTUAL_NODES: u32 = 150;
 pub const VIRTUAL_NODES_MAX: u32 = 4096;
 /// Maximum number of nodes that placement accepts as input.
 pub const NODES_MAX: usize = 4096;
-/// With at least this many replicas per node, [`Strategy::ConsistentHash`] keeps every node within 15 % of the mean,
-/// where capacities and racks allow it. With fewer replicas, the bound may not hold, because a single replica is a
-/// large fraction of the mean.
+/// The number of replicas per node at which [`Strategy::ConsistentHash`] becomes evenly balanced. At or above this
+/// number, every node's load is within 15 % of the mean, if capacities and racks allow it. Below it, a single replica
+/// is a large fraction of the mean, so the bound may not hold.
 pub const EVEN_FROM_REPLICAS_PER_NODE: usize = 40;
 
 /// How the nodes of new replicas are chosen.
@@ -103,7 +103,7 @@ impl Default for Placement {
     }
 }
 
-/// A node that replicas can be placed on: it is not fenced, not shutting down, and takes replicas.
+/// A node that can receive replicas: it has the replica capability, and is not fenced, shutting down or drained.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeView {
     /// The node's id, which must be unique in the list of nodes.
@@ -199,7 +199,7 @@ impl From<(PartitionId, Vec<NodeId>)> for Placed {
     }
 }
 
-/// A change of the cluster's nodes, for which a plan moves replicas.
+/// A change in cluster membership that requires replicas to move.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
@@ -266,7 +266,7 @@ pub enum PlacementError {
 }
 
 impl Placement {
-    /// Chooses the nodes of new partitions: `factor` distinct ones for each, the preferred leader first.
+    /// Returns a replica set for each new partition: `factor` distinct nodes, with the preferred leader first.
     ///
     /// Preferred leaders are spread over the nodes as evenly as the replica sets allow. [`Strategy::RoundRobin`]
     /// balances them only within the topic. The other strategies balance the preferred leaders of all topics together.
@@ -380,8 +380,8 @@ impl Placement {
 
 /// A partition's tie-breaking order among otherwise equal nodes.
 enum Order {
-    /// Assigns leaders round-robin. As in Kafka, the followers shift by one node after each pass, so that a leader does
-    /// not always have the same followers.
+    /// Assigns leaders round-robin. As in Kafka, the offset between a leader and its followers grows by one after each
+    /// pass over the nodes. This keeps a leader from always having the same followers.
     Rounds {
         nodes: Vec<usize>,
         turn: u64,
@@ -390,7 +390,8 @@ enum Order {
 }
 
 impl Order {
-    /// Sets `positions` to the rank of each node in this partition's order of preference. All ranks are different.
+    /// Ranks the nodes for partition `index` of `topic`, and writes each node's rank to `positions[node]`. Rank 0 is
+    /// the most preferred, and there are no ties.
     fn positions(&self, topic: TopicId, index: u64, positions: &mut [u32]) {
         match self {
             _ if positions.is_empty() => {}

@@ -295,7 +295,8 @@ impl<'a> Work<'a> {
         *self.topic_load.entry((topic, to)).or_default() += 1;
     }
 
-    /// Evens out leaders among the nodes that take replicas. Partitions led by another node keep their leader.
+    /// Evens out the preferred leaders among the nodes of `board`. A partition keeps its preferred leader if that node
+    /// is in `outside`.
     fn even_out_leaders(&mut self) {
         let nodes = self.board.len();
         let mut leads = vec![0; nodes];
@@ -374,8 +375,11 @@ impl<'a> Work<'a> {
 /// The replicas that an existing node can give to a joining node.
 #[derive(Default)]
 struct Offers {
-    /// Candidate replicas as `(rack cost, strategy rank, partition)`; lower is better. The rack cost is the change in
-    /// how many of the partition's other replicas share a rack with the moved replica. The best candidate is last.
+    /// Candidate replicas as `(rack cost, strategy rank, partition)`. Lower is better, and the best candidate is sorted
+    /// last, for `pop`.
+    ///
+    /// The rack cost is `after - before`. Both numbers count the partition's other replicas: `after` in the joining
+    /// node's rack, `before` in the existing node's rack. A negative cost means that the move improves rack diversity.
     first: Vec<(i64, i64, usize)>,
     /// Partitions set aside because the joining node already has its fair share of their topic. They are used once
     /// `first` is empty.

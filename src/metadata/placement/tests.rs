@@ -96,7 +96,8 @@ fn spread(nodes: &[NodeView], set: &[NodeId]) -> Vec<usize> {
     counts
 }
 
-/// Returns the best possible [`spread`]: each replica goes to the emptiest rack that still has an unused node.
+/// Returns the best possible [`spread`]. Each replica goes to the rack with the fewest replicas so far, among the racks
+/// that still have an unused node.
 fn best_spread(nodes: &[NodeView], factor: usize) -> Vec<usize> {
     let all: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
     let sizes = spread(nodes, &all);

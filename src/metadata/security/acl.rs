@@ -1,4 +1,6 @@
-//! One ACL, and the filters that select ACLs (KIP-11, KIP-290). Pure. These types are a file format.
+//! A single ACL, and the filters that select ACLs (KIP-11, KIP-290).
+//!
+//! This module is pure. Its types are a file format.
 
 use std::fmt;
 
@@ -29,7 +31,7 @@ macro_rules! numbered {
                 Self::ALL.iter().copied().find(|value| *value as i8 == number)
             }
 
-            /// Returns the name in logs and on the command line.
+            /// Returns the name that is used in logs and on the command line.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name,)* }
             }
@@ -95,7 +97,7 @@ pub enum Resource<'a> {
     Group(&'a str),
     /// The cluster as a whole.
     Cluster,
-    /// The transactions of the producer with this id.
+    /// The transactional id with this name.
     TransactionalId(&'a str),
 }
 

@@ -1,4 +1,4 @@
-//! The ACLs of a cluster, and the authorization of clients against them. Pure.
+//! Stores the ACLs of a cluster and authorizes clients against them. This module is pure.
 //!
 //! The rules are those of Kafka's StandardAuthorizer (KIP-801): a matching DENY refuses, and otherwise a matching ALLOW
 //! permits. The `allow_if_no_acl` setting applies only to a resource that no ACL covers. A check is one trie lookup of
@@ -29,7 +29,8 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// Describes `user` at `host`. With `allow_if_no_acl`, the client may use the resources that no ACL covers.
+    /// Creates the subject for `user`, connected from `host`. If `allow_if_no_acl` is set, the client may use any
+    /// resource that no ACL covers.
     pub fn new(user: &str, host: IpAddr, allow_if_no_acl: bool) -> Self {
         let principal = format!("User:{user}");
         Self { key: key_of(&principal), principal, host: host.to_canonical(), allow_if_no_acl }

@@ -1,4 +1,5 @@
-//! The parts of a login that are too slow for a shard, or that need a clock or the network. Plain types.
+//! Request and result types for the login steps that a shard delegates. These steps are too slow for a shard, or need a
+//! clock or the network.
 
 use std::fmt;
 use std::time::Duration;

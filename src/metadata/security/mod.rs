@@ -1,5 +1,5 @@
-//! Users and access control lists (ACLs), as the cluster stores them. Pure. The control core changes them, and every
-//! shard reads them from its image.
+//! Users and access control lists (ACLs), as the cluster stores them. The control core changes them, and every shard
+//! reads them from its metadata image. This module is pure.
 //!
 //! - [`users`]: SCRAM credentials
 //! - [`acl`]: one ACL, and the filters that select ACLs
@@ -35,8 +35,8 @@ pub struct Security {
 }
 
 impl Security {
-    /// Whether the initial user must still be created: none of `superusers` has a password. If `superusers` is empty,
-    /// the condition is that no user exists at all.
+    /// Whether the cluster's initial user must still be created. This is true if no user in `superusers` has a
+    /// password. If `superusers` is empty, it is true only if no user exists at all.
     pub fn lacks_first_user(&self, superusers: &BTreeSet<String>) -> bool {
         if superusers.is_empty() {
             self.users.is_empty()
@@ -80,7 +80,7 @@ pub enum SecurityChange {
     CreateAcl(Acl),
     /// Deletes all ACLs that match the filter.
     DeleteAcls(AclFilter),
-    /// Sets or deletes credentials of a user: all of them, or none if one is refused.
+    /// Sets or deletes credentials of a user atomically: if one change is refused, none is made.
     AlterUser {
         /// The user's name.
         name: String,

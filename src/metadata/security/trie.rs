@@ -1,6 +1,7 @@
-//! A persistent radix trie, which finds the values of all prefixes of a key in one pass. Pure.
+//! A persistent (copy-on-write) radix trie. One lookup finds the values of all prefixes of a key.
 //!
-//! A change copies only the nodes on its path, so that images share the rest.
+//! This module is pure. A change copies only the trie nodes on the path to its key, so successive metadata images share
+//! all other nodes.
 
 use std::sync::Arc;
 
@@ -61,7 +62,7 @@ impl<V: Clone + Default + PartialEq> Trie<V> {
         }
     }
 
-    /// Returns the entry of `children` for `byte`, and extends `children` to reach it.
+    /// Returns the entry of `children` for `byte`, first growing `children` if `byte` is outside its range.
     fn child(&mut self, byte: u8) -> &mut Option<Arc<Self>> {
         let lowest = if self.children.is_empty() { byte } else { self.lowest };
         self.children.splice(..0, (byte..lowest).map(|_| None));

@@ -1,4 +1,6 @@
-//! What the cluster stores about a user's password (RFC 5802). Pure. These types are a file format.
+//! The SCRAM credentials (RFC 5802) that the cluster stores in place of a user's password.
+//!
+//! This module is pure. Its types are a file format.
 
 use std::collections::BTreeMap;
 use std::fmt;

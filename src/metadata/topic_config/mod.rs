@@ -1,8 +1,11 @@
 //! Defines and validates topic settings, and derives each partition's config from them.
 //!
-//! This module runs on the control core and is pure. Client sessions use it too, to describe the settings. A value is
-//! accepted in only three cases: the node implements it, it matches the node's fixed behavior, or the setting's `doc`
-//! says that it has no effect.
+//! This module runs on the control core and is pure. Client sessions use it too, to describe the settings. A setting's
+//! value is accepted in only three cases:
+//!
+//! - The node implements the setting.
+//! - The node's behavior is fixed, and the value describes that behavior.
+//! - The setting has no effect, and its `doc` text says so.
 
 mod table;
 
@@ -40,7 +43,8 @@ pub struct TopicDefaults {
     pub partitions: u32,
     /// Replication factor of a topic whose creation request specifies none.
     pub replication_factor: u16,
-    /// The largest record batch that this node's journal and its request limit allow, in bytes.
+    /// Maximum size of a record batch on this node, in bytes. A batch must fit into one journal file, and must not
+    /// exceed `BATCH_BYTES_LIMIT`.
     pub batch_bytes_limit: u32,
     settings: BTreeMap<String, String>,
 }
@@ -187,7 +191,7 @@ enum Allowed {
     /// A decimal number from 0 to 1.
     Fraction,
     OneOf(&'static [&'static str]),
-    /// A comma-separated list of these words, which must not be empty.
+    /// A non-empty, comma-separated list of these words.
     ListOf(&'static [&'static str]),
     /// A comma-separated list of `partition:broker` pairs, or `*`.
     Replicas,
@@ -214,8 +218,9 @@ pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
     setting(name)?.check(value)
 }
 
-/// Returns the feature level that the cluster needs before the setting may be changed. A node on an older release would
-/// reject an unknown setting while applying the metadata log, and its metadata would diverge.
+/// Returns the feature level that the cluster needs before the setting may be changed. Below that level, a node may run
+/// an older release that does not know the setting. That node would reject the change when it applies the metadata log,
+/// and its metadata would diverge.
 pub fn feature_level(name: &str) -> FeatureLevel {
     match name {
         TIMESTAMP_AHEAD_MS | TIMESTAMP_BEHIND_MS => FeatureLevel::TIMESTAMP_BOUNDS,
@@ -309,7 +314,7 @@ pub fn describe(topic: &Topic, image: &Image, defaults: &TopicDefaults) -> Vec<C
     SETTINGS.iter().map(|setting| entry(setting, Some(topic), image, defaults)).collect()
 }
 
-/// Returns all settings of a topic without overrides, sorted by name.
+/// Returns all topic settings, sorted by name, with the values that apply when a topic overrides nothing.
 pub fn describe_cluster(image: &Image, defaults: &TopicDefaults) -> Vec<ConfigEntry> {
     SETTINGS.iter().map(|setting| entry(setting, None, image, defaults)).collect()
 }

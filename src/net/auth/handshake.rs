@@ -1,5 +1,6 @@
-//! Both ends of the handshake as state machines, which take the other end's messages and return the reply. This file
-//! also has the rules for refusing an authenticated peer.
+//! State machines for the two ends of the handshake: the dialer, which opens the connection, and the acceptor. Each
+//! takes the other end's messages and returns its own replies. This file also has the rules for refusing an
+//! authenticated peer.
 //!
 //! This module is pure. Nothing is allocated before the other end is authenticated.
 
@@ -12,7 +13,7 @@ use super::terms::Terms;
 use super::{DiskId, HELLO_LEN, NONCE_LEN, PROOF_OF_ACCEPTOR, PROOF_OF_DIALER, Secret};
 use highwater_metadata::image::Incarnation;
 
-/// Length of a proof, an HMAC-SHA256 under the cluster's secret, in bytes.
+/// Length of a proof, in bytes. A proof is an HMAC-SHA256 keyed with the cluster's secret.
 pub const PROOF_LEN: usize = 32;
 /// Length of the acceptor's last message, in bytes: an accept or refusal code, three zero bytes and the acceptor's
 /// proof.
@@ -83,7 +84,8 @@ pub enum Refusal {
     SameNodeId = 4,
     /// The acceptor has reached a limit on inbound connections or waiting streams.
     TooManyConnections = 5,
-    /// A shard-to-shard stream was requested, but one node's metadata lacks the other node's current incarnation.
+    /// The connection needs a registered peer. For a shard-to-shard stream, one node's metadata lacks the other node's
+    /// current incarnation. For Kafka requests, the two ends are not distinct members of one cluster.
     NotRegistered = 6,
     /// The connection is for a stream to a shard that the acceptor does not have.
     NoSuchShard = 7,

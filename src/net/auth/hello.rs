@@ -8,7 +8,7 @@
 //! | 0 | 8 | magic, `HWPEERS` and a zero |
 //! | 8 | 2 | the highest version that the node speaks; both nodes use the lower of the two |
 //! | 10 | 1 | role: 1 dialer, 2 acceptor |
-//! | 11 | 1 | flags: 1 the node has a cluster, 2 the dialer names its target node, 4 for a stream, 8 for Kafka requests, 16 the node has a certificate; the top two bits: encryption is 0 impossible, 1 off, 2 on, 3 required |
+//! | 11 | 1 | flags, listed below |
 //! | 12 | 4 | the sender's node id |
 //! | 16 | 4 | the node id that the dialer means to reach |
 //! | 20 | 2 | the dialer's shard (streams only) |
@@ -19,7 +19,16 @@
 //! | 70 | 2 | the UDP port on which the node accepts QUIC, or 0 |
 //! | 72 | 32 | nonce |
 //!
-//! Version 1 ignores the port and the flag bits of value 8 and above, and sends them as zeros.
+//! The flags byte:
+//!
+//! - Bit 0: the node belongs to a cluster.
+//! - Bit 1: the dialer names the node that it means to reach.
+//! - Bit 2: the connection is for a stream between two shards.
+//! - Bit 3: the connection is for Kafka requests.
+//! - Bit 4: the node has a certificate.
+//! - Bits 6 and 7: the encryption setting (0 unsupported, 1 off, 2 on, 3 required).
+//!
+//! Protocol version 1 ignores the UDP port and flag bits 3 to 7, and sends them as zeros.
 
 use highwater_gossip::Encryption;
 use highwater_shards::ids::{NodeId, ShardId};

@@ -2,7 +2,8 @@
 //! Authentication tags then bind each later frame to that handshake. This module uses no socket or clock, and takes
 //! entropy as an argument.
 //!
-//! The dialer speaks first. All messages have a fixed size:
+//! The dialer (the node that opens the connection) sends the first message to the acceptor. All messages have a fixed
+//! size:
 //!
 //! | from | bytes | what |
 //! |---|---|---|
@@ -12,7 +13,7 @@
 //! | acceptor | [`VERDICT_LEN`] | a code, and HMAC-SHA256(secret, "acceptor", both hellos, dialer's proof, code) |
 //! | dialer | [`OPEN_LEN`] | a code, and an authentication tag over it, computed as for a frame |
 //!
-//! A code either accepts the connection or is the number of a [`Refusal`].
+//! The code is 0 if the sender accepts the connection, and otherwise the number of a [`Refusal`].
 //!
 //! Each proof covers both nonces, both identities and both roles. So a proof fails if a message was modified in
 //! transit, replayed from another connection or reflected to its sender. The acceptor gives no reason for a refusal
@@ -20,10 +21,10 @@
 //! derived from the secret and the whole exchange (extract and expand as in RFC 5869). Each frame ends with a tag over
 //! its number and its bytes ([`session::FrameKey`]).
 //!
-//! The dialer's hello states what the connection is for ([`Purpose`]). A connection for calls continues with tagged
-//! frames. For a stream between two shards, this protocol ends with the handshake: all later bytes in both directions
-//! belong to the shards, and have no tags. Handshake messages have fixed sizes, and exactly those bytes are read, so
-//! the handshake never consumes the shards' data.
+//! The dialer's hello states what the connection is for ([`Purpose`]). An RPC connection continues with frames that
+//! carry authentication tags. For a stream between two shards, this protocol ends with the handshake: all later bytes
+//! in both directions belong to the shards, and have no tags. The handshake reads exactly the bytes of its fixed-size
+//! messages, so it never consumes the shards' data.
 //!
 //! For a stream, there is one more condition: at each end, the committed cluster metadata must list the other node's
 //! current incarnation. The metadata also gives the registration epoch of that node.
@@ -32,9 +33,9 @@
 //! socket after the last message, and frames have no tags. Otherwise anybody between the nodes can read the frames,
 //! and can read or change the bytes of a stream.
 //!
-//! On a QUIC stream, TLS has already authenticated both ends and excludes replays. So the dialer sends its hello
-//! together with a proof that covers only this hello, the acceptor answers with its hello and its verdict, and there
-//! is no last message.
+//! On a QUIC stream, TLS has already authenticated both ends and prevents replays, so the handshake is shorter. The
+//! dialer sends its hello together with a proof that covers only this hello. The acceptor answers with its own hello,
+//! code and proof. The dialer's last message is omitted.
 
 mod handshake;
 mod hello;
