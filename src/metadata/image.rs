@@ -412,13 +412,13 @@ impl Image {
         self.groups.iter()
     }
 
-    /// Changes a consumer group, or removes it. Returns whether anything changed.
+    /// Changes a consumer group, or removes it. Returns false only if there was no group to remove.
     pub fn update_group(&mut self, name: &str, update: GroupUpdate) -> bool {
         let new = update.apply(self.groups.get(name).map(AsRef::as_ref));
         self.put_group(name, new)
     }
 
-    /// Sets the state of a consumer group, or removes the group. Returns whether anything changed.
+    /// Sets the state of a consumer group, or removes the group. Returns false only if there was no group to remove.
     pub fn put_group(&mut self, name: &str, new: Option<StoredGroup>) -> bool {
         match new {
             Some(new) => {

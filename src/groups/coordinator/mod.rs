@@ -342,7 +342,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a request. Its reply may come later. `leads` is false while this node's leadership lease is expired.
+    /// Handles a request. Its reply may come later. `leads` is false while this node's leadership lease is expired,
+    /// and once the node is stopping.
     pub fn handle(&mut self, draw: &mut dyn Draw, ask: AskId, request: GroupRequest, leads: bool) {
         // Only commits and their administration may be about a group without a name, as in Kafka.
         let check = |this: &Self, group: &str| {

@@ -8,8 +8,8 @@ use highwater_shards::time::Instant;
 
 use super::Coordinator;
 
-/// How long a node without a leadership lease still expects a new lease, measured from its last contact with the
-/// controller.
+/// How long a node without a leadership lease still expects a new lease, measured from the lease's expiry or from
+/// the last metadata change, whichever is later.
 const LEASE_EXPECTED_FOR: Duration = Duration::from_secs(10);
 
 impl Coordinator {
