@@ -17,7 +17,7 @@ use super::roads::Roads;
 use super::site::Site;
 use crate::handle::{Error, ErrorKind, Result, block_on, block_on_for};
 
-/// Pause before a partition is read again after an error.
+/// Backoff before retrying a failed read of a partition.
 const RETRY: Duration = Duration::from_millis(20);
 
 /// Where to begin to read a partition.
@@ -33,7 +33,7 @@ pub enum Start {
     TimestampMs(i64),
 }
 
-/// Opens a [`Consumer`].
+/// A builder for a [`Consumer`].
 #[derive(Clone, Debug)]
 #[must_use = "`open` makes the consumer"]
 pub struct ConsumerBuilder {
@@ -131,8 +131,8 @@ impl Owner for Signal {
 enum State {
     /// The start offset is not resolved yet.
     Starting(Start),
-    /// Looking up the offset for `timestamp_ms`. If no record matches, reading starts at `end`, the
-    /// end of the log before the lookup.
+    /// The consumer is looking up the offset for `timestamp_ms`. If no record matches, reading starts at `end`, which
+    /// was the end of the log before the lookup.
     Searching { timestamp_ms: i64, end: Offset },
     /// The next offset to read.
     At(Offset),
@@ -217,7 +217,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Picks up partitions that were added to the topic, starting at their first record.
+    /// Picks up partitions that were added to the topic. A plain consumer reads them from their first record; a group
+    /// member's consumer adds them as paused.
     fn grow(&mut self) {
         for index in self.lanes.len()..self.site.partitions(&self.topic) {
             self.lanes.push(Lane { state: self.state_of_new, changes: 0 });

@@ -1,4 +1,4 @@
-//! Operations on partitions that other nodes lead. One thread per remote node sends them as Kafka requests.
+//! Forwards operations to partition leaders on other nodes, as Kafka requests. Each remote node has its own thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -224,7 +224,7 @@ fn index(partition: PartitionIndex) -> i32 {
     i32::try_from(partition.0).unwrap_or(i32::MAX)
 }
 
-/// Splits the records of a Fetch response into batches, the format of a local read. Drops a truncated last batch.
+/// Converts a Fetch response to the list of batches that a local read returns. Drops a truncated last batch.
 fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     let high_watermark = Offset::from_wire(told.high_watermark).unwrap_or_default();
     let log_start = Offset::from_wire(told.log_start_offset).unwrap_or_default();
@@ -236,8 +236,8 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     Ok(ReadOut { high_watermark, log_start, watching: true, ..super::record::fetched(told) })
 }
 
-/// Like `check`, for a read. `StorageFull` and `StorageFailed` share one Kafka error code. For a read, that code always
-/// means `StorageFailed`.
+/// Maps the Kafka error code of a read to a partition error. `StorageFull` and `StorageFailed` share one code, which
+/// for a read always means `StorageFailed`.
 fn check_read(code: i16) -> Result<(), PartitionError> {
     check(code).map_err(|error| {
         if error == PartitionError::StorageFull { PartitionError::StorageFailed } else { error }

@@ -10,7 +10,8 @@ use highwater_shards::reactor::outside::Answers;
 
 /// Handles the responses in an [`Inbox`].
 pub(super) trait Owner: Send + Sync {
-    /// Called when responses arrive, or when no more will arrive. Runs on the shard's thread and must not block.
+    /// Notifies the owner that responses have arrived, or that no more will arrive. Runs on the shard's thread and must
+    /// not block.
     fn on_answers(&self);
 }
 

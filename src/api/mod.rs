@@ -79,7 +79,7 @@ pub struct EngineBuilder {
 }
 
 impl EngineBuilder {
-    /// Starts with the defaults, which configure a standalone node.
+    /// Returns a builder with the default settings, which configure a standalone node.
     pub fn new() -> Self {
         Self::default()
     }
@@ -109,7 +109,7 @@ impl EngineBuilder {
     /// Starts the node and waits until it can serve.
     ///
     /// # Errors
-    /// When the settings contradict each other, the host lacks what they need, or the storage cannot be used.
+    /// When the settings contradict each other, this machine cannot satisfy them, or the storage cannot be used.
     pub fn start(self) -> Result<Engine, Failure> {
         Engine::start(&self.load()?)
     }
@@ -278,7 +278,7 @@ impl Engine {
         Store(Arc::clone(&self.site))
     }
 
-    /// Returns the changes in the cluster from now on: leaders, in-sync replicas, topics and nodes.
+    /// Returns a stream of future changes to the cluster's leaders, in-sync replicas, topics and nodes.
     pub fn events(&self) -> Events {
         Events::new(&self.site)
     }
@@ -304,7 +304,7 @@ impl Engine {
         async move { while ready.changed().await.is_ok() {} }
     }
 
-    /// Stops the node. Requests that it has accepted are flushed and answered, then connections close.
+    /// Stops the node. The node flushes and answers the requests that it has accepted, then closes its connections.
     ///
     /// # Errors
     /// When the node had already ended, or did not stop cleanly. The error says why.

@@ -36,8 +36,8 @@ impl<'a> Record<'a> {
         Self { key: Some(key.as_ref()), ..Self::default() }
     }
 
-    /// Sets the key. Records with the same key go to the same partition. Kafka's Java client chooses that partition
-    /// too.
+    /// Sets the key. Records with the same key go to the same partition. Keys map to partitions as in Kafka's Java
+    /// client.
     #[must_use]
     pub fn key(mut self, key: &'a (impl AsRef<[u8]> + ?Sized)) -> Self {
         self.key = Some(key.as_ref());
@@ -88,7 +88,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// A record that waits for room in the producer's buffer.
+/// An owned copy of a record, kept while the producer's buffer is full.
 pub(super) struct OwnedRecord {
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,

@@ -122,7 +122,7 @@ impl Serving {
         self
     }
 
-    /// Like [`Config::resident`]. Replaces any per-core state that was configured earlier.
+    /// Sets the per-core state like [`Config::resident`], replacing any that was configured earlier.
     #[must_use]
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);

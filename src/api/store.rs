@@ -27,7 +27,7 @@ impl Store {
         self.run(StoreOp::Barrier, move |store, _| store.get(&key))
     }
 
-    /// Returns this node's copy of the value at once. It may lack the latest writes of other nodes.
+    /// Returns this node's copy of the value without waiting. The copy may not reflect recent writes by other nodes.
     pub fn cached(&self, key: impl AsRef<[u8]>) -> Option<Bytes> {
         self.0.image().store.get(key.as_ref())
     }

@@ -29,10 +29,10 @@ pub(super) struct Answer {
     pub body: Value,
 }
 
-/// Delay before retrying a change or polling its progress.
+/// Delay before a request to change the cluster is retried, or its progress is polled.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
-/// The requests that the commands send to a node. Tests replace the node with a scripted one.
+/// Sends the commands' HTTP requests to a node. Tests substitute a fake node with scripted responses.
 pub(super) trait Admin {
     fn get(&mut self, path: &str) -> Result<Answer, Failure>;
     fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure>;
@@ -50,7 +50,7 @@ impl AdminArgs {
         Client::new(self)?.get(path)?.read()
     }
 
-    /// Posts a change, and retries it as [`change`] does. Each call gets the full `--timeout`.
+    /// Sends a POST request to `path`, with the same retries as [`change`]. Each call gets the full `--timeout`.
     pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Failure> {
         insist(&mut Client::new(self)?, path, body)?.read()
     }
@@ -81,7 +81,7 @@ impl Answer {
     }
 }
 
-/// Retries a change until the node applies it, rejects it permanently, or the timeout expires.
+/// Posts `body` to `path`. Retries until the node applies the request or rejects it permanently, or until the timeout.
 pub(super) fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Failure> {
     Ok(insist(node, path, body)?.read::<Value>()?["done"].as_str().unwrap_or("done").to_owned())
 }

@@ -21,7 +21,7 @@ use crate::runtime::boot::plan_cores;
 /// The subcommands of `highwater config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Print all errors in a configuration, or else the effective configuration with the origin of each value
+    /// Check a configuration and print all errors; if it is valid, print each effective value and its origin
     ///
     /// Reads the same layers as `serve`: defaults, profile, file, HIGHWATER_* variables, flags. Also checks the
     /// configured cores against this host.
@@ -32,7 +32,7 @@ pub enum ConfigCommand {
     Diff(NodesArgs),
     /// Make running nodes reload their configuration, as SIGHUP does for a single node
     Reload(NodesArgs),
-    /// Change keys of running nodes until their next reload or restart
+    /// Change configuration keys on running nodes until their next reload or restart
     Set {
         /// The keys to set, such as log.level=debug or cluster.replication.catch_up_bytes_per_second=50MiB
         #[arg(required = true, value_name = "KEY=VALUE", value_parser = key_and_value)]
@@ -91,8 +91,8 @@ impl ConfigCommand {
 }
 
 impl NodesArgs {
-    /// Sends `order` to the nodes, and prints the configuration differences that they return. A difference that takes
-    /// effect without a restart is labeled with the text `live`.
+    /// Sends `order` to the nodes, and prints the configuration differences that they return. The `live` argument is
+    /// the label for differences that take effect without a restart.
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {

@@ -28,7 +28,7 @@ pub struct NodeArgs {
     /// Seconds to wait for the node at each step
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=3600))]
     pub timeout_s: u32,
-    /// The context, TLS and login.
+    /// The flags for TLS, login and saved connection settings.
     #[command(flatten)]
     pub access: AccessArgs,
 }
@@ -46,7 +46,7 @@ pub struct AdminArgs {
     /// Seconds to wait for the node
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=3600))]
     pub timeout_s: u32,
-    /// The context, TLS and login.
+    /// The flags for TLS, login and saved connection settings.
     #[command(flatten)]
     pub access: AccessArgs,
 }
@@ -84,7 +84,7 @@ pub struct AccessArgs {
     password: Password,
 }
 
-/// Caches the password, because its file may be a pipe, which can be read only once.
+/// Caches the password, because `--password-file` may name a pipe, which can be read only once.
 #[derive(Clone, Default)]
 struct Password(Arc<OnceLock<Result<Zeroizing<String>, Failure>>>);
 

@@ -31,7 +31,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const COMMIT_MAX: Duration = Duration::from_secs(30);
 /// Rebalance timeout: how long the program may take to release revoked partitions before it loses them.
 const REBALANCE_MAX: Duration = Duration::from_secs(300);
-/// The member epoch that a heartbeat carries to leave the group.
+/// The special member epoch that a member sends in a heartbeat to leave the group.
 const LEAVES: i32 = -1;
 
 /// A command from the group handle to the member thread.

@@ -1,4 +1,4 @@
-//! The member's side of partition assignment and revocation (KIP-848). Pure.
+//! The member's side of partition assignment and revocation (KIP-848). This module does no I/O.
 //!
 //! The coordinator sends the member's target assignment. The member first revokes the partitions
 //! outside the target, waits for the program to release them, and acknowledges the revocation.
@@ -55,8 +55,8 @@ impl Membership {
         Some(Step::Take(new))
     }
 
-    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again. Call this only right after a
-    /// heartbeat, because it also marks the owned partitions as reported.
+    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again. Also marks the owned partitions as
+    /// reported to the coordinator, so call this only right after a heartbeat.
     pub fn put_off(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
         self.is_news = false;

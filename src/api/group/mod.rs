@@ -18,7 +18,7 @@ use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on, block_on_for};
 use crate::metadata::cluster_id::ClusterId;
 
-/// Joins a [`Group`].
+/// A builder for joining a [`Group`].
 #[derive(Clone, Debug)]
 #[must_use = "`join` makes the member"]
 pub struct GroupBuilder {

@@ -25,7 +25,7 @@ const TRIES_MAX: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 struct Filling {
     writer: BatchWriter,
-    /// Room that the records take up in the producer's buffer, in bytes.
+    /// Number of bytes that the records occupy in the producer's buffer.
     room: usize,
     ticket: Arc<Ticket>,
 }

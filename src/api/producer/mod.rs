@@ -39,7 +39,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Longest time that a batch waits for more records.
 const LINGER_MAX: Duration = Duration::from_secs(3600);
 
-/// Opens a [`Producer`].
+/// A builder for a [`Producer`].
 #[derive(Clone, Debug)]
 #[must_use = "`open` makes the producer"]
 pub struct ProducerBuilder {
@@ -178,7 +178,7 @@ impl Producer {
     /// Enqueues a record if the buffer has room. Allocates nothing for a record without headers.
     ///
     /// # Errors
-    /// [`Full`] gives the record back.
+    /// When the buffer is full. [`Full`] gives the record back.
     pub fn try_enqueue<'a>(&self, record: Record<'a>) -> Result<Delivery, Full<'a>> {
         self.0.0.push(record)
     }
@@ -417,7 +417,7 @@ impl Shared {
     }
 }
 
-/// Returns the delivery of a record that was refused at once.
+/// Returns a `Delivery` that has already failed with `error`, for a record that could not be enqueued.
 fn refused(index: usize, error: Error) -> Delivery {
     let ticket = delivery::Ticket::new(u32::try_from(index).unwrap_or(u32::MAX));
     ticket.end(Err(error));
@@ -447,7 +447,7 @@ impl Owner for Shared {
 }
 
 impl Core {
-    /// Ends the linger time of all batches, then runs [`Self::work`].
+    /// Makes all lingering batches ready to be sent, then runs [`Self::work`].
     fn send_all(&mut self, shared: &Shared) {
         if !shared.linger.is_zero() {
             for (index, lane) in self.lanes.iter_mut().enumerate() {

@@ -102,7 +102,7 @@ impl fmt::Debug for Core<'_> {
 }
 
 impl Core<'_> {
-    /// Returns the number of this core's shard.
+    /// Returns the id of the shard that runs on this core.
     pub fn shard(&self) -> u16 {
         self.shard.0
     }
@@ -112,7 +112,7 @@ impl Core<'_> {
         self.now - Instant::ZERO
     }
 
-    /// Returns the wall clock in ms since 1970, as in the timestamps of records. It may go back.
+    /// Returns the wall-clock time in ms since 1970, the unit of record timestamps. This clock may jump backward.
     pub fn wall_ms(&self) -> i64 {
         wall_ms()
     }

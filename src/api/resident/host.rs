@@ -46,7 +46,7 @@ const FOLLOWED: u64 = 1 << 63;
 /// The token of the timer that resumes handling responses in the shard's next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
 
-/// Creates a call queue per shard. Returns the senders, and a factory for each shard's `Host`.
+/// Creates one queue of calls per shard. Returns the queues' senders, and a factory that creates each shard's `Host`.
 pub(in crate::api) fn prepare<R: Resident>(
     make: Arc<dyn Fn(ShardId) -> R + Send + Sync>,
     config: &Config,
@@ -68,13 +68,13 @@ pub(in crate::api) fn prepare<R: Resident>(
 }
 
 enum Stage {
-    /// Reading the latest snapshot.
+    /// The latest snapshot is being read from disk.
     Loading(Receiver<Saved>),
-    /// Checking that the log still has the records that the snapshot was built from.
+    /// The snapshot is being validated: the log must not have been truncated below the snapshot's offset.
     Checking(Saved),
     /// `Resident::begins` was called, but this epoch's high watermark is not known yet.
     Locating,
-    /// Replaying the log into the state. Calls are deferred until the replay reaches the offset `until`.
+    /// The log is being replayed into the state. Calls are deferred until the replay reaches the offset `until`.
     Reading { until: Offset },
     /// The records cannot be decoded, so the state is incomplete and calls fail.
     Failed(Error),
@@ -114,7 +114,7 @@ fn read_op(current_epoch: Option<LeaderEpoch>, offset: Offset, watch_below_bytes
     }))
 }
 
-/// Translates the response to a [`Core::read`].
+/// Converts the result of a [`Core::read`] into `Records` for the application.
 fn records_of(partition: &Partition, from: Offset, read: Result<ReadOut, ReadError>) -> Result<Records> {
     match read {
         Ok(read) => Records::new(partition.index(), from, read),
@@ -253,7 +253,7 @@ impl<R: Resident> Tenant<R> {
 pub(in crate::api) struct Host<R: Resident> {
     pub(super) tenant: Tenant<R>,
     calls: mpsc::Receiver<Queued<R>>,
-    /// Calls that wait for the state to catch up, or for newer metadata.
+    /// The calls that are deferred until log replay catches up or newer metadata arrives.
     held: BTreeMap<PartitionId, Vec<Queued<R>>>,
     held_count: usize,
     seen: Option<Arc<Image>>,

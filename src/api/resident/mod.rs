@@ -93,16 +93,16 @@ pub trait Resident: 'static {
         false
     }
 
-    /// Initializes a partition's state when this core starts to lead the partition. Only called if `follows` accepts
-    /// the topic. `saved` is a snapshot that [`Self::save`] returned on this node. Replay starts after the snapshot, or
-    /// at the log start if there is none.
+    /// Initializes a partition's state when this core starts to lead the partition. This happens only if `follows`
+    /// returns true for the topic. `saved` is a snapshot that [`Self::save`] returned on this node. Replay starts after
+    /// the snapshot, or at the log start if there is none.
     fn begins(&mut self, core: &mut Core<'_>, partition: &Partition, saved: Option<Bytes>) {}
 
-    /// Applies a partition's next committed records, in order. Called only after `begins`.
+    /// Applies a partition's next committed records, in order. It is called only after `begins`.
     fn committed(&mut self, core: &mut Core<'_>, partition: &Partition, records: &Records) {}
 
-    /// Returns a snapshot of a partition's state. It must cover all records passed to [`Self::committed`], because they
-    /// will not be replayed. Called periodically, and before `ends`.
+    /// Returns a snapshot of a partition's state. The snapshot must cover all records passed to [`Self::committed`],
+    /// because they will not be replayed. This method is called periodically, and before `ends`.
     ///
     /// Snapshots are not replicated. Another node rebuilds the state from the log, so the topic must keep the records
     /// that the state needs: use compaction, or disable retention.
@@ -110,6 +110,6 @@ pub trait Resident: 'static {
         None
     }
 
-    /// Drops the state of a partition, because its leader epoch has ended or the node stops.
+    /// Drops the state of a partition when its leader epoch ends or the node stops.
     fn ends(&mut self, core: &mut Core<'_>, partition: &Partition) {}
 }

@@ -1,4 +1,4 @@
-//! In-process consumers of a topic to which a Kafka client writes transactions.
+//! Tests how in-process consumers read transactions written by a Kafka client.
 
 use std::time::Duration;
 

@@ -175,7 +175,8 @@ impl Content {
         crc_fast::checksum(CrcAlgorithm::Crc32Iscsi, &serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Adds `folder` recursively. `inodes` maps each inode already seen to the index of its file.
+    /// Adds `folder` and everything below it to the listing. `inodes` detects hard links: it maps each inode seen so
+    /// far to its index in `self.files`.
     fn scan(
         &mut self,
         root: &Path,

@@ -34,7 +34,7 @@ pub enum BackupCommand {
     Metadata(FileArgs),
     /// Read a whole backup of either kind and check it
     Verify {
-        /// The folder or the file
+        /// The folder of a node backup, or the file of a metadata backup
         backup: PathBuf,
         /// Print JSON instead of text
         #[arg(long)]

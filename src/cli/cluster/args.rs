@@ -77,7 +77,7 @@ pub struct RemoveArgs {
     /// The id of the node
     #[arg(value_name = "NODE")]
     pub node: u32,
-    /// Remove a dead node even if it holds replicas; each replica is dropped if its partition has another replica
+    /// Remove a dead node even if it holds replicas; they are dropped, except where a partition has no other replica
     #[arg(long)]
     pub force: bool,
     /// The node's admin address, the output format and the timeout.

@@ -25,7 +25,7 @@ const SHOWN_MAX: usize = 20;
 pub struct DrainArgs {
     /// The id of the node
     node: u32,
-    /// Also move its replicas to other nodes, so that it can be removed
+    /// Also move the node's replicas to other nodes, so that the node can be removed
     #[arg(long)]
     replicas: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `highwater cluster rotate-secret`: runs each step of the `rotation` module on all nodes.
+//! `highwater cluster rotate-secret`: replaces the nodes' shared secret, by running each `rotation::Step` on all nodes.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -17,8 +17,8 @@ use crate::cli::rotation::{Fingerprint, Step, fingerprint};
 use crate::entropy::entropy;
 use crate::error::Failure;
 
-/// Maximum number of random secrets to try. Nodes refuse a new secret whose gossip key id equals the old secret's,
-/// which happens once in 256 tries.
+/// Maximum number of random secrets to try. Nodes refuse a new secret if it yields the same gossip key id as the old
+/// secret. That happens once in 256 tries.
 const DRAWS_MAX: usize = 4;
 
 /// The arguments of `highwater cluster rotate-secret`.

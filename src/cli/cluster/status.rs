@@ -1,4 +1,4 @@
-//! Shows the response to `GET /cluster` as a table.
+//! Formats a node's `GET /cluster` response as a table.
 
 use std::collections::BTreeSet;
 

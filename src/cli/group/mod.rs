@@ -29,7 +29,7 @@ use crate::kafka::messages::groups::{
 };
 use crate::kafka::messages::metadata::MetadataResponse;
 
-/// `(topic name, partition index)`.
+/// A topic name and a partition index.
 type Partition = (String, i32);
 /// The error codes returned while a group's coordinator is loading, is unavailable or has moved.
 const NOT_READY: [i16; 3] = [14, 15, 16];
@@ -160,7 +160,7 @@ fn committed(client: &mut Connection, group: &str) -> Result<BTreeMap<Partition,
 struct Description {
     name: String,
     state: String,
-    /// `classic` or `consumer`.
+    /// The group's protocol: `classic` or `consumer`.
     kind: &'static str,
     /// The name of the group's assignor.
     assignor: String,
@@ -194,7 +194,7 @@ impl From<consumer_describe::Member> for Owner {
     }
 }
 
-/// Describes a group with the classic protocol's API, falling back to the consumer protocol's API.
+/// Looks up a group with `DescribeGroups`. If there is no such classic group, tries `ConsumerGroupDescribe`.
 fn find(client: &mut Connection, name: &str) -> Result<Description, Failure> {
     let request = DescribeGroupsRequest { groups: vec![name.to_owned()], ..DescribeGroupsRequest::default() };
     let classic = client.call(1, &request)?.groups.into_iter().next().unwrap_or_default();

@@ -18,7 +18,7 @@ pub struct InspectArgs {
     /// A single file of the log, a data directory, or the folder of a journal or a partition
     #[arg(value_name = "PATH")]
     pub path: PathBuf,
-    /// Also list every batch, the entries of an index, and the logs of a checkpoint
+    /// Also list every batch, every index entry, and every partition log recorded in a checkpoint
     #[arg(long)]
     pub batches: bool,
     /// Print JSON instead of text, one object per line

@@ -158,7 +158,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Returns the number of the file that contains an entry.
+    /// Returns which journal file contains the entry at `lsn`.
     fn file_of(&self, lsn: Lsn) -> FileNo {
         let begun = |file: &File<'_>| file.header.is_ok_and(|header| header.first <= lsn.chunk);
         let mut files = self.files.iter().rev();

@@ -48,10 +48,11 @@ impl LogCommand {
 /// valid.
 #[derive(Debug, Default)]
 struct Known {
-    /// For each segment, how many bytes the checkpoint guarantees to be present and valid. `None` if two checkpoints
-    /// name the segment.
+    /// For each segment, how many bytes the checkpoint guarantees to be present and valid. The value is `None` if two
+    /// checkpoints list the segment, because one of them is then outdated.
     promised: BTreeMap<SegmentName, Option<u64>>,
-    /// `(journal resume point, journal id, writer's incarnation)` from each folder's checkpoint.
+    /// For each folder, three values from its checkpoint: the position at which journal recovery starts, the journal's
+    /// id, and the incarnation that wrote the checkpoint.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
     /// For each partition, the last journal entry that the checkpoint records as written to segments.
     moved: BTreeMap<PartitionId, Lsn>,
@@ -194,7 +195,7 @@ fn shard_of(path: &Path) -> Option<ShardId> {
     number.parse().ok().map(ShardId)
 }
 
-/// Reports segments that a checkpoint names but that do not exist.
+/// Reports segments that are listed in a checkpoint but missing from disk.
 fn missing(root: &Path, report: &mut Report<'_>, known: &Known) -> Result<(), Failure> {
     for name in known.promised.keys().filter(|name| !known.seen.contains(name)) {
         let path =
