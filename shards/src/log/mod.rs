@@ -77,7 +77,7 @@ pub enum Note {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FatalReason {
-    /// The embedding program cancelled the shard's task while the node was running.
+    /// The program that embeds the node cancelled the shard's task while the node was running.
     #[error(
         "the program cancelled the shard's task while the node was running; stop the node before its executors"
     )]

@@ -12,16 +12,16 @@ use crate::log::disk::SECTOR;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// Minimum free space, in bytes, for starting a chunk in the current block. With less, the chunk starts in a fresh
-/// block, unless its maximum length still fits. This avoids undersized chunks.
+/// Minimum free space, in bytes, for starting a chunk in the current block. With less space left, the chunk starts in a
+/// fresh block, unless the space is enough for the chunk's maximum length. This avoids undersized chunks.
 const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of used-up blocks kept for reuse. Mapping the pages of a new block costs more than filling it with
 /// batches, and reuse avoids that cost.
 const USED_MAX: usize = 1024;
-/// While more than this many blocks are kept for reuse, each switch to a new block frees one unreferenced block.
+/// Size above which the reuse pool shrinks, in blocks. Each switch to a new block then frees one unreferenced block.
 const FREE_MAX: usize = 32;
-/// Maximum number of used-up blocks to check for reuse, oldest first. If only the oldest were checked, one slow reader
-/// that holds it would prevent all reuse.
+/// Maximum number of used-up blocks to check for reuse, oldest first. If only the oldest block were checked, a slow
+/// reader could prevent all reuse by holding that block.
 const ASKED_MAX: usize = 4;
 
 /// The block that is being filled, and the used-up blocks that are kept for reuse.

@@ -87,7 +87,7 @@ const KIND_BATCH: u8 = 1;
 const KIND_TRUNCATED: u8 = 2;
 const KIND_STARTED: u8 = 3;
 const KIND_DROPPED: u8 = 4;
-/// The CRC of a batch's entry covers this many bytes at the start of the entry.
+/// Number of leading bytes of a batch entry that the entry's CRC covers. The batch's own CRC covers the rest.
 const BATCH_COVERED_BYTES: usize = ENTRY_HEADER_BYTES + OUTSIDE_CRC_BYTES;
 
 /// Rounds up to a multiple of [`SECTOR`].
@@ -124,7 +124,7 @@ pub(super) struct FileHeader {
     pub oldest: FileNo,
     /// Sequence of the file's first chunk.
     pub first: u64,
-    /// Incarnation that wrote this header and the file's first chunk.
+    /// The incarnation (run of the journal) that wrote this header and the file's first chunk.
     pub incarnation: u64,
 }
 
@@ -379,8 +379,8 @@ mod tests {
         chunk_of(0)
     }
 
-    /// Returns a chunk of three batches and three `Note` entries. Chunks built with a different `value` differ only in
-    /// their record values and CRCs.
+    /// Returns a chunk of three batches and three `Note` entries. Changing `value` changes only the record values and
+    /// the CRCs.
     fn chunk_of(value: u8) -> (ChunkHeader, Vec<u8>) {
         let mut out = BytesMut::new();
         let mut crc = ChunkHeader::seed(3, 9);

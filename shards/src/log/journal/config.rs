@@ -6,7 +6,7 @@ use super::chunk::{CHUNK_BYTES_MAX, CHUNK_HEADER_BYTES, ENTRY_HEADER_BYTES, sect
 use crate::ids::ShardId;
 use crate::log::disk::SECTOR;
 
-/// What recovery does when bytes that had been flushed are damaged.
+/// What recovery does when it finds damage in data that was already flushed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OnDamage {
     /// Recovery fails with [`JournalDamaged`](crate::log::FatalReason::JournalDamaged).
@@ -22,8 +22,8 @@ pub enum OnDamage {
 pub struct JournalConfig {
     /// The shard that owns the journal.
     pub shard: ShardId,
-    /// The id for a newly created journal. The driver picks it at random so that clients cannot guess it. Recovery
-    /// checks the id to reject files of another journal and record data that looks like a chunk.
+    /// The id for a newly created journal. The driver picks it at random so that clients cannot guess it. Recovery uses
+    /// the id to reject another journal's files, and to avoid mistaking a client's records for a chunk.
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,

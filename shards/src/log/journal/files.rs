@@ -42,10 +42,10 @@ pub(super) struct Begun {
 
 #[derive(Debug)]
 pub(super) struct FoundFiles {
-    /// The file `oldest` and all later files, with their sizes in bytes. Files after the log's end may differ from the
-    /// configured size.
+    /// The file `oldest` and all later files, with their sizes in bytes. Files past the journal's end may have a size
+    /// other than the configured one.
     pub ready: BTreeMap<FileNo, u64>,
-    /// The `ready` files that hold chunks of the log, ordered by number.
+    /// The files in `ready` that hold valid chunks, ordered by number.
     pub begun: Vec<Begun>,
     /// Files before `oldest`, which recovery does not need, with their sizes in bytes.
     pub spares: BTreeMap<FileNo, u64>,
@@ -58,8 +58,8 @@ pub(super) struct Files {
     spares_max: usize,
     /// Whether full journal files are currently being hard-linked as segments instead of recycled.
     pub is_adopting: bool,
-    /// Whether writes had to wait for the last file creation. If so, the next file skips zero-filling to be ready
-    /// sooner.
+    /// Whether the most recent file was created so late that writes had to wait for it. If so, the next file skips
+    /// zero-filling to be ready sooner.
     pub was_late: bool,
     /// The fully allocated files that are in use or ready for use, with their sizes in bytes. They include
     /// the files in `begun`.
@@ -74,8 +74,8 @@ pub(super) struct Files {
     spares: BTreeMap<FileNo, u64>,
     /// Files that hold chunks but whose headers may not be durable yet, ordered by number.
     announced: VecDeque<Begun>,
-    /// Released files below this number may be reused or removed. Recovery never starts before this file, even without
-    /// a checkpoint.
+    /// The earliest file at which recovery could start, even without a checkpoint. Only spares with a lower number may
+    /// be recycled or removed.
     free_below: FileNo,
     /// File numbers under which an unusable file may already exist on disk. Such a file must be replaced with
     /// [`DiskOp::Prepare`]. Recycling cannot replace it, because the rename must not overwrite an existing file.
@@ -150,7 +150,7 @@ impl Files {
         self.oldest
     }
 
-    /// Returns the number of journal files, including spares and files after the log's end.
+    /// Returns the number of journal files, including spares and preallocated files.
     pub fn count(&self) -> u64 {
         (self.ready.len() + self.spares.len()) as u64
     }
@@ -286,13 +286,15 @@ impl Files {
         }
     }
 
-    /// Returns the oldest reusable spare that satisfies `suits(spare size, configured file size)`.
+    /// Returns the oldest spare below `free_below` that `suits` accepts. `suits` receives the spare's size and the
+    /// configured file size.
     fn free_spare(&self, suits: impl Fn(u64, u64) -> bool) -> Option<FileNo> {
         let mut free = self.spares.range(..self.free_below);
         free.find(|&(_, &bytes)| suits(bytes, self.bytes)).map(|(&file, _)| file)
     }
 
-    /// Returns a released file to remove: one of the wrong size, or the oldest if there are too many.
+    /// Returns a spare file to remove. A spare of the wrong size comes first. Otherwise the oldest spare is chosen if
+    /// there are too many spares.
     fn surplus(&self) -> Option<FileNo> {
         let misfit = self.free_spare(|bytes, full| bytes != full);
         let is_too_many = self.usable_spares() > self.spares_max;
@@ -308,7 +310,7 @@ impl Files {
             .is_some_and(|begun| self.spares.range(..begun.oldest).any(|(_, &bytes)| bytes == self.bytes))
     }
 
-    /// Whether the last attempt to create a file failed. Until one succeeds, chunks go only to files that are ready.
+    /// Whether the last attempt to create a file failed. Until a retry succeeds, only existing files can take chunks.
     pub fn cannot_be_made(&self) -> bool {
         self.again_at.is_some()
     }

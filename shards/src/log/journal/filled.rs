@@ -30,7 +30,8 @@ impl FilledFile {
     }
 }
 
-/// The files that are being filled, or are full and not yet returned by `take_full`, oldest first.
+/// The tracked journal files, oldest first. A file is tracked from its first chunk until `take_full` returns it or it
+/// is released.
 #[derive(Debug, Default)]
 pub(super) struct Filling(VecDeque<FilledFile>);
 

@@ -7,7 +7,7 @@ use super::chunk::{BadFileHeader, FILE_MAGIC, FileHeader};
 use crate::ids::ShardId;
 use crate::log::disk::FileNo;
 
-/// The first bytes of every journal file that was written to.
+/// The magic bytes at the start of a journal file. A preallocated file lacks them until its first write.
 pub const JOURNAL_MAGIC: [u8; 4] = FILE_MAGIC.to_be_bytes();
 
 /// Header of a journal file.
@@ -15,7 +15,7 @@ pub const JOURNAL_MAGIC: [u8; 4] = FILE_MAGIC.to_be_bytes();
 pub struct JournalFile {
     /// The shard that wrote the file.
     pub shard: ShardId,
-    /// Journal id, drawn once when the journal was created.
+    /// The journal's id, chosen at random when the journal was created.
     pub journal: u64,
     /// The file's number when the header was written. If it differs from the number in the file's name, the file was
     /// recycled and not written to since, so all its content is stale.

@@ -19,7 +19,7 @@ pub enum JournalStart {
         resume: Resume,
         /// Id of the journal that the checkpoint belongs to.
         journal: u64,
-        /// Incarnation of the journal that wrote the checkpoint.
+        /// The journal's incarnation at the time when the checkpoint was written.
         incarnation: u64,
     },
 }
@@ -36,7 +36,7 @@ pub enum Urgency {
 /// An appended batch and its position in the journal.
 #[derive(Clone, Debug)]
 pub struct Placed {
-    /// The batch as it is stored, with its base offset and leader epoch. It shares the memory that is written to disk.
+    /// The batch as it is stored, with its base offset and leader epoch. It shares its buffer with the disk write.
     pub bytes: Bytes,
     /// The batch is durable once [`JournalEvent::Flushed`] reports this marker or a higher one.
     pub marker: Marker,
@@ -154,12 +154,12 @@ pub enum CutReason {
     Missing,
     /// The file's header is missing or damaged, belongs to another file, or does not match the file's first chunk.
     FileHeader,
-    /// The bytes are not a valid chunk header. They may be a torn or damaged one, or old content of a recycled file.
+    /// The bytes are not a valid chunk header. They may be a torn or damaged header, or old content of a recycled file.
     ChunkHeader,
     /// The chunk's header names another journal, file or position, or its length is too large for the file or the
     /// format.
     Misplaced,
-    /// The chunk's sequence does not follow that of the chunk before.
+    /// The chunk's sequence number is not the previous chunk's plus one.
     Sequence,
     /// The chunk is stale data that an earlier recovery discarded: its incarnation is lower than the preceding chunk's.
     EarlierLife,
@@ -167,7 +167,8 @@ pub enum CutReason {
     Entry,
 }
 
-/// The journal's disk operations are numbered from this value up. The rest of the shard's log uses lower numbers.
+/// The start of the number range for the journal's disk operations. The shard's other disk operations have lower
+/// numbers.
 pub const OPS_FROM: OpNo = OpNo(1 << 63);
 
 /// Assigns numbers to the disk operations of one journal.

@@ -49,8 +49,8 @@ use crate::time::Instant;
 pub struct Journal {
     config: JournalConfig,
     phase: Phase,
-    /// The writer; `None` until recovery has ended. It outlives a stop or a failure, because its disk operations may
-    /// still be in flight and callers still query its state.
+    /// The writer; `None` until recovery has ended. The writer is kept after a stop or a failure, because its disk
+    /// operations may still be in flight and callers still query its state.
     writer: Option<Box<Writer>>,
     is_replay_paused: bool,
     events: VecDeque<JournalEvent>,
@@ -263,8 +263,8 @@ impl Journal {
         self.writer.as_ref().map_or(0, |writer| writer.journal_id())
     }
 
-    /// Returns the journal's incarnation, a number higher than that of every earlier run that wrote to the journal.
-    /// Returns 0 until the journal is recovered.
+    /// Returns the journal's incarnation, a number that identifies this run. Every earlier run that wrote to the
+    /// journal had a lower number. Returns 0 until the journal is recovered.
     pub fn incarnation(&self) -> u64 {
         self.writer.as_ref().map_or(0, |writer| writer.incarnation())
     }
@@ -274,9 +274,9 @@ impl Journal {
         self.writer.as_ref().map_or_else(JournalStats::default, |writer| writer.stats())
     }
 
-    /// Whether responses to appends with [`Urgency::Lazy`] should wait for [`JournalEvent::BacklogCleared`]. This is
-    /// `true` if too many bytes are unflushed, if the disk is full, or if a write is waiting for its journal file to be
-    /// created.
+    /// Whether the caller should apply backpressure: delay acknowledging [`Urgency::Lazy`] appends until
+    /// [`JournalEvent::BacklogCleared`] is reported. This is `true` if too many bytes are unflushed, if the disk is
+    /// full, or if a write is waiting for its journal file to be created.
     pub fn over_backlog(&self) -> bool {
         match (&self.phase, &self.writer) {
             (Phase::Running, Some(writer)) => writer.over_backlog(),

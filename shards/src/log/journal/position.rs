@@ -25,7 +25,8 @@ pub enum Resume {
         /// Sequence number of the file's first chunk.
         sequence: u64,
     },
-    /// Recovery starts at `end`, because all earlier entries are already in segments. A clean stop leaves this state.
+    /// Recovery starts at `end`, because all earlier entries are already in segments. This is the case after a clean
+    /// stop.
     Clean {
         /// The position at which the next chunk is written.
         end: LogPosition,

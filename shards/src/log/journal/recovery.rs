@@ -1,4 +1,5 @@
-//! Journal recovery: finds where the log begins and ends in the journal files, and replays what lies between.
+//! Journal recovery: finds where the log begins and ends in the journal files, and replays what lies between. In this
+//! module, *the log* is the journal's sequence of valid chunks, not a partition's log.
 //!
 //! This module is pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
 //!
@@ -84,7 +85,7 @@ const PEEK_BYTES: u64 = 2 * SECTOR as u64;
 #[derive(Debug)]
 pub(super) struct Recovered {
     pub journal: u64,
-    /// Incarnation that begins after this recovery.
+    /// The journal's new incarnation number, for the run that follows this recovery.
     pub incarnation: u64,
     pub next_sequence: u64,
     pub files: FoundFiles,
@@ -112,13 +113,13 @@ pub(super) struct Recovery {
     files: Vec<(FileNo, u64)>,
     /// Files before the one in which the log begins, with their sizes in bytes.
     spares: Vec<(FileNo, u64)>,
-    /// Files that have another hard link.
+    /// Journal files that have a second hard link, for example as a segment.
     linked: Vec<FileNo>,
     /// The file in which the log begins. It may be missing.
     first: FileNo,
     /// Files that hold a chunk of the log.
     begun: Vec<Begun>,
-    /// Header of the last file that recovery began to replay.
+    /// Header of the file that recovery most recently started to replay.
     entered: Option<FileHeader>,
     state: State,
     /// The next disk operation to issue. Recovery cannot advance until it completes.
@@ -157,7 +158,8 @@ enum State {
     /// Without a checkpoint, recovery reads all file headers, last file first. With `Headers(n)`, the headers of
     /// `files[n..]` have been read.
     Headers(usize),
-    /// After a clean stop, recovery reads the start of the first file, then skips to the given end of the log.
+    /// Recovery reads the headers at the start of the first file, then skips to this position. The position is the
+    /// log's end as recorded by a clean stop.
     Front(LogPosition),
     /// Recovery reads the start of the file with this index in `files`.
     File(usize),
@@ -169,14 +171,15 @@ enum State {
     Syncing(End),
 }
 
-/// A position in the file that has the given index in `files`.
+/// A byte position in a journal file. `index` is the file's index in `Recovery::files`.
 #[derive(Clone, Copy, Debug)]
 struct Place {
     index: usize,
     position: u64,
 }
 
-/// The log's end position. `reason` is set if anything other than zeros or stale content of a recycled file follows it.
+/// The log's end position. `reason` says why the bytes there were rejected. It is `None` if they are zeros or stale
+/// content of a recycled file.
 #[derive(Clone, Copy, Debug)]
 struct End {
     place: Place,
@@ -197,13 +200,13 @@ enum Wanted {
     Sync(FileNo),
 }
 
-/// The bytes of the last read.
+/// The file range and the data of the most recent disk read.
 #[derive(Debug)]
 struct Window {
     at: Place,
     /// Requested length, in bytes.
     len: u32,
-    /// Empty until the read has completed.
+    /// The data that was read. It is empty until the read has completed.
     bytes: Bytes,
 }
 
@@ -349,7 +352,7 @@ impl Recovery {
         None
     }
 
-    /// Decides where to look for the beginning of the log, once the files are listed.
+    /// Decides where to look for the beginning of the log. Runs after the journal files have been listed.
     fn begin(&mut self) -> Result<(), FatalReason> {
         match self.start {
             JournalStart::Begin => self.state = State::Headers(self.files.len()),
@@ -633,8 +636,8 @@ impl Recovery {
     }
 
     /// Handles a `place` that holds no valid chunk. Recovery goes on to check whether the log continues in the next
-    /// file. If that file does not begin with a valid chunk either, this method is called again and ends the log at the
-    /// first `place`.
+    /// file. If that file does not begin with a valid chunk either, this method is called again. The log then ends at
+    /// the `place` from the first call.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0

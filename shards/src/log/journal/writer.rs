@@ -47,10 +47,12 @@ use crate::log::{FatalReason, Lsn, Note};
 use crate::stats::JournalStats;
 use crate::time::Instant;
 
-/// Once the entries with [`Urgency::Lazy`] add up to this many bytes, they are written without waiting for their flush.
+/// Number of buffered bytes at which [`Urgency::Lazy`] entries are written to the file, without sync, even though their
+/// flush is not due yet.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
-/// Approximate maximum number of full chunks per group commit. The next group is written while this one is flushed.
-/// Flush time grows with the amount of data, so larger groups would stall producers longer without adding throughput.
+/// Approximate maximum number of full chunks per group commit. One group is written while the previous group is
+/// flushed. Flush time grows with the amount of data, so larger groups would stall producers longer without adding
+/// throughput.
 const GROUP_CHUNKS: usize = 8;
 /// Bytes reserved at the end of the last journal file while no new file can be created. Topic deletion and retention
 /// use the reserve, because they must write a journal entry before they can free disk space.
@@ -65,8 +67,8 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// The fallback starting point for recovery, as `(position, chunk sequence)`. It applies as long as none of the
-    /// files in use holds a durable chunk.
+    /// The fallback starting point for recovery, as `(position, chunk sequence)`. It is used until an unreleased
+    /// journal file holds a durable chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
     /// into the file. At position 0, the file's header has to be written first.
@@ -88,7 +90,7 @@ pub(super) struct Writer {
     flushed: u64,
     /// Sequence of the last chunk of the group commit in progress; `None` between group commits.
     group: Option<u64>,
-    /// Chunks up to this sequence must become durable without delay.
+    /// Sequence of the last chunk whose flush was requested. All chunks up to it must become durable without delay.
     wanted: u64,
     unflushed_bytes: usize,
     over_backlog: bool,
@@ -199,7 +201,7 @@ impl Writer {
         Ok(self.open.as_ref().expect("room was made in it").last_crc)
     }
 
-    /// Adds `entry` to the open chunk. The caller must already have encoded it directly after the chunk's bytes.
+    /// Adds `entry` to the open chunk. In memory, `entry` must directly follow the chunk's existing bytes.
     fn add(&mut self, entry: Bytes, crc: u32, urgency: Urgency) -> Lsn {
         let open = self.open.as_mut().expect("room was made in it");
         let need = entry.len();

@@ -1,13 +1,14 @@
-//! Remembers where reads ended, so that a sequential reader is recognized when it continues there. Pure.
+//! Read cursors. A cursor records where a read ended, so that a later read from that offset is recognized as
+//! sequential. Pure.
 
 use std::collections::BTreeMap;
 
 use super::super::disk::SegmentName;
 use crate::ids::{Offset, PartitionId};
 
-/// Maximum number of cursors of one log. At this limit, a new cursor replaces the least recently used one.
+/// Maximum number of cursors per log. At this limit, a new cursor replaces the least recently used one.
 const PER_LOG_MAX: usize = 16;
-/// Maximum number of cursors of all logs together.
+/// Maximum number of cursors across all logs.
 const ALL_MAX: usize = 8192;
 
 #[derive(Clone, Copy, Debug)]

@@ -34,10 +34,11 @@ enum State {
 struct Known {
     index: Index,
     builder: IndexBuilder,
-    /// The index and the builder cover all frames before this position, which is a frame boundary.
+    /// The end of the indexed part of the segment, as a byte position. `index` and `builder` cover all frames before
+    /// it.
     covered: u64,
     used: u64,
-    /// Memory that `Indexes::bytes` counts for this index, in bytes.
+    /// This index's share of the memory total in `Indexes::bytes`.
     charged: usize,
 }
 
@@ -80,7 +81,7 @@ impl Indexes {
         }
     }
 
-    /// Whether the index of `name` is still being loaded, and `wanted` is the serial number of that disk read.
+    /// Whether the index of segment `name` is still being loaded by the disk read with serial number `wanted`.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }

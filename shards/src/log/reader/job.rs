@@ -25,12 +25,12 @@ use crate::batch;
 use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
 
-/// Maximum number of segments that one read goes through.
+/// Maximum number of segments scanned by a single read.
 pub(super) const SEGMENTS_MAX: usize = 4;
 /// A segment up to this size is scanned from its start, and its index is not loaded.
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
-/// Minimum number of bytes to prefetch. A shorter tail of a segment is not prefetched, since the segment may still
-/// grow.
+/// Minimum number of bytes to prefetch. If fewer bytes remain in the segment, they are not prefetched, since the
+/// segment may still grow.
 const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 
 /// State shared by all jobs of a reader: disk read sizes, cached file data, indexes, cursors and counters.
@@ -83,8 +83,8 @@ pub(super) struct Job {
     end_before: Option<Offset>,
     /// Whether the job continues where an earlier read ended.
     is_sequential: bool,
-    /// Whether one disk read was not enough for the job. If so, its further disk reads are as large as a sequential
-    /// job's.
+    /// Whether the job has needed more than one disk read. If so, its further disk reads use the same size as
+    /// sequential reads.
     is_long: bool,
     /// The read buffer that was scanned last.
     held: Option<Held>,
@@ -113,7 +113,7 @@ pub(super) enum Walk {
     Index(SegmentName),
 }
 
-/// How a job continues after the scan of a window.
+/// What a job does next, after it has scanned one read buffer.
 enum Next {
     Elsewhere,
     End,
@@ -334,7 +334,7 @@ impl Job {
     }
 
     /// Whether the job has reached the offset `below`. Frames after this offset are not checked, because they may be
-    /// missing: the file may have been truncated before a restart, and recovery may not have replayed that truncation
+    /// missing. That happens if the file was truncated before a restart and recovery has not replayed the truncation
     /// yet.
     fn is_through(&mut self) -> bool {
         let is_through = self.end_before.is_some_and(|end| end >= self.below);

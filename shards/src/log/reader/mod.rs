@@ -63,8 +63,8 @@ pub struct ReaderConfig {
     pub ahead_bytes_max: usize,
     /// Memory budget for indexes, in bytes.
     pub index_bytes_max: usize,
-    /// Maximum number of reads that are served at the same time. Each holds up to one read buffer, or one batch if
-    /// the batch is larger.
+    /// Maximum number of reads that are served at the same time. Each read holds at most one buffer, which has up to
+    /// `read_bytes` bytes or the size of one larger batch.
     pub reads_in_flight_max: usize,
     /// Maximum number of reads that wait to be served. Further reads end with [`ReadFault::Overloaded`].
     pub waiting_max: usize,
@@ -132,8 +132,8 @@ pub struct TimestampRead<'a> {
 /// What a read or a search found.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReadOutput {
-    /// Whole batches in order, with verified checksums. The segments may have more matching batches. A
-    /// search finds at most one.
+    /// Whole batches in order, with verified checksums. A read may return only some of the matching batches. A
+    /// timestamp search returns at most one batch.
     pub batches: Vec<Bytes>,
     /// Offset at which to continue, right after the last of `batches`. If `batches` is empty, nothing matches before
     /// this offset, and comparing it with the request tells why:
@@ -193,13 +193,13 @@ pub struct Done {
 pub struct ReaderStats {
     /// Reads and searches that were begun.
     pub reads: u64,
-    /// Reads that did not yield to writes.
+    /// Number of urgent reads, which do not yield to writes.
     pub urgent_reads: u64,
-    /// Bytes of the batches that were returned.
+    /// Total size of the returned batches, in bytes.
     pub bytes: u64,
     /// Disk reads that were issued for segments and indexes, including read-ahead.
     pub disk_reads: u64,
-    /// Bytes that disk reads returned.
+    /// Number of bytes read from disk.
     pub disk_bytes: u64,
     /// File ranges that were already cached when a read needed them.
     pub window_hits: u64,
@@ -356,7 +356,7 @@ impl Reader {
         self.give_turns();
     }
 
-    /// Drops the cached data of all segments of a log; see [`Self::forget`].
+    /// Drops the cached data for every segment in the partition's log; see [`Self::forget`].
     pub fn forget_log(&mut self, partition: PartitionId) {
         self.end_where(|job| job.partition == partition);
         self.known.windows.forget_log(names_of(partition));
@@ -367,7 +367,7 @@ impl Reader {
         self.give_turns();
     }
 
-    /// Handles a disk event. Returns `true` if it belongs to this reader.
+    /// Handles a disk event. Returns `true` if the event completes one of this reader's disk reads.
     pub fn handle(&mut self, now: Instant, event: &DiskEvent) -> bool {
         let DiskEvent::Read { op, result } = event else { return false };
         let Some(fetch) = self.in_flight.remove(op) else { return false };
@@ -402,7 +402,7 @@ impl Reader {
         Some(DiskOp::Read { op, file, position, len })
     }
 
-    /// Returns the result of a read or search that has ended. Each one has exactly one result.
+    /// Returns the result of a read or search that has ended. Every read or search produces exactly one result.
     pub fn poll_done(&mut self) -> Option<Done> {
         self.done.pop_front()
     }
@@ -514,7 +514,7 @@ impl Reader {
         self.done.push_back(Done { ticket: job.ticket, result });
     }
 
-    /// Fails the jobs that match the predicate `is` with [`ReadFault::Gone`], because their files have changed.
+    /// Ends jobs with [`ReadFault::Gone`] because their files have changed. The predicate `is` selects the jobs.
     fn end_where(&mut self, is: impl Fn(&Job) -> bool) {
         let gone: Vec<JobId> = self.jobs.iter().filter(|(_, job)| is(job)).map(|(id, _)| *id).collect();
         for id in gone {
@@ -658,8 +658,8 @@ impl Reader {
         self.pace.on_written(now);
     }
 
-    /// Records whether the shard is behind in copying batches from the journal to the segments. While it is, disk reads
-    /// that are not urgent pause longer.
+    /// Records whether the shard is behind in copying batches from the journal to the segments. While the shard is
+    /// behind, the pauses between non-urgent disk reads are longer.
     pub fn note_behind(&mut self, is_behind: bool) {
         self.pace.note_behind(is_behind);
     }

@@ -323,7 +323,8 @@ fn leftovers_of_recycled_files_are_neither_log_nor_evidence() {
     }
 }
 
-/// When a node restarts with a different shard count, it writes a checkpoint for a shard that has no journal yet.
+/// A checkpoint can exist before its journal does. A node writes such a checkpoint when it restarts with a different
+/// shard count.
 #[test]
 fn checkpoint_made_by_hand_begins_a_new_journal_and_stays_good() {
     let mut rig = Rig::new(config());

@@ -1,4 +1,4 @@
-//! A simulated disk that loses, keeps or tears unsynced writes in a crash.
+//! A simulated disk. In a crash, each unsynced write is lost, kept or torn.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, SECTOR};
 use crate::log::random::Random;
 
-/// One write to a simulated file, either durable or not. Where layers overlap, the later layer wins.
+/// One write to a simulated file, either durable or not. Where writes overlap, the later write wins.
 #[derive(Clone, Debug)]
 struct Layer {
     no: u64,

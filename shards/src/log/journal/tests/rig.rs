@@ -30,7 +30,7 @@ pub fn config() -> JournalConfig {
     }
 }
 
-/// An appended batch or note that recovery has not truncated. For a note, `bytes` is empty.
+/// An entry that the journal is expected to hold: a batch or a `Note`. For a `Note`, `bytes` is empty.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Logged {
     pub partition: PartitionId,
@@ -77,10 +77,10 @@ pub struct Rig {
     pub is_checkpoint_lost: bool,
     /// Sequence of the oldest chunk that was not released.
     pub released: u64,
-    /// Bytes that this incarnation has read.
+    /// Number of bytes read from disk since the last restart.
     pub read_bytes: u64,
-    /// For each chunk appended since the last restart: its marker, and the length of `log` after the chunk's last
-    /// entry.
+    /// One pair per chunk appended since the last restart: the chunk's marker, and the length of `log` after the
+    /// chunk's last entry.
     pub markers: Vec<(Marker, usize)>,
     /// Number of entries of `log` that were reported flushed, or replayed.
     pub flushed: usize,
@@ -295,7 +295,7 @@ impl Rig {
         self.drain_events();
     }
 
-    /// Completes the operation at `index` of those in flight.
+    /// Completes the disk operation `disk.in_flight[index]`.
     pub fn complete(&mut self, index: usize) {
         let event = self.disk.complete(index);
         self.give(event);
@@ -338,7 +338,7 @@ impl Rig {
         kinds.join(" ")
     }
 
-    /// Completes the first operation in flight of this kind.
+    /// Completes the first in-flight operation whose kind is `kind`.
     pub fn complete_kind(&mut self, kind: &str) {
         let index = self.index_of(kind);
         self.complete(index);
