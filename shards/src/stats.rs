@@ -32,8 +32,8 @@ pub struct ShardStats {
     pub batches_appended: u64,
     /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
-    /// The part of `appends_refused` that was due to overload, usually a disk that cannot keep up. The other causes are
-    /// too much decompression work, and too many bytes waiting for transaction verification.
+    /// The part of `appends_refused` that was due to overload. The usual cause is a disk that cannot keep up. Overload
+    /// can also mean too much decompression work, or too many bytes waiting for transaction verification.
     pub appends_overloaded: u64,
     /// Appends whose response throttled the producer.
     pub appends_throttled: u64,
@@ -61,7 +61,7 @@ pub struct ShardStats {
     pub logins: Vec<LoginStats>,
     /// The driver's counters by name, such as loop turns, system calls, wake-ups and overflows of the completion queue.
     pub driver: Vec<(&'static str, u64)>,
-    /// Time from the arrival of an append at the shard that owns the partition until its answer, in nanoseconds.
+    /// Append latency in nanoseconds, from arrival at the partition's shard until the append is answered.
     pub append_latency: Option<Histogram<u64>>,
     /// Time that the disk takes for a flush of the journal, in nanoseconds.
     pub flush_latency: Option<Histogram<u64>>,
@@ -70,7 +70,7 @@ pub struct ShardStats {
     pub partitions: Vec<PartitionStats>,
     /// How many partitions the shard has, including those that are not listed in `partitions`.
     pub partitions_total: u64,
-    /// The size of each of the shard's logs, in bytes: its segments, and the records that are only in the journal.
+    /// The size of each log in bytes, counting its segments and the records that are so far only in the journal.
     pub log_bytes: Vec<(PartitionId, u64)>,
 }
 
@@ -118,7 +118,7 @@ pub struct ReplicationStats {
     pub bytes_in: u64,
     /// Subscription requests received from followers, each for one partition.
     pub subscriptions: u64,
-    /// Subscriptions of followers that this shard refused.
+    /// Subscriptions that this shard refused, or ended later by sending the follower a refusal.
     pub subscriptions_refused: u64,
 
     /// Proposals of this shard to shrink an ISR, whether committed or not.
@@ -132,7 +132,7 @@ pub struct ReplicationStats {
     /// The part of `truncations` that went below the follower's high watermark. This happens after an unclean election,
     /// or after a failure that the durability setting does not protect against.
     pub truncations_below_high_watermark: u64,
-    /// Batches from leaders that this shard refused, because they were damaged or did not continue the log.
+    /// Replicated batches that this shard refused as follower, because they were damaged or did not continue its log.
     pub misfits: u64,
 }
 
@@ -145,8 +145,8 @@ pub struct FollowerStats {
     pub out_of_sync: u64,
     /// Largest number of records that one of the node's replicas lacks.
     pub lag_records_max: u64,
-    /// The time since a replica was last caught up, as the maximum over the node's replicas. A replica that was never
-    /// caught up in its leader epoch counts as zero.
+    /// Longest time since one of the node's replicas was last caught up. A replica that has never been caught up in the
+    /// current leader epoch counts as zero.
     pub lag_max: Duration,
     /// Time from sending records to an in-sync replica until it
     /// acknowledges them. Each stream measures one send at a time.
@@ -195,7 +195,7 @@ pub struct JournalStats {
     pub live_bytes: u64,
 }
 
-/// Counters of the partitions' segments, and of the work on them.
+/// Counters of segments, checkpoints, retention, compaction and segment reads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StorageStats {
     /// Current number of segments, over all partitions of the shard.

@@ -57,7 +57,7 @@ impl fmt::Debug for Instant {
     }
 }
 
-/// Limits a log line to one per minute, for events that may come in large numbers.
+/// Rate-limits a log message to once per minute, for events that may occur very often.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct LogLimit {
     quiet_until: Option<Instant>,

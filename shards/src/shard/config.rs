@@ -5,8 +5,8 @@ use std::time::Duration;
 /// Memory limits for all client connections of a shard together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardMemory {
-    /// The limit on the bytes of large requests that are being received or
-    /// handled. When it is reached, no further large request is received.
+    /// The memory limit for large requests, which count from their first byte until they are handled. At the limit,
+    /// further large requests wait.
     pub requests_bytes_max: usize,
     /// The limit on unsent response bytes. Above it, a client gets its next response only
     /// after its earlier responses are sent.
@@ -24,8 +24,9 @@ impl Default for ShardMemory {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationConfig {
     /// A follower leaves the ISR if it has not been caught up for longer than this. The default is below Kafka's 30 s,
-    /// so that an unresponsive follower cannot block a produce request until the 30 s request timeout. The lower value
-    /// is possible because a leader notices a stopped follower sooner with streaming than with polled fetches.
+    /// so that an unresponsive follower leaves the ISR before a waiting produce request reaches its 30 s timeout. The
+    /// lower value is possible because the leader streams records, and so notices a stopped follower sooner than if
+    /// followers polled.
     pub lag_max: Duration,
     /// The number of record bytes that a leader may have in flight to this shard on one stream.
     /// A batch that exceeds the remaining credit is still sent, as long as some credit is left.
@@ -39,14 +40,15 @@ pub struct ReplicationConfig {
     ///
     /// The limit protects produce latency: in a follower's journal, new records queue behind catch-up records. At the
     /// limit, each follower outside the ISR is still served occasionally. Each of these sends is limited to a quarter
-    /// of this value, and to `turn_bytes`. If a follower's lag does not shrink, its limit grows up to sixteenfold.
+    /// of this value, and to `turn_bytes`. For a follower whose lag does not shrink, the in-flight limit grows up to
+    /// sixteenfold.
     pub catch_up_in_flight_max: usize,
     /// Maximum number of concurrent segment reads per stream. At the limit, followers outside the ISR must wait.
     pub reads_in_flight_max: usize,
     /// The shard-wide rate limit on record bytes sent to followers outside the ISR. With `None`, these followers get
     /// the capacity that in-sync followers leave unused. They get more if their lag does not shrink.
     pub catch_up_bytes_per_second: Option<u64>,
-    /// How long a high watermark update may be delayed to piggyback on records.
+    /// How long a leader may delay a high watermark update, so that the update can be sent along with records.
     pub watermark_delay: Duration,
     /// The initial retry backoff after a failed connection or a refused subscription. The backoff doubles with each
     /// attempt, up to `retry_max`; jitter then shortens it by up to half.

@@ -16,7 +16,7 @@ use crate::mail::{FromControl, IsrChange, ShardMail, ToControl};
 /// An event that a driver passes to its shard.
 #[derive(Debug)]
 pub enum Input<F: Front> {
-    /// The time that `poll_timeout` returned has come.
+    /// The deadline returned by `poll_timeout` has been reached.
     Timeout,
     /// A message from the control core.
     Control(FromControl<F::View, F::Reply>),
@@ -63,11 +63,11 @@ pub enum ClientInput {
     },
 }
 
-/// Events of connections between shards of different nodes, and of attempts to make one.
+/// Events of peer connections, which link shards of different nodes. Failed connection attempts are reported too.
 ///
 /// Peer streams use the client framing ([`crate::frame`]), with [`crate::stream::FRAME_BYTES_MAX`] as the size limit.
 /// Peers and clients share one space of connection ids and one set of outputs. A shard gets a peer connection only
-/// after authentication, so unauthenticated peers never reach a data core.
+/// after authentication, so it never sees an unauthenticated peer.
 #[derive(Debug)]
 pub enum PeerInput {
     /// An authenticated connection to a shard of another node is ready for use.
@@ -154,7 +154,7 @@ pub enum Output<F: Front> {
         conn: ConnId,
         /// Whether queued bytes are written first instead of being discarded.
         flush: bool,
-        /// The reason that the `Closed` event reports, unless the connection is already closing.
+        /// The reason to report in the `Closed` event. It is ignored if the connection is already closing.
         reason: CloseReason,
     },
     /// Starts a disk operation. Completions arrive as [`Input::Disk`].
@@ -163,7 +163,7 @@ pub enum Output<F: Front> {
     Fatal(FatalReason),
 }
 
-/// An output of replication, which does not depend on the client protocol.
+/// An output of the replication code. Unlike `Output`, this type is not generic over the client protocol.
 #[derive(Debug)]
 pub(super) enum Out {
     AlterIsr(Vec<IsrChange>),

@@ -87,13 +87,12 @@ pub trait Machine {
         false
     }
 
-    /// Returns the limit on the bytes of large requests that are being
-    /// received or handled, see [`ShardMemory::requests_bytes_max`].
+    /// Returns the memory limit in bytes for large requests, see [`ShardMemory::requests_bytes_max`].
     fn requests_bytes_max(&self) -> usize {
         usize::MAX
     }
 
-    /// Returns a detailed view for operators. The driver adds [`Observation::busy`].
+    /// Returns a detailed snapshot of the shard for operators. The driver fills in [`Observation::busy`].
     fn observe(&mut self, now: Instant) -> Observation {
         Observation { at: now, ..Observation::default() }
     }
@@ -108,8 +107,8 @@ pub struct ShardConfig {
     pub shard: ShardId,
     /// Settings of the shard's journal and partition logs.
     pub storage: StorageConfig,
-    /// The limit on one client's queued bytes that the kernel has not accepted yet. Above
-    /// it, the client's further requests wait.
+    /// The limit on response bytes that are queued for one client and not yet accepted by the kernel. Above it, the
+    /// client's further requests wait.
     pub unsent_bytes_max: usize,
     /// Maximum number of in-flight requests per connection. Further requests wait.
     pub in_flight_max: usize,
@@ -165,7 +164,7 @@ enum Stop {
     Done,
 }
 
-/// Wraps the metadata snapshot for the parts of the shard that do not know the client protocol.
+/// Exposes the client protocol's metadata snapshot as `Topics`, so that protocol-independent code can use it.
 struct Seen<F: Front>(F::View);
 
 impl<F: Front> Topics for Seen<F> {
@@ -301,7 +300,8 @@ impl<F: Front> Shard<F> {
         self.replicas.on_timeout();
     }
 
-    /// Handles the log's pending events, and runs the queued appends that now fit. Returns whether it did any work.
+    /// Handles the log's pending events, and runs the queued appends for which the log now has room. Returns whether it
+    /// did any work.
     fn drain_storage(&mut self) -> bool {
         let mut is_any = false;
         while let Some(event) = self.replicas.storage.poll_event() {

@@ -12,7 +12,8 @@ use crate::ids::{LeaderEpoch, ShardId};
 pub struct Encoder {
     /// The completed parts of the frame. `parts[0]` is an empty placeholder for `first` until the frame is complete.
     parts: Vec<Bytes>,
-    /// The first part of the frame, if others follow it. Its length field is filled in when the frame is complete.
+    /// The first part of a frame that has several parts. It stays mutable so that the frame's length can be filled in
+    /// at the end.
     first: Option<BytesMut>,
     /// The part that the next message is written to.
     open: BytesMut,

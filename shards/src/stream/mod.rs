@@ -66,7 +66,8 @@ pub struct Hello {
     pub batch_bytes_max: u32,
 }
 
-/// A follower's request for the records from its log end offset onward. It corresponds to Kafka's fetch (rule R19).
+/// A follower's request for the records from its log end offset onward. It corresponds to Kafka's Fetch request (rule
+/// R19 in `shards/README.md`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Subscribe {
     /// Identifies the subscription in later messages. The follower never reuses a handle on a stream.
@@ -158,7 +159,8 @@ pub enum FromLeader {
         /// The leader's high watermark and log start offset.
         ends: ReadEnds,
     },
-    /// The subscription is refused because the two logs diverge at or before `end` (rules R19-R21).
+    /// The subscription is refused because the two logs diverge at or before `end` (rules R19-R21 in
+    /// `shards/README.md`).
     Diverging {
         /// The handle from the follower's [`Subscribe`].
         handle: Handle,

@@ -56,12 +56,12 @@ pub(crate) struct Fence {
 /// The transaction state of one log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ledger {
-    /// The transactions without a marker.
+    /// The open transactions, which have no commit or abort marker yet.
     open: BTreeMap<ProducerId, Begun>,
     /// The first offset of each transaction in `open`.
     firsts: BTreeSet<Offset>,
-    /// Ended transactions whose markers may still be truncated, in marker order. Each entry holds the producer id and
-    /// the marker's offset, followed by where the transaction began.
+    /// Transactions that have ended, but whose markers could still be lost in a truncation. Each entry is
+    /// `((producer id, marker offset), start of the transaction)`. Entries are ordered by marker offset.
     pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
     /// The aborted transactions, by producer and marker offset.
     pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
@@ -73,8 +73,8 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Registers the log's next transactional batch. `settled` is an offset below which only an unclean election can
-    /// truncate the log. Markers below that offset are treated as final.
+    /// Registers the log's next transactional batch. Markers below the offset `settled` are treated as final, because
+    /// only an unclean election can truncate the log that far.
     pub fn record(&mut self, entry: Entry, settled: Offset) {
         let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
         let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {

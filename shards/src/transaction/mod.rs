@@ -47,7 +47,7 @@ pub struct Stamp {
     pub serial: u64,
 }
 
-/// The transaction that a produce request names.
+/// The transaction to which a produce request claims to belong.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Claim {
     /// The producer's `transactional.id`.
@@ -62,7 +62,7 @@ pub struct Claim {
 pub struct Verification {
     /// A correlation id, which the response repeats.
     pub number: u64,
-    /// The transaction that the produce request names.
+    /// The transaction to which the produce request claims to belong.
     pub claim: Claim,
     /// The producer whose batch waits for the verification.
     pub producer: Producer,
@@ -86,7 +86,7 @@ pub enum Write {
 pub enum Ending {
     /// The coordinator's decision. The marker fences the producer's older epochs.
     Decided(Producer, Outcome, Stamp),
-    /// An operator aborts a transaction that is open in exactly this producer epoch (KIP-664).
+    /// An abort forced by an operator (KIP-664). The transaction must be open in exactly this producer epoch.
     Forced(Producer),
 }
 

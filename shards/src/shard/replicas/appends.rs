@@ -29,7 +29,7 @@ pub(super) struct Terms {
 pub(super) struct Held {
     to: ReplyTo,
     answer: Answer,
-    /// The journal position that must be flushed for the records to be durable.
+    /// The records are durable once the journal is flushed up to this position.
     marker: Marker,
     deadline: Instant,
 }
@@ -190,8 +190,8 @@ impl Replicas {
         }
     }
 
-    /// Sends the delayed responses whose records are now durable, even if the journal still has a backlog. That backlog
-    /// may never clear, because replication and other producers can keep refilling it.
+    /// Sends the delayed responses whose records are now durable, even if the journal still has a backlog. Waiting for
+    /// the backlog to clear could take forever, because replication and other producers can keep refilling it.
     pub(super) fn release_flushed(&mut self, upto: Marker) {
         while self.held.front().is_some_and(|held| held.marker <= upto)
             && let Some(held) = self.held.pop_front()

@@ -46,7 +46,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Registers that the journal is flushed up to `upto`, and answers the deletions that are now complete.
+    /// Handles a completed journal flush up to `upto`, and answers the deletions that are now complete.
     pub(super) fn on_deletions_flushed(&mut self, upto: Marker) {
         for deletion in &mut self.deletions {
             deletion.marker = deletion.marker.filter(|&marker| marker > upto);

@@ -1,8 +1,8 @@
 //! The replicas of a shard with their logs, and the operations on them. Pure.
 //!
-//! Clients and followers reach the replicas only through this module, which knows nothing of their connections. Answers
-//! are queued with the request's token. [`Replicas::changed`] lists the replicas with updates for their followers, and
-//! [`Replicas::progressed`] lists the replicas with progress to report to their leaders.
+//! Clients and followers reach the replicas only through this module, which knows nothing of their connections. Each
+//! answer is queued with a token that identifies its request. [`Replicas::changed`] lists the replicas with updates for
+//! their followers, and [`Replicas::progressed`] lists the replicas with progress to report to their leaders.
 
 mod appends;
 mod deletions;

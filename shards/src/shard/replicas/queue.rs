@@ -23,7 +23,7 @@ pub(super) struct AppendQueue {
 struct Queued {
     id: PartitionId,
     /// The leader epoch in which the append arrived. If the epoch changes while the append is queued, the append is
-    /// refused: its sender may rely on what the log contained on arrival.
+    /// refused. The log may have changed with the epoch, and the sender may rely on its earlier contents.
     epoch: LeaderEpoch,
     terms: Terms,
     records: Bytes,

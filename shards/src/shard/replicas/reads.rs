@@ -1,5 +1,5 @@
-//! Reads records from the logs of a shard. Records in memory are returned
-//! without delay, and records in segments after the disk has returned them.
+//! Reads records from the logs of a shard. A read from memory is answered at once. A read from a segment is answered
+//! when the disk read completes.
 
 use bytes::Bytes;
 
@@ -33,8 +33,8 @@ pub(super) struct ReadOp {
     pub forgotten: Offset,
 }
 
-/// Pending disk reads, keyed by a ticket that the log returns with the result. There is at most one read per partition
-/// of a client request, and one per follower subscription.
+/// Pending disk reads, keyed by ticket. A ticket is a request id, which the log returns with the read's result. There
+/// is at most one read per partition of a client request, and one per follower subscription.
 #[derive(Debug, Default)]
 pub struct Reads {
     pending: Map<u64, Pending>,
@@ -60,8 +60,7 @@ impl Reads {
         self.last_ticket + 1
     }
 
-    /// Registers a follower's read that waits for the disk. The
-    /// read was issued with the ticket from [`Self::next_ticket`].
+    /// Registers a pending disk read for a follower. The read was issued with the ticket from [`Self::next_ticket`].
     pub fn wait_for_stream(&mut self, slot: Slot, read: StreamRead) {
         self.wait(Pending { slot, then: Then::Stream(read) });
     }

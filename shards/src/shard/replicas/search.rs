@@ -15,7 +15,7 @@ const TIMESTAMP_MS_MIN: i64 = -1;
 /// Maximum number of lookups in one search: two initial probes, plus 64 for a binary search over all timestamps.
 const QUESTIONS_MAX: u32 = 66;
 
-/// A search among the records that were committed when it began.
+/// A search by timestamp. It covers only records that were already committed when the search began.
 #[derive(Clone, Debug)]
 pub(super) struct Search {
     /// Only batches that end at or before this offset are searched.
@@ -88,8 +88,8 @@ impl Search {
         }
     }
 
-    /// Returns the matching record, or `None` if no batch was found or the best batch
-    /// has no match at or after `log_start`.
+    /// Returns the record that the search found. The result is `None` if no batch was found, or if that batch has no
+    /// matching record at or after `log_start`.
     pub fn found(&self, log_start: Offset) -> Option<Found> {
         let batch = self.best.as_ref()?;
         let header = batch::parse_header(batch).ok()?;

@@ -67,8 +67,8 @@ impl Partitions {
         }
     }
 
-    /// Pops the next `(slot, flushed end offset)` covered by a journal flush up to
-    /// `upto`. Call it until it returns `None`.
+    /// Pops the next append that is durable now that the journal is flushed up to `upto`. Returns its log's slot and
+    /// its end offset. Call this until it returns `None`.
     pub fn pop_flushed(&mut self, upto: Marker) -> Option<(Slot, Offset)> {
         let &(marker, slot, end) = self.flushing.front()?;
         if marker > upto {

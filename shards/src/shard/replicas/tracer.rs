@@ -1,4 +1,4 @@
-//! Times a sample of appends from arrival to commit, while an operator is watching.
+//! Measures the time from arrival to commit for a sample of appends, while an operator is watching.
 //!
 //! Only one append is traced at a time, and tracing needs no extra clock readings. An untraced append costs one
 //! comparison per stage.
@@ -23,7 +23,7 @@ pub struct Tracer {
     /// An append is traced only if it is written to the log during `from..until`.
     from: Instant,
     until: Instant,
-    /// The append most recently dequeued after waiting for journal space, and its arrival time.
+    /// The reply address and arrival time of the last append that left the queue of appends waiting for journal space.
     dequeued: Option<(ReplyTo, Instant)>,
     running: Option<Running>,
     /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.
@@ -77,7 +77,7 @@ impl Tracer {
         self.running = Some(Running { slot, end, arrived, trace });
     }
 
-    /// Returns the running trace if it belongs to `slot` and all its records lie before `end`.
+    /// Returns the running trace if the traced append belongs to `slot` and ends at or before `end`.
     fn reached(&mut self, slot: Slot, end: Offset) -> Option<&mut Running> {
         self.running.as_mut().filter(|running| running.slot == slot && running.end <= end)
     }
@@ -100,7 +100,7 @@ impl Tracer {
         }
     }
 
-    /// Notes the leader's flush, and finishes the trace once the high watermark has passed its records.
+    /// Notes when the leader has flushed the traced append, and finishes the trace once that append is committed.
     pub fn on_progress(&mut self, now: Instant, slot: Slot, partition: &Partition) {
         let Some(running) = self.running.as_mut().filter(|running| running.slot == slot) else { return };
         let elapsed_us = micros(now - running.arrived);

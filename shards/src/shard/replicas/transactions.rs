@@ -1,5 +1,5 @@
-//! Handles transactional appends: batches from producers, and transaction markers and offset commits from the control
-//! core.
+//! Handles transactional appends. Producers send record batches, and the control core sends transaction markers and
+//! offset commits.
 //!
 //! The first batch of a transaction waits here while the coordinator verifies the transaction. The producer's later
 //! batches queue behind it to keep their order. The wait lasts until a definite answer arrives or the deadline passes.
@@ -33,7 +33,7 @@ pub struct Unverified {
     numbers: BTreeMap<(PartitionId, Producer), u64>,
     last_number: u64,
     bytes: usize,
-    /// Requests that are not yet sent to the control core.
+    /// Verification requests that have not been sent to the control core yet.
     pub requests: Vec<Verification>,
 }
 
@@ -48,7 +48,8 @@ struct Parked {
 }
 
 impl Replicas {
-    /// Returns the operation to run now. A transactional append that needs verification is held back instead.
+    /// Returns the operation if it can run now. A transactional append that needs verification is queued instead, and
+    /// the result is `None`.
     #[inline]
     pub fn verify(&mut self, to: ReplyTo, partition: PartitionId, op: Op) -> Option<Op> {
         match op {

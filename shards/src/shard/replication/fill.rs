@@ -1,4 +1,4 @@
-//! Fills the gaps that compaction left in a log, before its batches are sent to followers.
+//! Fills offset gaps in the batches that a leader sends to followers. Compaction leaves such gaps.
 //!
 //! Missing offsets are sent as batches without records, each carrying the leader epoch of its offsets in
 //! the leader's log. This serves two purposes:

@@ -75,7 +75,7 @@ impl Replication {
         }
     }
 
-    /// Handles the definite refusal of an ISR proposal (rule R10).
+    /// Drops an ISR proposal that was refused and is certain never to commit (rule R10 in the crate's README).
     pub fn on_isr_refused(
         &mut self,
         replicas: &mut Replicas,
@@ -105,7 +105,8 @@ impl Replication {
         self.now + self.config.lag_max / 2
     }
 
-    /// Checks for lagging followers (rule R5). Also retries refused ISR proposals. Runs every `lag_max / 2`.
+    /// Checks for lagging followers (rule R5 in the crate's README). Also retries refused ISR proposals. Runs every
+    /// `lag_max / 2`.
     pub fn check_lag(&mut self, replicas: &mut Replicas) {
         let mut any = false;
         for slot in replicas.partitions.taken() {

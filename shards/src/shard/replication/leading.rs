@@ -6,7 +6,7 @@
 //! capacity. Their records are read from segments if necessary.
 //!
 //! Followers outside the ISR have a low in-flight limit, which protects produce latency: in a follower's journal, new
-//! records queue behind catch-up records. A follower whose log is busy lowers the limit further (see
+//! records queue behind catch-up records. A follower whose log is under load lowers the limit further (see
 //! [`super::following`]). Each follower outside the ISR is still served occasionally. If its lag does not shrink, it
 //! gets priority, even at the cost of produce latency (see [`super::urgency`]). So no follower starves.
 //!
@@ -57,8 +57,8 @@ pub(super) struct Outflow {
     catching_up: usize,
     /// The number of segment reads in progress.
     reads: usize,
-    /// The send that is being timed to measure an in-sync follower's acknowledgement latency, as
-    /// `(subscription, end offset of the records, send time)`. Only one send is timed at a time.
+    /// The current sample of an in-sync follower's acknowledgement latency, as
+    /// `(subscription, end offset of the records sent, send time)`. Only one send is measured at a time.
     timed: Option<(Handle, Offset, Instant)>,
     /// Record bytes sent since the stream was opened.
     bytes_sent: u64,
@@ -363,7 +363,8 @@ impl Replication {
         replicas.changed = changed;
     }
 
-    /// Sends the high watermark and log start updates that could not piggyback on records in time.
+    /// Sends the pending high watermark and log start updates on their own, because no records were sent in time to
+    /// carry them.
     pub fn tell_news(&mut self, replicas: &mut Replicas) {
         for conn in std::mem::take(&mut self.news) {
             let Self { streams, active, .. } = self;

@@ -47,7 +47,7 @@ enum Timer {
     Link(NodeId, ShardId),
     /// Retries appending replicated records that the log could not accept.
     Stalled,
-    /// Sends the high watermark updates that could not piggyback on records in time.
+    /// Sends the pending high watermark updates on their own, because no records were sent in time to carry them.
     News,
     /// Followers outside the ISR may be sent more records.
     CatchUp,
@@ -78,8 +78,8 @@ pub(super) struct Replication {
     /// Followers outside the ISR are sent no records before this time.
     catch_up_from: Instant,
     throttles: Throttles,
-    /// The time until which each throttle blocks sends, by follower node. The key `None` is the
-    /// throttle that all followers share.
+    /// For each throttled follower node, the time at which sending may resume. The key `None` stands for the throttle
+    /// that all followers share.
     throttled_until: BTreeMap<Option<NodeId>, Instant>,
     /// The subscriptions that a throttle has paused, see `throttled_until`.
     throttled: Vec<(ConnId, crate::stream::Handle)>,

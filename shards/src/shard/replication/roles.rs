@@ -1,4 +1,4 @@
-//! Applies assignments, and updates pending requests and subscriptions when a replica's role changes.
+//! Applies partition assignments, and updates pending requests and subscriptions when a replica's role changes.
 
 use super::Replication;
 use crate::front::Throttles;

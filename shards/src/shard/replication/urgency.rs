@@ -18,7 +18,7 @@ const URGENCY_MAX: u8 = 4;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CatchUpUrgency {
     urgency: u8,
-    /// `(time, follower's position, log end offset)` as of the last check.
+    /// The values at the last check: `(time, next offset to send to the follower, leader's log end offset)`.
     seen: Option<(Instant, Offset, Offset)>,
     /// Whether the follower has been sent the whole log since the last check.
     was_at_end: bool,

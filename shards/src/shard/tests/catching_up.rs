@@ -1,5 +1,5 @@
-//! Tests of followers that are far behind: records come from segments, the log start has
-//! moved, or offsets were compacted away. The last ones are tests of reading from followers.
+//! Tests of followers that are far behind: records come from segments, the log start has moved, or offsets were
+//! compacted away. The tests at the end of the file cover consumers that read from followers.
 
 use super::cluster::*;
 use super::*;

@@ -1,7 +1,7 @@
-//! Shards of several nodes that are connected in memory. The test acts as their controller.
+//! A test cluster, whose nodes are connected in memory. The test acts as the controller.
 //!
 //! Connections deliver whole frames in order. A test can hold back the frames from one node to another, cut nodes off,
-//! stop disks, and restart nodes with the files that it chooses.
+//! stop disks, and restart a node from any set of files.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -126,7 +126,7 @@ impl Cluster {
         self.run();
     }
 
-    /// Commits metadata of a partition with all three nodes as replicas, and sends it to the running shards.
+    /// Commits a partition's metadata and sends it to the running shards. All three nodes are replicas.
     pub fn assign(
         &mut self,
         index: u32,
@@ -356,7 +356,7 @@ impl Cluster {
         }
     }
 
-    /// Jumps to this time, and fires the timers that are due.
+    /// Sets the clock to `now`, and fires the timers that are due.
     pub fn at(&mut self, now: Instant) {
         for at in self.ats() {
             let rig = self.rigs.get_mut(&at).unwrap();

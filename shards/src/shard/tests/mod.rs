@@ -45,7 +45,7 @@ impl Front for Echo {
         Some(ShardId(u16::try_from(partition.index.0 / 100).ok()?))
     }
 
-    /// Partition 9 accepts no timestamps from the future.
+    /// Forbids future timestamps in partition 9, and sets no limit for the other partitions.
     fn timestamp_ahead_ms_max(&self, (): &(), partition: PartitionId) -> i64 {
         if partition.index.0 == 9 { 0 } else { i64::MAX }
     }

@@ -1,7 +1,7 @@
 //! The follower's side of replication streams: links to the leaders' shards, and the subscriptions over them.
 //!
-//! A link is one stream to a remote shard, shared by all partitions replicated from that shard. It opens with the first
-//! such partition and closes with the last. A broken link reconnects with backoff.
+//! A link is one stream to a remote shard, shared by all partitions replicated from that shard. It stays open as long
+//! as there is at least one such partition. A broken link reconnects with backoff.
 //!
 //! Only the leader's node knows which of its shards owns a partition. So the follower subscribes at the last known
 //! owner, or at the node's first shard if it knows none. A shard that is not the owner redirects the follower to the
@@ -11,8 +11,8 @@
 //! recognise and drop late messages for an earlier leader epoch or log position (rule R22 in the crate's README).
 //!
 //! While the log cannot accept records, the stream stalls and the leader gets no new flow-control credit. While the log
-//! is merely busy, the follower withholds part of the credit. The leader then sends less to replicas outside the ISR.
-//! This delays no producer, because producers wait only for in-sync replicas.
+//! is under load but still accepts records, the follower withholds part of the credit. The leader then sends less to
+//! replicas outside the ISR. This delays no producer, because producers wait only for in-sync replicas.
 
 mod taking;
 
@@ -46,7 +46,7 @@ pub(super) struct Following {
     followed: Map<Slot, Followed>,
     by_handle: Map<Handle, Slot>,
     last_handle: u32,
-    /// Partitions whose progress must be acknowledged to their leaders.
+    /// Partitions for which this shard must send an acknowledgement to the leader.
     pub acks: Vec<Slot>,
     /// Links that may have to be opened or closed, or that have subscriptions to send.
     busy: BTreeSet<LinkId>,
@@ -55,7 +55,7 @@ pub(super) struct Following {
 #[derive(Debug, Default)]
 struct Link {
     state: LinkState,
-    /// The number of failed attempts to connect since a subscription was last accepted.
+    /// The number of failed dials and lost connections. It is reset when a subscription is accepted.
     tries: u32,
     /// Partitions that need a subscription as soon as the link is open.
     wanting: BTreeSet<Slot>,

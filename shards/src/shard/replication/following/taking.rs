@@ -100,8 +100,8 @@ impl Replication {
         }
     }
 
-    /// Grants the leader new credit once enough bytes were received to justify a message. While the log is busy, the
-    /// shard withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. That is enough to make the leader slow its
+    /// Grants the leader new credit once enough bytes were received to justify a message. While the log is under load,
+    /// the shard withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. That is enough to make the leader slow its
     /// sends to replicas outside the ISR. In-sync replicas can still use the rest of the window.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
@@ -188,7 +188,7 @@ impl Replication {
         Some(replicas.partitions.get(slot)?.follower()?.epoch)
     }
 
-    /// Like [`Self::asked`], but also returns `None` unless this shard follows the partition in leader epoch `epoch`.
+    /// Returns the same partition as [`Self::asked`], but only if this shard follows it in leader epoch `epoch`.
     fn subscribed(
         &self,
         replicas: &Replicas,
@@ -261,7 +261,8 @@ impl Replication {
         }
     }
 
-    /// Truncates the log, or empties and restarts it, so that it agrees with the leader's log. Then subscribes again.
+    /// Makes the log agree with the leader's, by truncating it or by emptying it and restarting at a new offset. Then
+    /// subscribes again.
     fn truncation(&mut self, replicas: &mut Replicas, slot: Slot, truncation: Truncation) {
         let partition = &replicas.partitions[slot];
         let (end, high_watermark) = (partition.log_end(), partition.high_watermark());
@@ -327,7 +328,7 @@ impl Replication {
         start > log_start || end < start
     }
 
-    /// Applies the high watermark and the log start of a leader (rules R17, R24).
+    /// Applies the leader's high watermark and log start offset (rules R17 and R24 in the crate's README).
     fn learn(&mut self, replicas: &mut Replicas, slot: Slot, epoch: LeaderEpoch, ends: ReadEnds) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
         let learnt = partition.learn(epoch, ends);
