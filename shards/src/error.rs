@@ -1,6 +1,6 @@
-//! The errors of operations on partitions. Pure.
+//! Errors returned by partition operations. Pure.
 
-/// Why a partition refused an operation. The client protocol maps each reason to its own code, in one place.
+/// Why a partition refused an operation. The client protocol maps the variants to its wire error codes in one place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PartitionError {
@@ -16,7 +16,7 @@ pub enum PartitionError {
     /// The request's leader epoch is newer than the replica's.
     #[error("the leader epoch is newer than the partition's")]
     UnknownLeaderEpoch,
-    /// The offset lies outside the log or, for a deletion, above the high watermark.
+    /// The offset lies outside the log, or a request to delete records names an offset above the high watermark.
     #[error("the offset lies outside the log")]
     OffsetOutOfRange,
     /// A new leader's high watermark is still below the start of its epoch, or a follower has not
@@ -26,7 +26,7 @@ pub enum PartitionError {
     /// A batch has a wrong length or CRC.
     #[error("the batch is damaged (length or CRC)")]
     CorruptBatch,
-    /// A batch breaks a rule of the record format or of idempotent producers.
+    /// A batch violates the record format or the rules for idempotent producers.
     #[error("the batch breaks a rule of its format or of idempotent producers")]
     InvalidBatch,
     /// A batch has a format version (magic byte) other than 2.
@@ -47,7 +47,7 @@ pub enum PartitionError {
     /// A record's timestamp is further behind the node's clock than `message.timestamp.before.max.ms` allows.
     #[error("a record's timestamp is older than the topic allows (message.timestamp.before.max.ms)")]
     TimestampTooOld,
-    /// A batch's sequence number does not follow its producer's last one.
+    /// A batch's sequence number is not the next one expected from its producer.
     #[error("the sequence number does not follow the producer's last one")]
     OutOfOrderSequence,
     /// The producer is fenced by a newer producer epoch.

@@ -1,12 +1,12 @@
 //! Splits a byte stream into frames. Each frame is preceded by its length as 4
 //! bytes, big-endian. Clients and peers both use this framing.
 //!
-//! This module is pure: it never touches a socket. A frame that lies whole within a received slice is copied once.
+//! This module is pure: it never touches a socket. A frame that arrives in a single slice of input is copied once.
 //! Consecutive small frames share one allocation, because a slice may hold hundreds of pipelined requests and one
 //! allocation per request would dominate the I/O driver's cost.
 //!
-//! If much of a large frame is still missing, the driver takes out the partial body ([`FrameAssembler::take_body`]),
-//! receives directly into it and puts it back. This avoids a second copy.
+//! If much of a large frame is still missing, the driver takes the frame's buffer ([`FrameAssembler::take_body`]),
+//! reads from the socket directly into that buffer, and hands it back. This avoids a second copy.
 //!
 //! The memory that a frame takes depends on the bytes received, never on the announced
 //! length: a body's capacity is at most 64 KiB or four times the bytes in it, whichever
@@ -27,12 +27,12 @@ const GROWTH: usize = 4;
 /// Frames of up to this many bytes may share an allocation with adjacent frames.
 const SMALL: usize = 1024;
 
-/// Largest size of an allocation that small frames share, in bytes, including their length
-/// fields. As long as one of the frames is in use, the whole allocation stays in memory.
+/// Maximum size in bytes of an allocation shared by small frames, including their length fields. As long as one of the
+/// frames is in use, the whole allocation stays in memory.
 const RUN: usize = 4096;
 
-/// Returns the name of another protocol if the length field `announced` matches that protocol's first bytes. This
-/// detects clients that connected to the wrong port.
+/// Detects a client that connected to the wrong port. If the supposed length field `announced` is really the first four
+/// bytes of another known protocol, returns that protocol's name.
 pub fn foreign_protocol(announced: u32) -> Option<&'static str> {
     match &announced.to_be_bytes() {
         // A handshake record (22) of any version from SSL 3.0 to TLS 1.3.
@@ -161,7 +161,7 @@ impl FrameAssembler {
         Self { frame_bytes_max, state: BETWEEN }
     }
 
-    /// Changes the limit for the frames whose length fields arrive from now on.
+    /// Changes the maximum frame length. A frame whose length field has already arrived is not affected.
     pub fn set_limit(&mut self, frame_bytes_max: u32) {
         self.frame_bytes_max = frame_bytes_max;
     }

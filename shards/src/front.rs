@@ -18,8 +18,8 @@ use crate::time::Instant;
 /// Replication throttles, keyed by partition and follower node. They apply to followers outside the ISR.
 pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
 
-/// Limits how fast a leader shard sends to a throttled follower, in bytes per second. If both fields are set, both
-/// limits apply.
+/// Rate limits on the data sent from a leader's shard to a throttled follower, in bytes per second. If both fields are
+/// set, both limits apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Throttle {
     /// The limit for all followers together.
@@ -54,7 +54,8 @@ pub trait Front: Sized + 'static {
     /// Creates the session of a new connection from the client at `peer`.
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Self::Session;
 
-    /// Called right after [`Self::open`] if the client has presented a TLS certificate, which the driver has verified.
+    /// Handles the client's TLS certificate, which the driver has verified. The shard calls this right after
+    /// [`Self::open`] if the client presented a certificate.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_certificate(
         &mut self,
@@ -64,8 +65,8 @@ pub trait Front: Sized + 'static {
     ) {
     }
 
-    /// Handles one whole frame, without its length prefix. Every frame is
-    /// answered once, in order, or the connection closes.
+    /// Handles one whole frame, without its length prefix. The session must answer every frame once and in order, or
+    /// close the connection.
     fn on_frame(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frame: Bytes);
 
     /// Handles the result of the operation that the session submitted with `token`. The session must ignore results
@@ -84,7 +85,7 @@ pub trait Front: Sized + 'static {
     /// Handles the expiry of a timer that the session set with [`Act::SetTimer`].
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token);
 
-    /// Called before [`Self::on_closed`] if the client has closed its connection. `frames` were received but not yet
+    /// Handles a disconnect by the client, before [`Self::on_closed`] is called. `frames` were received but not yet
     /// handled. No response can be sent. The default drops the frames.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frames: Vec<Bytes>) {}
@@ -97,8 +98,8 @@ pub trait Front: Sized + 'static {
     /// while this number is at the shard's limit.
     fn in_flight(&self, session: &Self::Session) -> usize;
 
-    /// Returns the local shard that owns the replica of `partition`. Followers that subscribe at the wrong shard are
-    /// redirected to the owner. The default returns `None`, which is enough for a node with one shard.
+    /// Returns the local shard that owns the replica of `partition`. A follower that tries to replicate from the wrong
+    /// shard is redirected to the owner. The default returns `None`, which is enough for a node with one shard.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         None
@@ -131,19 +132,19 @@ pub trait Front: Sized + 'static {
         false
     }
 
-    /// Whether the shard opens an in-process session, through which the program that embeds this crate acts as a
-    /// client. Its connection id is [`ConnId::INSIDE`]. The session gets an empty frame after each metadata change and
-    /// each call of `Gate::knock`. Bytes that it sends are discarded.
+    /// Whether the shard opens an in-process session, which lets the embedding program act as a client. The session's
+    /// connection id is [`ConnId::INSIDE`]. The session gets an empty frame after each metadata change and each call of
+    /// `Gate::knock`. Bytes that it sends are discarded.
     fn has_inside(&self) -> bool {
         false
     }
 
-    /// Called with each new metadata snapshot, before any session sees it.
+    /// Handles each new metadata snapshot before any session sees it.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_view(&mut self, now: Instant, view: &Self::View) {}
 
-    /// Whether this metadata snapshot suffices to serve clients. Requests wait until this first returns `true`; later
-    /// snapshots are not checked. The default returns `true`.
+    /// Whether this metadata snapshot suffices to serve clients. Requests wait until this method returns `true` for the
+    /// first time. Later snapshots are not checked. The default returns `true`.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn is_ready(&self, view: &Self::View) -> bool {
         true
@@ -155,12 +156,12 @@ pub trait Front: Sized + 'static {
         None
     }
 
-    /// Returns the counters of this protocol on this shard since the start.
+    /// Returns the protocol's cumulative counters for this shard.
     fn stats(&self) -> FrontStats {
         FrontStats::default()
     }
 
-    /// Returns this shard's login counters since the start.
+    /// Returns this shard's cumulative login counters.
     fn logins(&self) -> Vec<LoginStats> {
         Vec::new()
     }
@@ -226,7 +227,7 @@ pub enum Act<F: Front> {
         /// The token with which the timer was set.
         token: Token,
     },
-    /// Closes the connection once everything sent before has been written, or once the idle timeout has passed.
+    /// Closes the connection once all queued bytes have been written, or once the idle timeout has passed.
     Close {
         /// The reason recorded in the metrics of closed connections.
         reason: CloseReason,
@@ -239,7 +240,7 @@ pub enum Act<F: Front> {
 }
 
 impl<F: Front> Act<F> {
-    /// Converts this action to the same action of protocol `G`, which wraps protocol `F`.
+    /// Converts an `Act<F>` to the equivalent `Act<G>`, for a protocol `G` that wraps protocol `F`.
     pub fn into_act_of<G: Front<Request = F::Request>>(self) -> Act<G> {
         match self {
             Self::Submit { shard, partition, token, op } => Act::Submit { shard, partition, token, op },

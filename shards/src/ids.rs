@@ -28,8 +28,8 @@ number! {
     Offset(u64)
 }
 number! {
-    /// The number of a leader's term in one partition. It grows by one at each election, but not for an
-    /// ISR change alone.
+    /// The number of a leader's term in one partition. It grows by one at each election. An ISR change alone does not
+    /// increase it.
     LeaderEpoch(u32)
 }
 number! {
@@ -123,7 +123,7 @@ impl LeaderEpoch {
     }
 }
 
-/// The id of a topic. A new topic with the name of a deleted one gets another id.
+/// The id of a topic. A topic that is deleted and recreated with the same name gets a new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct TopicId(pub u128);

@@ -30,7 +30,7 @@ impl Excess {
         self.0 += unpacked.len().saturating_sub(batch.len().saturating_mul(UNPACKED_PER_BYTE_MAX));
     }
 
-    /// Whether the total has grown by more than `UNPACKED_BYTES_MAX` since `earlier`.
+    /// Whether this total exceeds `earlier`, a previous copy of it, by more than `UNPACKED_BYTES_MAX`.
     pub(crate) fn is_too_large(self, earlier: Self) -> bool {
         self.0 - earlier.0 > UNPACKED_BYTES_MAX
     }

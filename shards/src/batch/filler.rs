@@ -1,8 +1,8 @@
 //! Builds fillers: empty batches that occupy a range of offsets. A leader sends fillers to its followers in place of
 //! the gaps that compaction has left, because a follower must append contiguous offsets.
 //!
-//! A filler also tells the follower which leader epoch the missing offsets belong to. Without it, the follower could
-//! assign them to the wrong epoch and then report a wrong end offset for that epoch.
+//! A filler also tells the follower which leader epoch the missing offsets belong to. Otherwise the follower could
+//! assign those offsets to the wrong epoch and then report a wrong end offset for that epoch.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

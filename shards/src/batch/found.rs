@@ -15,8 +15,8 @@ pub struct Found {
     pub timestamp_ms: i64,
 }
 
-/// To compute its largest timestamp, a batch is decompressed to at most this multiple of its size, or to
-/// [`TIMED_BYTES_MIN`] bytes if that is more. The limit keeps a decompression bomb from stalling the shard.
+/// Limits how much of a batch is decompressed to find its largest timestamp, as a multiple of the batch's size. At
+/// least [`TIMED_BYTES_MIN`] bytes are always allowed. The limit keeps a decompression bomb from stalling the shard.
 const TIMED_BYTES_PER_BYTE: usize = 64;
 const TIMED_BYTES_MIN: usize = 1024 * 1024;
 
@@ -44,7 +44,7 @@ pub(super) fn max_timestamp_counted(header: &BatchHeader, batch: &[u8], excess: 
     record::timestamps(records, header).fold(first_ms.max(-1), |max_ms, (_, ms)| max_ms.max(ms))
 }
 
-/// Returns the first record of the stored `batch` that is at or after `from` and has a timestamp of at least
+/// Searches the stored `batch`, starting at offset `from`, for the first record with a timestamp of at least
 /// `timestamp_ms`. `None` means that all timestamps in the batch are smaller, or that compaction left no record.
 ///
 /// If the header's max timestamp is large enough but no record matches, the result falls back to the batch's first

@@ -8,7 +8,8 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// The batches of one append may always decompress to this many bytes in total, whatever their compression ratio.
+/// Lower bound on the decompression budget of one append, in bytes. Up to this total size, any compression ratio is
+/// allowed.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 

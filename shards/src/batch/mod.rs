@@ -67,8 +67,8 @@ pub const OUTSIDE_CRC_BYTES: usize = 21;
 pub const PATCHED_PREFIX_BYTES: usize = 16;
 /// Largest number of batches that a produce request may have for one partition. Real clients send one.
 pub const RECORD_SET_BATCHES_MAX: usize = 1024;
-/// Limit on the decompressed size of records, in bytes. It applies to a whole record set produced to a compacted topic,
-/// and to each batch read by compaction or by a search.
+/// Limit on the decompressed size of records, in bytes. In a produce request to a compacted topic, it applies to all of
+/// a partition's batches together. In compaction and timestamp searches, it applies to each batch.
 pub const UNPACKED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 const MAGIC_AT: usize = 16;
@@ -105,7 +105,7 @@ impl Attributes {
     const TRANSACTIONAL: u16 = 0x10;
     const CONTROL: u16 = 0x20;
     const DELETE_HORIZON: u16 = 0x40;
-    /// Bits that a producer may not set: the delete horizon of a compacted log, and undefined ones.
+    /// Attribute bits that a producer may not set: the delete horizon flag and all undefined bits.
     const NOT_FOR_PRODUCERS: u16 = 0xffc0;
 
     /// Returns how the records are compressed, or `None` if the format does not define this codec.
@@ -241,8 +241,8 @@ impl BatchHeader {
         }
     }
 
-    /// Whether the batch still has all its records and no delete horizon. If so, the base timestamp is the first
-    /// record's timestamp.
+    /// Whether the batch has lost no records to compaction and has no delete horizon. If so, the base timestamp is the
+    /// first record's timestamp.
     fn is_as_produced(&self) -> bool {
         !self.attributes.has_delete_horizon() && u64::from(self.records) == self.offsets()
     }
@@ -423,8 +423,8 @@ impl<'a> Batches<'a> {
     }
 }
 
-/// Checks the batches that a produce request has for one partition. Each batch must be complete and of format 2, with
-/// a correct CRC and legal attributes. It must be within the limits, and its records must be numbered from 0 to n-1.
+/// Validates one partition's batches from a produce request. Each batch must be complete and of format 2, with a
+/// correct CRC and legal attributes. It must be within `limits`, and its records must be numbered from 0 to n-1.
 ///
 /// Compressed records are checked only if the topic requires keys. In that case, the total decompressed size of all
 /// batches must not exceed [`UNPACKED_BYTES_MAX`].
@@ -466,8 +466,8 @@ pub(crate) fn validate_counted<'a>(
     Ok(batches)
 }
 
-/// Checks the first batch in `bytes`. If its records must be
-/// decompressed, their size is subtracted from `unpacked_bytes_max`.
+/// Checks the first batch in `bytes`. If records are decompressed to check their keys, their size is subtracted from
+/// the remaining budget, `unpacked_bytes_max`.
 fn validate_one(
     bytes: &[u8],
     limits: Limits,

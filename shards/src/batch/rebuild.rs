@@ -5,7 +5,7 @@
 
 use super::{Attributes, CRC_AT, HEADER_BYTES, OUTSIDE_CRC_BYTES, PREFIX_BYTES};
 
-/// The fields of a batch that are rewritten, with their new values.
+/// The new field values for a rewritten batch.
 #[derive(Clone, Copy, Debug)]
 pub struct Rebuilt<'a> {
     /// The new attribute bits, whose codec must match `body`.
@@ -21,7 +21,8 @@ pub struct Rebuilt<'a> {
     pub body: &'a [u8],
 }
 
-/// Appends `original` to `out`, with the fields of `new` and a new CRC. `original` must be one whole batch.
+/// Appends a rewritten copy of `original` to `out`. The copy has the field values from `new` and a recomputed CRC.
+/// `original` must be one whole batch.
 pub fn put_rebuilt(out: &mut Vec<u8>, original: &[u8], new: Rebuilt<'_>) {
     let start = out.len();
     let header: &[u8; HEADER_BYTES] = original.first_chunk().expect("a batch is at least its header");

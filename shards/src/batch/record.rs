@@ -174,7 +174,7 @@ impl<'a> Record<'a> {
         (0..count.unwrap_or(0)).map_while(move |_| Some((left.nullable()??, left.nullable()?)))
     }
 
-    /// Appends a copy of the record to `out`, with another timestamp delta.
+    /// Appends a copy of the record to `out`, replacing its timestamp delta with `timestamp_delta_ms`.
     pub fn put_with_timestamp_delta(&self, out: &mut Vec<u8>, timestamp_delta_ms: i64) {
         let offset_delta = i64::from(self.offset_delta);
         let len = 1 + varint_bytes(timestamp_delta_ms) + varint_bytes(offset_delta) + self.fields.len();

@@ -24,7 +24,7 @@ impl Default for BatchWriter {
 }
 
 impl BatchWriter {
-    /// Creates an empty batch with room for `bytes` of records.
+    /// Creates an empty batch and reserves `bytes` bytes for its records.
     pub fn with_capacity(bytes: usize) -> Self {
         let mut all = Vec::with_capacity(HEADER_BYTES + bytes);
         all.put_bytes(0, HEADER_BYTES);
@@ -41,7 +41,7 @@ impl BatchWriter {
         self.bytes.len()
     }
 
-    /// Returns the bytes of the records so far.
+    /// Returns the records encoded so far, without the batch header.
     pub fn body(&self) -> &[u8] {
         &self.bytes[HEADER_BYTES..]
     }

@@ -1,7 +1,7 @@
 //! Disk operations as data: the operations that the log requests from a driver, and their results.
 //!
-//! This module is pure. Operations of one shard may complete in any order. Where order matters, the log waits for the
-//! event of one operation before it issues the next.
+//! This module is pure. Operations of one shard may complete in any order. Where order matters, the log waits for one
+//! operation to complete before it issues the next.
 //!
 //! A shard uses two folders. Its own folder holds the checkpoint and the journal files. Journal files are preallocated,
 //! and written in whole sectors with direct I/O. All shards of the node share the `partitions` folder, which has one
@@ -54,7 +54,7 @@ impl FileNo {
 /// other bits identify that file.
 pub const ADOPTED: u32 = 1 << 31;
 
-/// Identifies a segment by its partition, its base offset and how often it was compacted.
+/// Identifies a segment by its partition, its base offset and its compaction generation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SegmentName {
     /// The partition whose log contains the segment.
@@ -72,7 +72,7 @@ impl SegmentName {
         self.generation >= ADOPTED
     }
 
-    /// Returns how often the segment's records were compacted.
+    /// Returns the number of times that the segment's records have been compacted.
     pub fn compactions(&self) -> u32 {
         if self.is_adopted() { 0 } else { self.generation }
     }
@@ -173,8 +173,8 @@ pub enum DiskOp {
         /// Size of the new file, in bytes.
         size: u64,
     },
-    /// Like [`DiskOp::Prepare`], but allocates the blocks without writing them. The file is ready much sooner, but the
-    /// first small writes to it take longer.
+    /// Like [`DiskOp::Prepare`], but allocates the blocks without writing them. The file is ready much sooner, but
+    /// small writes to its unwritten blocks take longer.
     Allocate {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -201,7 +201,7 @@ pub enum DiskOp {
         op: OpNo,
         /// The deleted segment whose file is reused.
         segment: SegmentName,
-        /// The number that the file had in the journal. No file of this number may exist.
+        /// The file's original journal file number, which it gets back. No journal file with this number may exist.
         to: FileNo,
         /// Size that the file must have, in bytes.
         size: u64,
@@ -221,8 +221,8 @@ pub enum DiskOp {
     /// memory. Their start address and their total length are multiples of [`SECTOR`].
     ///
     /// With `sync`, the bytes of this write are durable when [`DiskEvent::Written`] arrives, but those of earlier
-    /// writes may not be. On a copy-on-write file system, even overwriting needs free space. If there is none, the
-    /// event is [`DiskEvent::Unwritten`].
+    /// writes may not be. On a copy-on-write file system, even overwriting needs free space. If the disk is full, the
+    /// write completes with [`DiskEvent::Unwritten`].
     Write {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -424,7 +424,8 @@ pub enum DiskEvent {
 }
 
 impl DiskEvent {
-    /// Returns the result of a [`DiskOp::List`] that found `files`, of which `linked` have another hard link.
+    /// Builds the completion event for a [`DiskOp::List`]. `files` are all journal files found, and `linked` are the
+    /// files with more than one hard link.
     pub fn listed(op: OpNo, files: Vec<(FileNo, u64)>, linked: Vec<FileNo>) -> Self {
         if linked.is_empty() {
             Self::Listed { op, result: Ok(files) }

@@ -156,7 +156,8 @@ mod tests {
         assert_eq!(packed[..6], [0x04, 0x22, 0x4d, 0x18, 0x60, 0x40]);
     }
 
-    /// The input is "highwater " five times, compressed with zlib's gzip and the command-line tools of lz4 and zstd.
+    /// Each input holds five repetitions of "highwater ". The gzip input was made with zlib, and the lz4 and zstd
+    /// inputs with their command-line tools.
     #[test]
     fn output_of_other_implementations_is_read() {
         let plain = b"highwater ".repeat(5);

@@ -11,7 +11,7 @@ use crate::batch::Compression;
 
 const ZSTD_LEVEL: i32 = 3;
 pub(super) const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
-/// Number of bytes at the start of xerial's frame that distinguish it from a bare block.
+/// Length of the magic number that distinguishes xerial's snappy framing from a bare snappy block, in bytes.
 const XERIAL_MAGIC_BYTES: usize = 8;
 const XERIAL_BLOCK_BYTES: usize = 32 * 1024;
 

@@ -39,7 +39,7 @@ pub(super) struct Extent {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
     pub(super) header: SegmentHeader,
-    /// The extents, which cover all frames of the virtual segment file without a gap.
+    /// The extents. Together they cover every batch in the virtual segment file, without gaps.
     pub(super) extents: Vec<Extent>,
 }
 
@@ -54,7 +54,7 @@ impl Layout {
     }
 
     /// Adds the next batch: `len` is its size in bytes, `next` its end offset, and `chunk` the byte range of its
-    /// journal chunk. A new chunk joins the last extent if that extent then spans at most `extent_bytes` bytes of the
+    /// journal chunk. A new chunk is added to the last extent if the result spans at most `extent_bytes` bytes of the
     /// file. Otherwise the chunk starts a new extent.
     pub(in crate::log) fn push(
         &mut self,

@@ -20,13 +20,14 @@ use crate::log::segment::scan::FIRST_FRAME;
 
 /// Number of layouts that stay in memory. The layout of a 64 MiB file takes about 4 KiB.
 const LAYOUTS_MAX: usize = 256;
-/// Size of the first read of a layout's file, in bytes. If the file is longer, the read is repeated with four times the
-/// size.
+/// Number of bytes requested in the first attempt to read a layout file. If the file is longer, the read is repeated
+/// with four times the size.
 const LAYOUT_READ_BYTES: u32 = 16 * 1024;
 /// Maximum size of a valid layout file, in bytes.
 const LAYOUT_BYTES_MAX: u32 = 16 * 1024 * 1024;
 
-/// Serves one shard's reads of segments that are hard-linked journal files, converting them to the segment format.
+/// Serves one shard's reads of adopted segments (hard-linked journal files). It converts the journal's data to the
+/// ordinary segment format.
 #[derive(Debug)]
 pub(in crate::log) struct Views {
     extent_bytes: u32,
@@ -57,7 +58,7 @@ enum Awaited {
     Layout {
         len: u32,
     },
-    /// The next read of a segment scan that rebuilds a missing or damaged layout.
+    /// A read that is part of a scan of the segment. The scan rebuilds a missing or damaged layout.
     Scan {
         scan: ChunkScan,
         layout: Layout,
@@ -73,7 +74,8 @@ pub(in crate::log) enum Progress {
 }
 
 impl ViewRead {
-    /// Appends the requested part of `bytes` to the result. `bytes` begins at `start` in the virtual segment file.
+    /// Appends the part of `bytes` that this read requested to `parts`. `start` is the position of `bytes` in the
+    /// virtual segment file.
     fn take(&mut self, start: u64, bytes: &Bytes) {
         let end = self.end.min(start + bytes.len() as u64);
         if self.position < end {

@@ -34,15 +34,15 @@
 //! | 20 | 8 | position in the file; 0 for kind 1 |
 //! | 28 | 8 | sequence number of the journal chunk at which recovery starts |
 //!
-//! Each CRC starts from the one before, so the trailer's CRC covers every record, their number and their order. A file
-//! that is cut short, or pieced together from two, is rejected.
+//! Each CRC is computed over the previous CRC too, so the trailer's CRC covers all records, their count and their
+//! order. A file that is truncated, or spliced from two checkpoints, is rejected.
 //!
 //! A varint has 7 bits in each byte, the lowest first. The high bit is set in every byte but the last. A signed
 //! number is zigzag coded. Ascending numbers are written as the difference to the previous one. The varints of a
 //! record are, in this order:
 //! - the partition index;
-//! - `moved`: chunk, entry;
-//! - `noted`: chunk minus the chunk of `moved`, entry;
+//! - the journal position `moved`: chunk, entry;
+//! - the journal position `noted`: chunk minus the chunk of `moved`, entry;
 //! - start; end minus start; high watermark; cleaned;
 //! - segments: their number, then for each: base minus the previous base, end minus base, generation, bytes, max
 //!   timestamp (signed), time of the first append (signed);
@@ -50,7 +50,7 @@
 //! - producers: their number, then for each: id, epoch, number of batches, and for each batch: first, last, base;
 //! - superseded: their number, then for each: `by` minus the previous `by`, then `before`, encoded like an item of the
 //!   producers list. If `before` is `None`, the epoch is 0 and there are no batches.
-//! - only for a log with transactions: its ledger, see `format/ledger.rs`.
+//! - the transaction state (`ledger`), only if the log has transactions; see `format/ledger.rs`.
 
 mod ledger;
 
@@ -75,7 +75,7 @@ const VERSION_ADOPTED: u32 = 3;
 /// The format version of a checkpoint in which a log has transactions.
 const VERSION_TRANSACTIONS: u32 = 4;
 const HEADER_BYTES: usize = 32;
-/// Length of the part of a record before its varints, in bytes.
+/// Size in bytes of a record's fixed-length fields, which precede the varints.
 const RECORD_HEADER_BYTES: usize = 24;
 /// Size of the CRC and length fields that begin a record. The length field does not count these bytes.
 const RECORD_PREFIX_BYTES: usize = 8;

@@ -34,11 +34,11 @@ pub struct Checkpoint {
 pub struct LogState {
     /// The partition that the log belongs to.
     pub partition: PartitionId,
-    /// The journal position up to which this log's entries have been applied to its segments, inclusive. No later entry
-    /// has been applied.
+    /// A journal position. The segments reflect this log's journal entries up to and including this position, and no
+    /// later entries.
     pub moved: Lsn,
-    /// `high_watermark`, `epochs`, `producers`, `superseded` and `ledger` reflect the log's
-    /// journal entries up to and including this position. `moved <= noted`.
+    /// The journal position at which `high_watermark`, `epochs`, `producers`, `superseded` and `ledger` were captured.
+    /// They reflect the log's entries up to and including this position. `moved <= noted`.
     pub noted: Lsn,
     /// Log start offset; `start <= end`. It may lie inside the first segment.
     pub start: Offset,
@@ -47,7 +47,7 @@ pub struct LogState {
     /// The replica's high watermark as of the journal position `noted`. It may exceed `end`, which
     /// covers only the segments.
     pub high_watermark: Offset,
-    /// Compaction has processed every record before this offset.
+    /// The offset before which compaction has processed every record.
     pub cleaned: Offset,
     /// The log's segments, ordered by base offset.
     pub segments: Vec<SegmentMeta>,

@@ -43,8 +43,8 @@ pub struct Due {
 ///
 /// The compactable part ends before the first segment that extends past `stable` or has a record younger than the
 /// minimum compaction lag. As in Kafka, a record with a future timestamp counts as young and blocks compaction of all
-/// later records. The caller replaces implausible segment timestamps beforehand, so that such a record cannot block
-/// compaction forever.
+/// later records. To keep such a record from blocking compaction forever, the caller first replaces a segment's
+/// implausible max timestamp with an upper bound on its last record's arrival time.
 pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
     if !config.compact {
         return None;

@@ -19,8 +19,8 @@ use crate::transaction::ledger::Ledger;
 
 /// A running compaction job. The module [`compaction`](super) describes what it does.
 ///
-/// The owner calls [`Self::poll_op`] after [`Self::new`], and after each call of [`Self::credit`],
-/// [`Self::handle`] and [`Self::cancel`], until it returns `None`. The job is then in one of these states:
+/// The owner must call [`Self::poll_op`] repeatedly until it returns `None`. This is required after [`Self::new`] and
+/// after each call of [`Self::credit`], [`Self::handle`] or [`Self::cancel`]. The job is then in one of these states:
 ///
 /// - A disk operation is in flight.
 /// - The job has ended, and [`Self::outcome`] returns its result.
@@ -77,7 +77,8 @@ enum Phase {
 #[derive(Debug)]
 struct Source {
     segment: usize,
-    /// Position of the next frame in the file, or 0 if the header of the segment is not read yet.
+    /// File position of the next frame (a batch with its on-disk header), or 0 if the segment's header has not been
+    /// read yet.
     position: u64,
     /// The part of the file that was read last.
     window: Bytes,
@@ -189,7 +190,8 @@ impl Cleaning {
         self
     }
 
-    /// Returns the next disk operation, and takes its number from `next`. At most one operation is in flight at a time.
+    /// Returns the next disk operation. Calls `next` to allocate the operation's number. At most one operation is in
+    /// flight at a time.
     pub fn poll_op(&mut self, next: &mut dyn FnMut() -> OpNo) -> Option<DiskOp> {
         if self.under_way.is_some() {
             return None;

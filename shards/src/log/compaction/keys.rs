@@ -11,8 +11,8 @@ type Slot = [u64; 3];
 /// A map from each key to the offset of its newest record. Keys are identified by
 /// a keyed 128-bit hash (SipHash-1-3), for which clients cannot find collisions.
 ///
-/// The map uses open addressing with linear probing. Its memory is
-/// allocated once, as zeros, and touched only where there are keys.
+/// The map uses open addressing with linear probing. Its memory is allocated once and zero-initialized. Only the slots
+/// that hold keys are ever written.
 #[derive(Debug)]
 pub(super) struct KeyMap {
     hasher: SipHasher13,

@@ -1,15 +1,14 @@
 //! Compaction of one log, which keeps only the newest record of each key.
 //!
-//! This module is pure. The storage of the owning shard runs one [`Cleaning`] at a time and performs its disk
-//! operations.
+//! This module is pure. The shard's storage layer runs one [`Cleaning`] at a time and performs its disk operations.
 //!
 //! A job takes whole closed segments and goes through them in two passes:
 //!
-//! - The first pass reads the *dirty* part, which no earlier job has seen. It maps each key, as
-//!   a hash of 128 bits, to the offset of its newest record. The memory for this map is bounded.
-//!   If the map is full, the dirty part ends there, and the rest is left to the next job.
-//! - The second pass reads all segments up to the end of the dirty part, and writes what is kept
-//!   to new segments of the next generation. Small segments that follow each other are merged.
+//! - The first pass reads the *dirty* part, which no earlier job has seen. It maps each key, as a hash of 128 bits, to
+//!   the offset of its newest record. The memory for this map is bounded. If the map fills up, the pass stops and
+//!   leaves the remaining dirty records to the next job.
+//! - The second pass reads all segments up to where the first pass stopped. It writes the surviving records to new
+//!   segments, which get the next generation number. Adjacent small segments are merged.
 //!
 //! A job never modifies the log's existing files. Its result survives a crash only once the shard has swapped in the
 //! new segments and a checkpoint references them. An earlier crash leaves the log unchanged.
@@ -26,10 +25,9 @@
 //!   marker gets a delete horizon like a tombstone.
 //! - Intact batches whose records cannot be read (see [`Done::kept_whole`]). Since an unreadable
 //!   batch may hold values of any key, no horizon is set for later tombstones.
-//! - The header of a batch that loses all its records, in two cases: it is the newest batch of a tracked producer, or
-//!   the last batch of a new segment. A scan of the log can thus still recover the producer state and the end offset.
-//!   The timestamps of such a header are -1, so that no search for a timestamp finds it. (Kafka keeps the largest
-//!   timestamp.)
+//! - The header of an emptied batch, if that batch is a tracked producer's newest or a new segment's last. A scan of
+//!   the log can thus still recover the producer state and the end offset. The timestamps of such a header are -1, so
+//!   that no search for a timestamp finds it. (Kafka keeps the largest timestamp.)
 //!
 //! A batch keeps its base offset, last offset delta, leader epoch, producer and sequence. Record offsets therefore
 //! never change, and removed records leave offset gaps between and within batches. A batch in which nothing changes is
@@ -38,8 +36,8 @@
 //! A new segment's header is written only after the rest of the segment is durable, so a file with a valid header is
 //! complete. A file with zeros in place of the header is unfinished, and belongs to no log.
 //!
-//! A new segment has the same end offset as the segments it replaces, so it covers them completely. If two segments
-//! with valid headers overlap, a rebuild without a checkpoint uses the later generation.
+//! A new segment has the same end offset as the segments it replaces, so it covers them completely. If a log is rebuilt
+//! without a checkpoint and two segments with valid headers overlap, the one with the higher generation is used.
 //!
 //! Records of aborted transactions are removed. Their keys never enter the map, so they replace no committed record.
 //!
@@ -113,7 +111,7 @@ pub struct Job {
     pub tombstone_ms: i64,
     /// The current time on the wall clock, in ms since the epoch.
     pub now_ms: i64,
-    /// Small segments are merged up to this size, in bytes.
+    /// Maximum combined size of small segments that are merged into one, in bytes.
     pub segment_bytes: u64,
     /// Seed of the key hash. It is secret so that clients cannot craft colliding keys.
     pub seed: u64,
@@ -138,7 +136,8 @@ pub enum Outcome {
 pub struct Done {
     /// The replaced segments, ordered by base offset. They begin with the first segment of the log.
     pub replaced: Vec<SegmentName>,
-    /// The new segments, ordered by base offset. There may be fewer than before, and none if no batch was left.
+    /// The new segments, ordered by base offset. There may be fewer than in `replaced`, and none if compaction removed
+    /// every batch.
     pub by: Vec<SegmentMeta>,
     /// Offset up to which the log is now compacted. The dirty part of the next job begins at this offset.
     pub cleaned: Offset,

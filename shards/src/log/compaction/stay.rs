@@ -24,17 +24,17 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
-    /// Producers for which the second pass has kept transactional records but has not yet reached the transaction's
-    /// marker. That marker must be kept too.
+    /// Producers whose next transaction marker must be kept, because the second pass has kept records of that
+    /// transaction.
     pub unmarked: BTreeSet<ProducerId>,
 }
 
 /// What the second pass does with a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
-    /// The batch is copied as it is.
+    /// The batch is copied unchanged, because this job has nothing to remove from it or rewrite.
     AsItIs,
-    /// The batch is replaced with the one in [`Scratch::batch`], which has this many records.
+    /// The batch is replaced with its rewritten form in [`Scratch::batch`]. `records` is the new record count.
     Anew { records: u32 },
     /// The batch is removed.
     Gone,
@@ -53,8 +53,8 @@ pub(super) struct Scratch {
     pub batch: Vec<u8>,
 }
 
-/// Size to which buffers shrink between batches, in bytes. Without shrinking, the memory for one huge batch would stay
-/// allocated until the job ends.
+/// Maximum capacity that each scratch buffer keeps between batches, in bytes. Without shrinking, the memory for one
+/// huge batch would stay allocated until the job ends.
 const SCRATCH_BYTES_KEPT: usize = 2 * 1024 * 1024;
 
 impl Scratch {

@@ -244,7 +244,7 @@ impl Log {
     }
 }
 
-/// Checks every bit of a segment and its index, and decodes its batches.
+/// Fully validates a segment and its index, and decodes the segment's batches.
 fn read_segment(disk: &Disk, segment: &SegmentMeta) -> Vec<Bat> {
     let name = name_of(segment);
     let file = &disk.files[&FileName::Segment(name)];
@@ -384,7 +384,8 @@ fn expected(batches: &[Bat], job: &Job, cleaned: u64, keep_header: impl Fn(&Bat)
     left
 }
 
-/// Asserts that two lists of batches are equal, except for their bytes, which differ where a batch was rewritten.
+/// Asserts that two lists of decoded batches are equal. Raw bytes are compared only for control batches and unreadable
+/// batches, because other batches may have been rewritten.
 fn assert_same(found: &[Bat], want: &[Bat]) {
     for (found, want) in found.iter().zip(want) {
         assert_eq!(Bat { raw: Vec::new(), ..found.clone() }, Bat { raw: Vec::new(), ..want.clone() });
