@@ -73,7 +73,7 @@ pub enum Op {
         current_epoch: Option<LeaderEpoch>,
         /// The offset of the first record that the client wants.
         offset: Offset,
-        /// Maximum size of the returned batches together; `first_batch_whole` allows one exception.
+        /// Maximum total size of the returned batches. With `first_batch_whole`, the first batch may exceed it.
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
@@ -135,7 +135,7 @@ pub enum Locate {
     Earliest,
     /// The high watermark. A consumer that starts "at the end" begins to read at this offset.
     Latest,
-    /// The first record with the largest timestamp among the committed records.
+    /// The committed record with the largest timestamp. If there is a tie, the first such record.
     LargestTimestamp,
     /// The first record with at least this timestamp, in ms since the epoch.
     Timestamp(i64),
@@ -274,7 +274,7 @@ pub struct Assignment {
     pub leader: Option<NodeId>,
     /// The current leader epoch.
     pub leader_epoch: LeaderEpoch,
-    /// The version of this metadata, on which ISR proposals are based.
+    /// The version of this metadata. An ISR proposal names the version on which it is based.
     pub partition_epoch: PartitionEpoch,
     /// All nodes that hold a replica, including the leader.
     pub replicas: Vec<NodeId>,
@@ -295,7 +295,7 @@ pub struct PartitionConfig {
     pub batch_bytes_max: u32,
     /// Segment, retention and compaction settings.
     pub log: LogConfig,
-    /// What the leader does with produced batches before it appends them.
+    /// How the leader processes a producer's batches before it appends them.
     pub intake: Intake,
 }
 
@@ -359,7 +359,7 @@ impl Default for LogConfig {
 pub struct PeerNode {
     /// The peer's node id.
     pub node: NodeId,
-    /// The peer's current registration, which fences its earlier incarnations.
+    /// The epoch of the peer's current registration (Kafka's broker epoch). It fences the peer's earlier incarnations.
     pub epoch: RegistrationEpoch,
     /// Whether the node's replicas may join an ISR. This is `true` if the node is neither fenced nor stopping (rule R7
     /// in `shards/README.md`).
@@ -446,7 +446,8 @@ pub enum FromControl<V, R> {
         /// markers. On failure, the error to return to the producer.
         verdict: Result<Stamp, PartitionError>,
     },
-    /// Renews the leadership lease. After `until`, the shard refuses operations as if it led no partition.
+    /// Renews the leadership lease. After `until`, the shard refuses operations as if it were not the leader of any
+    /// partition.
     Lease {
         /// The time at which the lease expires.
         until: Instant,
@@ -462,7 +463,8 @@ pub enum FromControl<V, R> {
         /// How long connections may stay open, counted from the arrival of this message.
         deadline: Duration,
     },
-    /// Sets the shard's rate limit for sends to followers outside the ISR, in bytes per second.
+    /// Limits the rate at which the shard sends records to followers outside the ISR, in bytes per second. `None` sets
+    /// no limit.
     CatchUpLimit(Option<u64>),
 }
 

@@ -18,9 +18,9 @@ pub struct Observation {
     pub busy: Duration,
     /// Client connections that are open now.
     pub connections: u64,
-    /// Records appended as leader.
+    /// Number of records appended to the partitions that the shard leads.
     pub records_appended: u64,
-    /// Bytes appended as leader.
+    /// Number of bytes appended to the partitions that the shard leads.
     pub bytes_appended: u64,
     /// Bytes of record batches returned to consumers.
     pub bytes_read: u64,
@@ -53,7 +53,7 @@ pub struct Replica {
     pub size_bytes: u64,
     /// Bytes appended to the log, as leader or as follower.
     pub bytes_written: u64,
-    /// On a leader, `(follower, records behind)` for each follower that lags.
+    /// The lag of each follower that is behind, as `(follower, number of records)`. Only a leader reports this.
     pub lags: Vec<(NodeId, u64)>,
 }
 
@@ -70,15 +70,17 @@ pub struct Stream {
     pub partitions: u64,
     /// Number of subscribed partitions for which the follower is outside the ISR.
     pub out_of_sync: u64,
-    /// Record bytes sent since the stream was opened.
+    /// Bytes of records sent since the stream was opened.
     pub bytes_sent: u64,
-    /// Record bytes that may be sent before the follower has to grant more. `credit_bytes <= window_bytes`.
+    /// The remaining flow-control credit: how many bytes of records the leader may send until the follower grants more.
+    /// `credit_bytes <= window_bytes`.
     pub credit_bytes: u64,
     /// The flow-control window: the value of `credit_bytes` when nothing is in flight.
     pub window_bytes: u64,
     /// Records that the follower lacks, summed over its partitions.
     pub lag_records: u64,
-    /// Time since the follower was last caught up. This is the maximum over the partitions where it is in the ISR.
+    /// Time since the follower was last caught up, on its most delayed partition. Partitions for which the follower is
+    /// outside the ISR are ignored.
     pub lag_us: u64,
 }
 

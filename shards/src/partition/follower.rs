@@ -1,4 +1,4 @@
-//! The follower's part of a replica: its position, the batches that it accepts, and where it truncates its log. Pure.
+//! The follower role of a replica: its position, the batches that it accepts, and where it truncates its log. Pure.
 //!
 //! A follower truncates by leader epochs and never to its high watermark, because
 //! committed records may lie above its high watermark (KAFKA-6361, KIP-101).
@@ -57,7 +57,7 @@ pub enum Truncation {
         /// The new log end offset.
         end: Offset,
     },
-    /// Empty the log and begin it at `start`.
+    /// Empty the log and restart it at offset `start`.
     Anew {
         /// The new log start offset, which is also the new log end offset.
         start: Offset,
@@ -146,7 +146,7 @@ impl Partition {
         end == self.log_start && base < end && end < base.plus(header.offsets())
     }
 
-    /// Updates the state after the journal has accepted a batch from the leader at the log's end.
+    /// Updates the replica's state after a batch from the leader has been appended to the journal.
     pub fn replicated(&mut self, now: Instant, header: &BatchHeader, base: Offset, epoch: LeaderEpoch) {
         assert_eq!(base, self.ends.log, "a batch is appended at the log's end");
         self.epochs.begin(epoch, base);

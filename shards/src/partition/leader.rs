@@ -1,4 +1,4 @@
-//! The leader's part of a replica: it accepts followers, tracks their progress, and decides what is committed. Pure.
+//! The leader role of a replica: it accepts followers, tracks their progress, and decides what is committed. Pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,8 @@ pub(super) struct Leader {
     /// does not know which records earlier leaders committed (rule R16).
     pub epoch_start: Offset,
     pub in_sync: InSync,
-    /// The producers whose transactions were verified in this epoch, and have no marker yet.
+    /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
+    /// the transaction's commit or abort marker is appended.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
     /// The logical timestamp of each producer's last transaction marker in this leader epoch.
     pub marked: BTreeMap<ProducerId, Stamp>,
@@ -62,8 +63,8 @@ impl Partition {
         });
     }
 
-    /// Validates a follower's request to subscribe at its log end offset. On acceptance, that offset becomes the
-    /// follower's tracked progress. Otherwise the tracked progress is unchanged (rule R21).
+    /// Validates a follower's subscription request, which names the follower's log end offset. On acceptance, that
+    /// offset becomes the follower's tracked progress. Otherwise the tracked progress is unchanged (rule R21).
     pub fn follow(&mut self, node: NodeId, registration: RegistrationEpoch, asked: &Subscribe) -> Followed {
         let Role::Leader(leader) = &mut self.role else { return Followed::Refused(Refusal::NotLeader) };
         if asked.leader_epoch < leader.epoch {
@@ -147,8 +148,8 @@ impl Partition {
         }
     }
 
-    /// Drops the pending ISR proposal based on `partition_epoch`, after a definite refusal. Then
-    /// advances the high watermark if possible.
+    /// Handles a definite refusal: drops the pending ISR proposal if it was based on `partition_epoch`. Then advances
+    /// the high watermark if possible.
     pub fn on_isr_refused(&mut self, now: Instant, partition_epoch: crate::ids::PartitionEpoch) {
         if let Role::Leader(leader) = &mut self.role {
             leader.in_sync.on_refused(now, partition_epoch);
@@ -156,8 +157,8 @@ impl Partition {
         }
     }
 
-    /// Advances the high watermark to the smallest log end among the in-sync replicas (rule R11). It never goes back,
-    /// and it does not move while the ISR is smaller than the configured minimum.
+    /// Advances the high watermark to the smallest log end among the in-sync replicas (rule R11). The high watermark
+    /// never decreases, and does not move while the ISR is smaller than the configured minimum.
     pub(super) fn advance_high_watermark(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         if !leader.in_sync.has_quorum(self.config.isr_min) {
@@ -183,7 +184,8 @@ impl Partition {
     }
 
     /// Picks a client's preferred read replica from `candidates` (KIP-392): an in-sync follower whose log holds the
-    /// offset `from`. The longest log wins, because a lagging follower would send its readers back to the leader.
+    /// offset `from`. Prefers the follower with the highest log end offset, because a lagging follower would send its
+    /// readers back to the leader.
     pub fn nearer(&self, candidates: &[NodeId], from: Offset) -> Option<NodeId> {
         let in_sync = self.in_sync()?;
         let found = candidates.iter().filter_map(|&node| Some((in_sync.end_of_holder(node, from)?, node)));

@@ -357,7 +357,7 @@ impl Partition {
         next
     }
 
-    /// Updates the state after the journal has accepted a batch at the log's end.
+    /// Updates the replica's state after a batch has been appended to the journal.
     pub fn appended(&mut self, now: Instant, header: &BatchHeader, base: Offset) {
         assert_eq!(base, self.ends.log, "a batch is appended at the log's end");
         if header.producer.is_some() {

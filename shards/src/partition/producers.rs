@@ -16,16 +16,17 @@ use crate::log::checkpoint::{ProducedBatch, ProducerState, Superseded};
 use crate::mail::PartitionError;
 use crate::time::Instant;
 
-/// Number of recent batches per producer whose retries are recognised as duplicates. A
-/// client has at most this many batches in flight.
+/// Number of recent batches remembered per producer, so that their retries are recognised as duplicates. A client has
+/// at most this many batches in flight.
 pub const BATCHES_KEPT: usize = 5;
 /// Idle time after which a producer's state expires.
 pub const EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of producers tracked per partition, at about 200 bytes each. Beyond it, the longest-idle
-/// producer is evicted.
+/// Maximum number of producers tracked per partition, at about 200 bytes each. When the limit is exceeded, the producer
+/// that has been idle the longest is evicted.
 pub const PRODUCERS_MAX: usize = 10_000;
 /// Capacity of the undo log, in batches. An entry takes about 120 bytes. If a truncation removes more batches than
-/// this, a producer's recent batches may be forgotten. Only its next expected sequence number is then known.
+/// this, a producer's recent batches may be forgotten. Only that producer's next expected sequence number is then
+/// known.
 pub const UNDO_MAX: usize = 1_024;
 
 /// The granularity of idle times. It is coarse so that a busy producer's entry in the `by_idleness` index is not
@@ -230,9 +231,9 @@ impl Producers {
     /// Producers that have no batch before `end` are forgotten.
     ///
     /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. The producer must
-    /// then resend its truncated batches, starting with the oldest one that was still tracked. Older batches are no
-    /// longer in flight, so the client cannot retry them. Accepting a newer batch first would lose the batches in
-    /// between.
+    /// then resend its truncated batches, starting with the oldest one that the partition still remembered. It cannot
+    /// start earlier, because older batches are no longer in flight. It must not start later, because the skipped
+    /// batches would be lost.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {
@@ -339,8 +340,8 @@ impl Producer {
 }
 
 impl Kept {
-    /// Returns a placeholder that only records `next` as the producer's next expected sequence number. No batch
-    /// matches the placeholder as a duplicate.
+    /// Returns a placeholder entry that makes `next` the producer's next expected sequence number. No batch is ever
+    /// treated as a duplicate of the placeholder.
     fn none_before(next: Sequence, base_offset: Offset) -> Self {
         Self { first: next, last: before(next), base_offset }
     }

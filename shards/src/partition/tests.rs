@@ -1,4 +1,5 @@
-//! Tests rule by rule how a leader answers a subscription, and what a follower does with the answer.
+//! Tests of how a leader answers a subscription, and of what a follower does with the answer. Each rule is tested
+//! separately.
 
 use super::follower::{AppliedEnds, Misfit, Truncation};
 use super::leader::Followed;

@@ -52,7 +52,8 @@ impl Partition {
         }
     }
 
-    /// Forgets the last markers of producers that have been idle for [`producers::EXPIRY`].
+    /// Forgets the fencing state (the last transaction marker) of each producer that has been idle for
+    /// [`producers::EXPIRY`].
     pub fn expire_fences(&mut self, wall_ms: i64) {
         if let Some(ledger) = &mut self.ledger {
             ledger.expire(wall_ms.saturating_sub_unsigned(producers::EXPIRY.as_secs() * 1000));
@@ -79,9 +80,9 @@ impl Partition {
             && !self.is_fenced(producer)
     }
 
-    /// Registers a batch that waits for verification. If the producer is unknown and the batch has sequence 0, the
-    /// leader from now on requires the producer's first append to have sequence 0. If `begins_at_zero` is set, this
-    /// rule applies regardless of the batch's sequence (KIP-890).
+    /// Registers a batch that waits for the coordinator's verification. If its producer is unknown and the batch has
+    /// sequence 0, the leader then requires that producer's first append to have sequence 0. If `begins_at_zero` is
+    /// set, this rule applies regardless of the batch's sequence (KIP-890).
     ///
     /// Without the rule, an unknown producer may begin at any sequence. If its first batch failed, a later batch could
     /// then be accepted out of order.
@@ -124,8 +125,8 @@ impl Partition {
         }
     }
 
-    /// Returns the stamp of the producer's last marker. The stamp's `serial` is 0 if an earlier leader
-    /// wrote the marker.
+    /// Returns the logical timestamp of the producer's last transaction marker. The stamp's `serial` is 0 if an earlier
+    /// leader wrote the marker.
     fn last_stamp(&self, id: ProducerId) -> Stamp {
         let own = self.leader().ok().and_then(|leader| leader.marked.get(&id).copied());
         let stored =
@@ -147,7 +148,7 @@ impl Partition {
     /// Returns the commit or abort marker that `ending` requests, or `None` if the log already has that marker.
     ///
     /// # Errors
-    /// If the coordinator is fenced, or if an operator aborts a transaction that is not open.
+    /// Fails if the coordinator is fenced, or if an operator aborts a transaction that is not open.
     pub fn marker_for(&self, ending: Ending) -> Result<Option<(Producer, TxnMarker)>, PartitionError> {
         match ending {
             Ending::Decided(producer, outcome, stamp) => {

@@ -6,8 +6,8 @@
 //! fence, and wakes the receiver if `asleep` is set. That sender also clears the flag, so that no other sender wakes
 //! the receiver again.
 //!
-//! No wake-up is lost, because one of the two fences comes first in their total order.
-//! So either the receiver's second check finds the push, or the sender finds the flag.
+//! No wake-up is lost, because one of the two fences comes first in their total order. So either the receiver's second
+//! check sees the pushed message, or the sender sees that `asleep` is set.
 //!
 //! Tests compile this file a second time under loom (`bell_under_loom.rs`), so it takes its atomics from `super::sync`.
 
@@ -51,8 +51,8 @@ impl Bell {
         false
     }
 
-    /// Announces that the receiver is awake, so that senders need not wake it any more. The receiver calls this
-    /// after it was parked and before it drains its rings. A wake-up that is already on its way does no harm.
+    /// Announces that the receiver is awake, so that senders need not wake it any more. The receiver calls this after
+    /// waking up, before it drains its message rings. A wake-up that is already on its way does no harm.
     pub fn up(&self) {
         self.asleep.store(false, Ordering::Relaxed);
     }

@@ -1,7 +1,7 @@
 //! Tests the protocol of `bell.rs` under loom, which tries every interleaving that the memory model allows.
 //!
-//! The model ring's slots are written with Release and read with Acquire. This memory ordering is no stronger than that
-//! of a real ring.
+//! The tests model a message ring as slots that are written with `Release` and read with `Acquire`. This memory
+//! ordering is no stronger than that of a real ring.
 
 mod sync {
     pub use loom::sync::atomic::{AtomicBool, Ordering, fence};

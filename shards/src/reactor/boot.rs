@@ -34,13 +34,13 @@ use crate::shard::Machine;
 const PORT_TRIES: u32 = 100;
 const PORT_RETRY: Duration = Duration::from_millis(30);
 
-/// The capacity in messages of each of the two rings between a shard and the control core.
+/// Number of messages that fit in the queue from a shard to the control core, and in the queue back.
 const CONTROL_SLOTS: usize = 1024;
 
-/// How long to wait for a cancelled shard. A shard itself waits at most 5 s for its operations in flight.
+/// How long to wait for a cancelled shard to exit. The shard itself waits at most 5 s for its in-flight I/O.
 const CANCEL_MAX: Duration = Duration::from_secs(6);
 
-/// By default, a shard keeps at most this many segments and indexes open.
+/// The default limit on the segment and index files that a shard keeps open.
 pub const OPEN_FILES_MAX: usize = 512;
 
 /// The parameters with which one shard is started.
@@ -54,10 +54,10 @@ pub struct ShardSetup<M> {
     /// The directory that holds one folder per partition. All shards share this directory. It is created if it is
     /// missing.
     pub partitions_dir: PathBuf,
-    /// The largest number of segments and indexes that the shard keeps open, usually
-    /// [`OPEN_FILES_MAX`]. It is reduced if the process's limit on open files is too low for it.
+    /// The largest number of segments and indexes that the shard keeps open, usually [`OPEN_FILES_MAX`]. A lower number
+    /// is used if the process's limit on open files is too low.
     pub open_files_max: usize,
-    /// The addresses on which the shard accepts clients. An address's position is its listener index.
+    /// The addresses on which the shard accepts clients. Each listener is identified by its index in this list.
     pub listen: Vec<Listen>,
     /// Limits of the shard's connections and receive buffers.
     pub link: LinkConfig,
@@ -164,7 +164,7 @@ impl<F: Front> ControlLink<F> {
         self.hand_over(ToDriver::Control(message))
     }
 
-    /// Sends a message to the shard or to its driver, and wakes the shard if it sleeps.
+    /// Sends a message to the shard or to its I/O driver, and wakes the shard if it sleeps.
     ///
     /// # Errors
     ///
@@ -375,8 +375,9 @@ fn connect<F: Front>(doorbells: &[Arc<Doorbell>], control: &Arc<Doorbell>) -> En
     (mails, links)
 }
 
-/// Returns the capacity in messages of the ring from one shard to another. Each ordered pair of shards has a ring of
-/// its own, so the rings are smaller if there are many shards. While a ring is full, the sender queues its messages.
+/// Returns how many messages fit in the ring from one shard to another. Each ordered pair of shards has its own ring.
+/// To limit their total memory, the rings are smaller if there are many shards. While a ring is full, the sender queues
+/// its messages.
 fn mail_slots(shards: usize) -> usize {
     (4096 / shards).clamp(64, 1024)
 }

@@ -1,9 +1,9 @@
 //! Deletes old segments by the age of their newest record and by the size of the log.
 //!
-//! Only whole segments are deleted, oldest first, and only up to the high watermark. First, the
-//! new log start is recorded in the journal. When this entry is flushed, the files are removed.
+//! Only whole segments are deleted, oldest first, and only up to the high watermark. First, the new log start is
+//! recorded in the journal. The files are removed once that journal entry is flushed.
 //!
-//! An ordered set holds the expiry time of each log's first segment. A log therefore costs no work until that time.
+//! An ordered set holds the expiry time of each log's first segment, so logs need not be scanned periodically.
 
 use super::log::Log;
 use super::{Noted, Stop, Storage, StorageEvent};
@@ -41,8 +41,8 @@ impl Clocks {
 }
 
 /// Returns the timestamp that determines the age of segment `at`, in ms since the epoch. Normally this is the segment's
-/// largest record timestamp. If that is missing or implausible, an upper bound on the last record's arrival time is
-/// used.
+/// largest record timestamp. If that is missing or implausible, returns the latest time at which the segment's last
+/// record can have arrived.
 fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     let timestamp_ms = log.segments[at].max_timestamp_ms;
     match log.segments.get(at + 1) {
@@ -52,8 +52,8 @@ fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     }
 }
 
-/// Returns the log start offset that results from applying the retention time and size. Segments that reach beyond
-/// `below` are not deleted.
+/// Returns the new log start offset under the log's retention time and size limits. Segments that extend past `below`,
+/// the high watermark, are kept.
 fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
     let config = &log.config;
     let is_old = |at| {
@@ -108,8 +108,8 @@ impl Storage {
         Clocks { now: self.now, wall_ms: self.wall_ms() }
     }
 
-    /// Returns the log's first `count` segments. A missing or implausible `max_timestamp_ms` is replaced with an upper
-    /// bound on the last record's arrival time.
+    /// Returns the metadata of the log's first `count` segments. If a segment's `max_timestamp_ms` is missing or
+    /// implausible, it is replaced with the latest time at which the segment's last record can have arrived.
     pub(super) fn aged(&self, log: &Log, count: usize) -> Vec<SegmentMeta> {
         let clocks = self.clocks();
         let aged = |at| SegmentMeta { max_timestamp_ms: newest_ms(log, at, clocks), ..log.segments[at] };

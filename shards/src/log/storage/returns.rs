@@ -1,4 +1,5 @@
-//! Recycles deleted segments that were hard-linked journal files, by returning them to the journal.
+//! Hands the files of deleted segments back to the journal for reuse. This applies only to segments that were created
+//! as hard links to journal files.
 //!
 //! The journal reuses files because overwriting is faster than writing to newly allocated blocks. A file's header
 //! identifies the journal that created it. If that journal needs no spare file, or the file has another hard link, the

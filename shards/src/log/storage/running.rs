@@ -159,8 +159,8 @@ impl Storage {
         self.events.push_back(StorageEvent::Room);
     }
 
-    /// Appends the log deletion entries that the journal had no room for earlier. Fails if the journal still refuses
-    /// one.
+    /// Retries recording dropped logs in the journal, which had no room when they were dropped. Fails if the journal
+    /// still refuses an entry.
     pub(super) fn write_drops(&mut self) -> Result<(), AppendRefused> {
         while let Some(&slot) = self.undropped.front() {
             let Some(log) = self.log_mut(slot) else {

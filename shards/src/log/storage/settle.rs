@@ -358,7 +358,7 @@ impl Storage {
     }
 
     /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, those records
-    /// may be missing from the files: the previous process may have applied the same entry before the restart.
+    /// may already be missing from the files, because the same `Note` may have been applied before the restart.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -368,8 +368,8 @@ impl Storage {
         self.log(slot).is_some_and(|log| log.notes.iter().any(takes_away))
     }
 
-    /// Suspends the log's file updates until `unpark` is called. Used while the journal is being replayed or has failed
-    /// to create its next file.
+    /// Suspends the work on the log's files until `unpark` is called. Logs are parked during journal replay, and while
+    /// the journal cannot create its next file.
     pub(super) fn park(&mut self, slot: Slot) {
         self.wait(slot);
         self.parked.push(slot);
@@ -401,7 +401,7 @@ impl Storage {
         }
     }
 
-    /// Restarts the search for the truncation position at the start of the segment, since the index entry was wrong.
+    /// Rescans the segment from its start to find the truncation position, because the index entry was wrong.
     fn seek_without_hint(&mut self, slot: Slot) {
         let Work::Seek(seek) = self.work_mut(slot) else { unreachable!("the caller saw it") };
         seek.hint = None;
@@ -412,7 +412,7 @@ impl Storage {
         self.seek_on(slot);
     }
 
-    /// Truncates the segment at `position`, which the search has found, and removes all later segments.
+    /// Truncates the segment at the file position `position`, and removes all later segments.
     fn cut_segment(&mut self, slot: Slot, position: u64, segment: SegmentMeta, segment_end: Offset) {
         let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
         let Seek { lsn, end, at, mut index, .. } = *seek;
@@ -491,7 +491,7 @@ impl Storage {
         self.reconsider(slot);
     }
 
-    /// Applies the effect of file changes to the log in memory, once they are done.
+    /// Updates the log's in-memory state as `then` specifies, after the file changes have completed.
     pub(super) fn amended(&mut self, slot: Slot, then: Then) {
         let is_clean = self.is_clean_start;
         if let Then::Noted { segments, .. } = &then {
@@ -596,8 +596,8 @@ impl Storage {
         self.folder_removed(log.partition);
     }
 
-    /// Handles the removal of an old folder of the partition, and begins to remove
-    /// the next one. If there is none, resumes the work on the partition's new log.
+    /// Continues after the folder of one of the partition's dropped logs has been removed. Starts removing the next
+    /// such folder or, if none is left, resumes the work on the partition's new log.
     pub(super) fn folder_removed(&mut self, partition: PartitionId) {
         let Some(removing) = self.removing.get_mut(&partition) else { return };
         removing.logs.pop_front();

@@ -27,7 +27,7 @@ pub(super) enum Work {
     List,
     /// The index of the active segment is being read.
     LoadIndex,
-    /// The position at which to truncate a segment is being searched for.
+    /// A segment is being scanned to find the file position at which to truncate it.
     Seek(Box<Seek>),
     /// Files are being removed and truncated.
     Amend(Amend),
@@ -59,7 +59,7 @@ pub(super) struct Move {
 /// offset `end`.
 #[derive(Debug)]
 pub(super) struct Seek {
-    /// Position of the truncation in the journal.
+    /// Position of the journal entry that records the truncation.
     pub lsn: Lsn,
     pub end: Offset,
     /// Index of the segment in the log's list of segments.
@@ -135,8 +135,8 @@ pub(super) enum Then {
 pub(super) enum Growth {
     /// The active segment, if any, stays active unless it was removed.
     AsBefore,
-    /// The last segment was truncated, and this is its new index.
-    /// Batches may be appended unless the segment is compacted.
+    /// The last segment was truncated, and this is its new index. Batches may be appended unless the segment was
+    /// written by compaction.
     Cut(GrowingIndex),
     /// No batch may be appended. A replayed truncation found that the segment file already ends before the truncation
     /// point. A later journal entry will truncate or remove the file.
@@ -163,7 +163,7 @@ impl Amend {
 }
 
 impl Seek {
-    /// Begins the search for `end` in the segment at index `at`.
+    /// Begins a scan for the file position of offset `end`. `at` is the segment's index in the log's list of segments.
     pub fn new(lsn: Lsn, end: Offset, at: usize) -> Self {
         Self {
             lsn,

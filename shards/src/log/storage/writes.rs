@@ -1,4 +1,4 @@
-//! Prepares what is written to segments: batches with their frame headers, and index entries. Pure functions of a log.
+//! Pure functions that prepare the writes to a log's segments: batches with their frame headers, and index entries.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -68,7 +68,7 @@ impl Gather {
     }
 }
 
-/// Returns the write that completes the index of the active segment, before another segment begins.
+/// Returns the write that appends the active segment's pending index entries, before the segment is rolled.
 pub(super) fn close_index(log: &Log) -> Option<Put> {
     let IndexState::Known(index) = &log.index else { return None };
     let last = log.segments.last().filter(|_| log.is_growing)?;

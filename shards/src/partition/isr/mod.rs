@@ -42,10 +42,10 @@
 //! ```
 //!
 //! Only the cluster's metadata decides what the ISR is. While an ISR proposal is pending, the leader counts the members
-//! of the committed ISR and those of the proposed one. This larger, safe set is called the *maximal* ISR (KIP-497). So
-//! the high watermark waits for a joining replica as soon as the proposal is made, and for a leaving replica until the
-//! change is committed. At most one proposal is pending (rule R6). It stays pending until the partition's next
-//! committed change or a definite refusal (rule R10).
+//! of the committed ISR and those of the proposed one. The union of the two is called the *maximal* ISR (KIP-497). The
+//! high watermark waits for all its members: for a joining replica as soon as the proposal is made, and for a leaving
+//! replica until the change is committed. At most one proposal is pending (rule R6). It stays pending until the
+//! partition's next committed change or a definite refusal (rule R10).
 
 use std::time::Duration;
 
@@ -324,8 +324,8 @@ impl InSync {
         self.len() >= self.quorum(configured)
     }
 
-    /// Whether the maximal ISR (committed plus proposed members) is large enough to acknowledge committed records
-    /// (rule R13). Proposed members count because they too hold all committed records.
+    /// Whether the ISR is large enough for the leader to acknowledge committed records to producers (rule R13).
+    /// Proposed members count too, because they also hold all committed records.
     pub fn has_maximal_quorum(&self, configured: u32) -> bool {
         self.replicas.iter().filter(|r| r.counts()).count() >= self.quorum(configured)
     }
@@ -350,7 +350,7 @@ impl InSync {
     }
 
     /// If the ISR should change, returns the new ISR and records it as the pending proposal. Replicas that have reached
-    /// `bar` enter the ISR (rule R7). Followers that lag leave it, but only if `lag_max` is given.
+    /// the threshold `bar` are added (rule R7). Lagging followers are removed, but only if `lag_max` is given.
     pub fn propose_isr(
         &mut self,
         now: Instant,
@@ -403,8 +403,8 @@ impl InSync {
         self.propose_isr(now, partition_epoch, lag_max, bar, standing)
     }
 
-    /// Drops the pending ISR proposal based on `partition_epoch`, after a definite refusal. The committed ISR remains
-    /// valid (rule R10).
+    /// Handles a definite refusal: drops the pending ISR proposal if it was based on `partition_epoch`. The committed
+    /// ISR remains valid (rule R10).
     pub fn on_refused(&mut self, now: Instant, partition_epoch: PartitionEpoch) {
         if self.isr_proposal == Some(partition_epoch) {
             self.isr_proposal = None;

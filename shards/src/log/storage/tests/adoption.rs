@@ -1,4 +1,4 @@
-//! Tests of hard-linking full journal files as segments, and of recycling them once the segments are deleted.
+//! Tests of adoption: a full journal file is hard-linked as a segment, and is recycled once that segment is deleted.
 
 use super::rig::{Rig, partition, small_config};
 use crate::ids::Offset;

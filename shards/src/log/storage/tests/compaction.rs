@@ -1,5 +1,5 @@
-//! Tests of compaction within a shard's log. Some crash after every disk operation. Others read, truncate or delete
-//! while a compaction job runs.
+//! Tests of compaction within a shard's log. Some tests simulate a crash after each disk operation. Others read,
+//! truncate or delete while a compaction job runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,7 +132,7 @@ fn check_all(rig: &mut Rig, cut: &BTreeSet<PartitionId>) {
     }
 }
 
-/// Completes up to `count` disk operations. Returns `false` once the disk has completed `done_max` in total.
+/// Completes up to `count` disk operations. Returns `false` once the disk has completed `done_max` operations in total.
 fn step(rig: &mut Rig, count: usize, done_max: u64) -> bool {
     for _ in 0..count {
         if rig.disk.done >= done_max {
@@ -166,8 +166,9 @@ fn script(rig: &mut Rig, done_max: u64, after: &dyn Fn(&mut Rig)) -> bool {
     is_whole
 }
 
-/// Runs `script` repeatedly, and crashes each run `stride` disk operations later than the previous run. Returns the
-/// crash point of the first run that completes, which is about the script's number of operations.
+/// Runs `script` repeatedly, and crashes each run `stride` disk operations later than the previous run. Stops when a
+/// run finishes before its crash point. Returns that crash point, which is roughly the number of disk operations in the
+/// script.
 fn crash_everywhere(seed: u64, stride: u64, after: &dyn Fn(&mut Rig)) -> u64 {
     let mut at = 1;
     loop {
@@ -264,7 +265,8 @@ fn files_of(rig: &Rig, index: u32) -> Vec<FileName> {
     rig.disk.files.keys().filter(of).copied().collect()
 }
 
-/// Returns the segments in the log's folder, including replaced ones that wait for a checkpoint.
+/// Returns the segments in the log's folder, including those replaced by compaction. A replaced segment stays on disk
+/// until a checkpoint no longer names it.
 fn segments_on_disk(rig: &Rig, index: u32) -> Vec<SegmentName> {
     let segment = |file| if let FileName::Segment(name) = file { Some(name) } else { None };
     files_of(rig, index).into_iter().filter_map(segment).collect()

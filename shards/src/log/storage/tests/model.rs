@@ -74,7 +74,7 @@ impl File {
 #[derive(Clone, Default, Debug)]
 pub struct Disk {
     pub files: BTreeMap<FileName, File>,
-    /// Removed files. They may come back after a power loss, since their folder was not synced afterwards.
+    /// Files that were removed since their folder was last synced. They may come back after a power loss.
     ghosts: BTreeMap<FileName, File>,
     pub in_flight: Vec<(DiskOp, u64)>,
     version: u64,

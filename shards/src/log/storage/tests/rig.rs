@@ -77,7 +77,7 @@ pub struct Rig {
     pub now: Instant,
     pub random: Random,
     pub known: Known,
-    /// Every change to a log, with the journal chunk that holds it.
+    /// Every change made to the logs, as `(number of the journal chunk that holds it, partition, change)`.
     pub history: Vec<(u64, PartitionId, Effect)>,
     pub flushed: u64,
     pub report: Option<StorageReport>,
@@ -395,7 +395,7 @@ impl Rig {
         all
     }
 
-    /// Checks that every log has the start offset, end offset and batches that follow from all operations so far.
+    /// Checks each log's start offset, end offset and batches against the expected result of all operations so far.
     pub fn check_contents(&mut self) {
         for (partition, content) in self.contents(u64::MAX) {
             let Some(slot) = self.storage.slot(partition) else {
