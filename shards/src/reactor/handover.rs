@@ -24,7 +24,7 @@ pub enum ToDriver<F: Front> {
     Adopt(Adopted),
     /// An authenticated peer connection on which the driver first makes a TLS handshake.
     AdoptTls(Adopted, Tls),
-    /// An authenticated connection from another node that acts as a client. Its listener index is
+    /// An authenticated connection on which another node acts as a client. The connection's listener index is
     /// [`crate::ids::ConnId::NODES`].
     AdoptClient {
         /// The stream socket. All further bytes on it are the shard's traffic.

@@ -72,7 +72,7 @@ pub enum StartError {
         /// The operating system's error.
         error: io::Error,
     },
-    /// The directory of the partition logs cannot be created or used.
+    /// The directory that holds the partition logs cannot be created or used.
     #[error("the directory of the partitions {} cannot be used: {error}; it has to be a writable directory", path.display())]
     PartitionsDir {
         /// The directory of the partition logs.

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 use super::bell::Bell;
 
-/// The error of a push into a full ring. It hands the message back.
+/// The error returned by a push when the mailbox is full. It contains the rejected message.
 #[derive(Debug, thiserror::Error)]
 #[error("the mailbox is full: its core does not keep up; try again later")]
 pub struct Full<T>(pub T);
@@ -61,7 +61,8 @@ impl Doorbell {
         }
     }
 
-    /// Makes the eventfd unreadable until the next wake-up. Only the receiver calls this.
+    /// Resets the eventfd's counter, so that it does not poll as readable until the next wake-up. Only the receiver
+    /// calls this.
     pub fn drain(&self) {
         let mut count = [0; 8];
         match rustix::io::read(&self.eventfd, &mut count) {
@@ -114,8 +115,8 @@ pub fn mailbox<T: Send>(slots: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, R
 }
 
 impl<T> Sender<T> {
-    /// Puts a message into the ring without waking the receiver. Wake it through [`Self::doorbell`] once
-    /// after a batch of pushes.
+    /// Puts a message into the ring without waking the receiver. After a batch of pushes, wake the receiver once
+    /// through [`Self::doorbell`].
     ///
     /// # Errors
     ///

@@ -18,8 +18,8 @@ mod places;
 pub mod tls;
 pub mod uring;
 
-/// The atomics that `bell.rs` uses. For the loom test, the file is
-/// compiled a second time, with a `sync` module that holds loom's atomics.
+/// The atomics that `bell.rs` uses. The loom test compiles `bell.rs` a second time, with a `sync` module that holds
+/// loom's atomics.
 mod sync {
     pub use std::sync::atomic::{AtomicBool, Ordering, fence};
 }

@@ -29,7 +29,7 @@ pub trait Answers: Send + Sync {
     /// Handles the answer to the operation that was submitted with `token`.
     fn on_answer(&self, token: Token, answer: Answer);
 
-    /// Called when the shard has ended and will send no more answers. May be called more than once.
+    /// Handles the end of the shard, after which no more answers arrive. This method may be called more than once.
     fn on_end(&self);
 }
 
@@ -104,8 +104,8 @@ impl Gate {
         self.0.doorbell.ring();
     }
 
-    /// Requests a detailed view of the shard's state. The shard also samples append latencies for the next few
-    /// seconds. `reply` runs on the shard's thread, so it must not wait. It never runs if the shard has ended.
+    /// Requests a detailed view of the shard's state. The shard also samples append latencies for the next few seconds.
+    /// `reply` runs on the shard's thread, so it must not block. `reply` is never called if the shard has ended.
     pub fn observe(&self, reply: impl FnOnce(Observation) + Send + 'static) {
         self.0.messages.push(Message::Observe(Box::new(reply)));
         self.0.doorbell.ring();
@@ -126,7 +126,7 @@ impl Gate {
     }
 }
 
-/// Sends operations to one shard from any thread. Dropping the visitor ends the delivery of its answers.
+/// Sends operations to one shard from any thread. Once the visitor is dropped, outstanding answers are discarded.
 pub struct Visitor {
     gate: Gate,
     conn: ConnId,

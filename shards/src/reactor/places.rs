@@ -46,7 +46,8 @@ pub(super) struct Places {
     max: usize,
     limit: usize,
     taken: AtomicUsize,
-    /// Whether the connection limit warning was logged. Reset when the connection count falls to half the limit.
+    /// Whether the warning about the connection limit has been logged. The flag is cleared when the connection count
+    /// falls to half the limit.
     is_told: AtomicBool,
 }
 

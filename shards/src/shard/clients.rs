@@ -1,5 +1,5 @@
-//! Client connections of a shard: their sessions, the sessions' actions, and backpressure on
-//! clients that do not read their responses.
+//! The client connections of a shard. This module runs each connection's protocol session, executes the actions that
+//! the session requests, and applies backpressure to clients that do not read their responses.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ const EARLY_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Clients<F: Front> {
     by_id: Map<ConnId, Client<F>>,
-    /// The number of unsent bytes of all clients together.
+    /// Total number of response bytes not yet sent, over all clients.
     unsent_bytes: usize,
     closed: BTreeMap<CloseReason, u64>,
     /// Whether the shard has received a metadata snapshot from which clients can be served.
@@ -186,8 +186,8 @@ impl<F: Front> Shard<F> {
         self.go_on(conn);
     }
 
-    /// Handles the client's queued frames while its limits allow more requests in flight. Then
-    /// pauses or resumes receiving accordingly.
+    /// Handles the client's queued frames until none is left or the client reaches a backpressure limit. Then pauses
+    /// receiving if the client is at a limit, and resumes it otherwise.
     fn go_on(&mut self, conn: ConnId) {
         loop {
             let may = self.may_take(conn);
@@ -242,8 +242,8 @@ impl<F: Front> Shard<F> {
         self.go_on(conn);
     }
 
-    /// Delivers all queued answers to their sessions. The loop terminates, because a session submits only a bounded
-    /// number of further operations for each answer.
+    /// Passes each queued result of a partition operation to the session that submitted the operation. The loop
+    /// terminates, because a session submits only a bounded number of further operations for each answer.
     pub(super) fn deliver(&mut self) {
         while let Some((conn, token, answer)) = self.replicas.answers.pop_front() {
             if conn == CONTROL {

@@ -25,7 +25,7 @@ use super::uring::{Guest, Start};
 use crate::ids::ShardId;
 use crate::shard::Machine;
 
-/// Size in bytes of the I/O buffers of an executor that runs only a shard. They are locked in memory.
+/// Bytes of I/O buffer memory for an executor that is dedicated to one shard. This memory is locked in RAM.
 const IO_MEMORY_BYTES: usize = 64 << 10;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -44,12 +44,12 @@ impl HostedShard {
         Self { shard, core, task: Box::new(move || Box::pin(serve(start))) }
     }
 
-    /// Returns the number of the shard, counted from 0.
+    /// Returns the shard's id. Ids start at 0.
     pub fn id(&self) -> ShardId {
         self.shard
     }
 
-    /// Returns the core that the configuration names for the shard, if any. Pinning the executor is up to the program.
+    /// Returns the CPU core configured for the shard, if any. Pinning the executor is up to the embedding program.
     pub fn core(&self) -> Option<usize> {
         self.core
     }

@@ -17,7 +17,7 @@ use crate::reactor::mailbox::Doorbell;
 /// In glommio 0.9, dropping a task's waker on another thread can free the task while it is in use. A relay gives
 /// futures a substitute waker, which writes to an eventfd. Each task that waits needs its own relay.
 pub struct Relay {
-    /// The waker that other threads get.
+    /// The substitute waker, which writes to the eventfd and is safe to use on other threads.
     foreign: Waker,
     /// The waker of the waiting task, which never leaves this thread.
     local: Rc<Cell<Option<Waker>>>,

@@ -65,8 +65,9 @@ pub(super) trait Session {
     /// Processes received bytes and passes their plaintext to `each`. Returns whether the other end has closed.
     fn decrypt(&mut self, records: &[u8], each: &mut dyn FnMut(&[u8])) -> Result<bool, String>;
 
-    /// Encrypts `plain`, and appends any pending protocol messages and the new TLS records to `records`. `is_last`
-    /// adds `close_notify`. Returns `false` if the keys are used up, which happens with TLS 1.2 after 2^24 records.
+    /// Encrypts `plain`, and appends any pending protocol messages and the new TLS records to `records`. `is_last` adds
+    /// `close_notify`. Returns `false` if the session keys have reached their usage limit, which is 2^24 records with
+    /// TLS 1.2.
     fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> bool;
 
     /// Returns the client's certificate and its expiry in ms since 1970, if the client has presented one.

@@ -1,4 +1,4 @@
-//! The listening sockets of one shard, which belong to the shard's core.
+//! The listening sockets of one shard. Only the shard's core uses them.
 //!
 //! Each listener has one accept in flight: multishot if the kernel supports that, and single-shot otherwise. If the
 //! process runs out of file descriptors, or accepting fails with another persistent error, the listener pauses. Without
@@ -63,12 +63,13 @@ impl Listeners {
         }
     }
 
-    /// Returns the time at which the first pause ends. [`Self::arm`] must be called again at that time.
+    /// Returns the earliest time at which a paused listener may accept again. [`Self::arm`] must be called again at
+    /// that time.
     pub fn next(&self) -> Option<Instant> {
         self.listeners.iter().filter(|l| !l.armed).filter_map(|l| l.paused_until).min()
     }
 
-    /// Returns the accepted connection and the address of its peer, if the completion brought one.
+    /// Handles the completion of an accept. Returns the new socket and its remote address, if the accept succeeded.
     pub fn on_completion(&mut self, now: Instant, c: &Completion) -> Option<(OwnedFd, SocketAddr)> {
         let listener = &mut self.listeners[c.tag.slot as usize];
         if !c.more() {

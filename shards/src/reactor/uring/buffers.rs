@@ -69,7 +69,7 @@ impl AsRef<[u8]> for AlignedBuf {
     }
 }
 
-/// The id of a ring's only group of provided buffers.
+/// The buffer group id of the provided buffers. Each io_uring has only this one group.
 pub(super) const GROUP: u16 = 0;
 
 /// Buffers that the kernel picks from when bytes arrive on any connection.

@@ -7,8 +7,8 @@
 //!   the ring of buffers. This form is also used between consecutive large frames, to avoid cancelling a multishot
 //!   receive for every frame.
 //!
-//! With TLS, the handshake uses plain buffers. A large frame must be decrypted first, so it is received into large
-//! buffers and not directly into the frame's body.
+//! With TLS, the handshake uses plain buffers. The ciphertext of a large frame is received into large intermediate
+//! buffers, because it must be decrypted before it goes into the frame's body.
 
 #![expect(unsafe_code, reason = "driver: the kernel writes into receive buffers")]
 
@@ -33,7 +33,7 @@ use crate::time::Instant;
 /// A frame counts as large if at least this many of its bytes are still to be received. The rest of a large frame
 /// bypasses the shared receive buffers.
 const BULK: usize = 64 * 1024;
-/// Maximum size in bytes of the buffer that receives a large frame's TLS records. It is small enough for the CPU cache.
+/// Maximum size of the receive buffer for a large frame's TLS records, in bytes. This size fits in the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
 
 /// An event of a connection, which is passed to the state machine.
@@ -357,7 +357,7 @@ impl Conn {
     }
 }
 
-/// Returns the address of a socket's other end. A connection that was reset has none.
+/// Returns a socket's remote address, or `None` if it has none, for example after a connection reset.
 pub(super) fn address_of(socket: &OwnedFd) -> Option<SocketAddr> {
     rustix::net::getpeername(socket).ok()??.try_into().ok()
 }

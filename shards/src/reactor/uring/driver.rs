@@ -3,11 +3,11 @@
 //!
 //! The loop runs on the thread that created it, and owns the shard's sockets, files and mailboxes. Each turn reads the
 //! clock once. It reaps the completions, passes all of them to the state machine, drains the state machine's outputs,
-//! and calls `io_uring_enter` once. That call submits the resulting operations and waits for the next completion. The
-//! only exception is a few small sends, which are made earlier by direct system calls.
+//! and calls `io_uring_enter` once. That call submits the resulting operations and waits for the next completion. Only
+//! a few small sends bypass that call: they are made earlier, by direct system calls.
 //!
-//! The loop contains no protocol logic and inspects only three messages. It stops accepting connections on `Stop`, adds
-//! the driver's counters to `Stats`, and exits on `Stopped`.
+//! The loop contains no protocol logic and inspects only three kinds of control message. It stops accepting connections
+//! on `Stop`, adds the driver's counters to `Stats`, and exits on `Stopped`.
 
 #![expect(unsafe_code, reason = "driver: the kernel writes the eventfd's count into this loop's memory")]
 
@@ -50,7 +50,7 @@ struct LoopCounters {
     timeouts: u64,
 }
 
-/// Everything that a driver is made of, except the state machine.
+/// The components from which a driver is built, except the state machine.
 pub(super) struct Parts<M: Machine> {
     pub shard: ShardId,
     pub ring: Ring,
@@ -75,7 +75,7 @@ pub(super) struct Driver<M: Machine> {
     /// The memory into which the kernel writes the eventfd's count.
     eventfd_count: Box<u64>,
     eventfd_armed: bool,
-    /// When the state machine's wall clock is next updated.
+    /// The time at which the driver next reads the wall clock and passes the reading to the state machine.
     wall_clock_due: Instant,
     exit: Option<ShardExit>,
     counters: LoopCounters,
@@ -125,7 +125,7 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Cancels the operations in flight, and passes the exit to `report`. A clean stop is reported after the
+    /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported after the
     /// cancellation. A failure is reported before the cancellation.
     ///
     /// Returns whether all operations have ended. If not, the kernel may
@@ -144,8 +144,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Runs one event loop iteration without calling `io_uring_enter`. Returns the exit if the state machine
-    /// has stopped or failed.
+    /// Runs one event loop iteration without calling `io_uring_enter`. Returns the exit reason if the state machine has
+    /// stopped or failed.
     pub fn turn(&mut self, now: Instant) -> Option<ShardExit> {
         self.counters.turns += 1;
         if self.wall_clock_due <= now {
@@ -289,7 +289,8 @@ impl<M: Machine> Driver<M> {
         time.map_or(Wait::Forever, Wait::AtMost)
     }
 
-    /// Ends the sleep that began at `since`. Returns the time at which the next event loop iteration begins.
+    /// Marks the core as awake after a sleep that began at `since`. Returns the time at which the next event loop
+    /// iteration begins.
     pub fn wake_up(&mut self, since: Instant) -> Instant {
         self.counters.parks += 1;
         self.post.doorbell().up();

@@ -1,4 +1,5 @@
-//! Limits the memory used by large client requests. A request counts from its first bytes until the shard drops it.
+//! Limits the memory used by large client requests. A request counts against the limit from the arrival of its first
+//! bytes until the shard drops it.
 //!
 //! The limit applies to one shard core. A connection reserves memory for a request before it receives the request's
 //! body. At the limit, the shard stops reading from that connection. The client waits, and the kernel buffers at most
@@ -51,13 +52,13 @@ impl Intake {
         self.delivered.push(frame.clone());
     }
 
-    /// Whether connections wait for memory.
+    /// Whether any connection is waiting for memory.
     pub fn is_short(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Stops counting the requests that nobody else references. Returns the table indexes of the
-    /// connections that may try again.
+    /// Removes from the memory count all delivered requests that the shard has since dropped. Returns the table indexes
+    /// of the connections that may try again.
     pub fn freed(&mut self) -> impl Iterator<Item = u32> + use<> {
         self.delivered.retain(|frame| !frame.is_unique());
         let has_room = self.taken() < self.bytes_max;

@@ -25,7 +25,7 @@ use crate::reactor::handover::ToDriver;
 use crate::reactor::mailbox::{Doorbell, Full, Receiver, Sender};
 use crate::reactor::outside::{FromOutside, Gate, OUTSIDE, OnObserved, Visitors};
 
-/// The largest number of messages to one core that may wait for room in its ring.
+/// Maximum number of messages in the overflow queue for one receiving core.
 const OVERFLOW_MAX: usize = 1 << 20;
 
 /// The longest time that a sender sleeps while its messages wait for room in a full ring. The sender must poll, because
@@ -59,7 +59,8 @@ impl<T> Outbox<T> {
         }
     }
 
-    /// Moves waiting messages into the ring. Returns whether the receiver has to be woken.
+    /// Moves messages from the overflow queue into the receiver's mailbox. Returns whether the receiver has to be
+    /// woken.
     fn flush(&mut self) -> bool {
         while let Some(message) = self.overflow.pop_front() {
             match self.ring.push(message) {
@@ -99,7 +100,8 @@ pub(super) enum Came<F: Front> {
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct PostCounters {
     pub wakes: u64,
-    /// How many messages found a ring full.
+    /// Number of messages put in an overflow queue because the receiver's mailbox was full or earlier messages were
+    /// still waiting.
     pub overflowed: u64,
 }
 
@@ -174,7 +176,8 @@ impl<F: Front> Post<F> {
             && self.from_shards.iter().all(Receiver::is_empty)
     }
 
-    /// Moves waiting messages into the rings, and wakes the receivers that sleep and have new messages.
+    /// Moves messages from the overflow queues into the mailboxes, and wakes each sleeping receiver that has new
+    /// messages.
     pub fn flush(&mut self, ring: &mut Ring) {
         for (to, outbox) in (0..).zip(&mut self.to_shards) {
             let Some(outbox) = outbox else { continue };
@@ -207,7 +210,8 @@ impl<F: Front> Post<F> {
         }
     }
 
-    /// Returns how long this core may sleep while messages wait for room in a ring, or `None` if no message waits.
+    /// Returns how long this core may sleep while messages wait for room in a full mailbox, or `None` if no message is
+    /// waiting.
     pub fn retry(&self) -> Option<Duration> {
         let waits = !self.to_control.overflow.is_empty()
             || self.to_shards.iter().flatten().any(|o| !o.overflow.is_empty());

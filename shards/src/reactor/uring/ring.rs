@@ -48,7 +48,7 @@ pub(super) enum Sleep {
     InExecutor,
 }
 
-/// The features of this kernel beyond those of 5.15.
+/// The io_uring features that the running kernel offers beyond the Linux 5.15 baseline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Kernel {
     /// Whether one accept operation can yield many connections (Linux 5.19).
@@ -63,16 +63,18 @@ pub(super) struct Kernel {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Tag {
     pub kind: Kind,
-    /// The table index of a connection, a listener or a file operation, or the number of a shard; at most 24 bits.
+    /// The table index of a connection, a listener or a file operation. For a wake-up, it is the target shard's id. The
+    /// value fits in 24 bits.
     pub slot: u32,
-    /// For an operation on a connection, the lower 32 bits of the connection's generation. Otherwise 0.
+    /// The generation (lower 32 bits) that tells apart successive connections in the same `slot`. It is 0 for an
+    /// operation that is not on a connection.
     pub generation: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub(super) enum Kind {
-    /// The result of a cancellation, which nobody waits for.
+    /// An operation whose result is not needed: a cancellation or a timeout.
     Ignored = 1,
     /// Another core woke this core through io_uring.
     Woken = 2,
@@ -238,8 +240,8 @@ impl Ring {
         !self.backlog.is_empty() || !self.uring.submission().is_empty()
     }
 
-    /// Whether completions are available, either in the queue or after a call to [`Self::enter`]. A spinning core
-    /// polls this.
+    /// Whether the completion queue has entries, or the kernel holds completions that [`Self::enter`] would post. A
+    /// spinning core polls this.
     pub fn has_completions(&mut self) -> bool {
         !self.uring.completion().is_empty() || self.kernel_has_work()
     }

@@ -25,7 +25,7 @@ use io_uring::{opcode, types};
 
 use super::ring::{Ring, Tag};
 
-/// The largest number of parts in one operation, which is the kernel's limit (IOV_MAX).
+/// Maximum number of parts in one send. This is the kernel's limit, IOV_MAX.
 const PARTS_MAX: usize = 1024;
 
 /// Adjacent parts of fewer bytes than this are coalesced.
@@ -256,7 +256,7 @@ mod tests {
     }
 
     impl Wire {
-        /// Connects a Unix socket pair, which accepts either all of a small send or nothing.
+        /// Connects a Unix socket pair, on which a small send is never partial.
         fn unix() -> Self {
             let (near, far) = UnixStream::pair().unwrap();
             Self::of(near.into(), far.into())

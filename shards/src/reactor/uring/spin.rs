@@ -10,7 +10,7 @@
 //! - A spin that finds nothing takes all credits and doubles the
 //!   price. A spin that finds work lowers the price by a quarter.
 //!
-//! So an idle shard never spins, and a shard that becomes idle stops spinning after one spin without work. A shard that
+//! So an idle shard never spins, and a shard that becomes idle stops spinning after one unsuccessful spin. A shard that
 //! shares its core with client processes almost never spins: the clients cannot run during a spin, so the spin finds no
 //! work. If the shard is preempted during a spin, the host is oversubscribed, so spinning pauses for [`PAUSE`].
 
@@ -35,7 +35,7 @@ const PRICE_MIN: u16 = 4;
 /// Upper bound on the number of short parks (credits) required before the core spins.
 const PRICE_MAX: u16 = 1024;
 
-/// A longer gap than this between two consecutive clock readings means that the thread was preempted.
+/// The thread counts as preempted if two consecutive clock readings are further apart than this.
 const LOST_CORE: Duration = Duration::from_micros(200);
 
 /// How long spinning pauses after another thread took the core.

@@ -1,8 +1,8 @@
 //! The thread of one shard: it pins itself, sets the shard up, waits until all shards are set up, and runs the loop
 //! until the shard stops.
 //!
-//! All memory of the shard is allocated on this thread after it
-//! was pinned, so that the memory lies near the thread's core.
+//! All memory of the shard is allocated on this thread after it was pinned, so that the memory is local to the core's
+//! NUMA node.
 
 use std::mem::ManuallyDrop;
 use std::os::fd::{OwnedFd, RawFd};
@@ -46,7 +46,7 @@ pub(crate) struct Start<M: Machine> {
     pub exit: ExitReporter,
 }
 
-/// The ring and the directories of a shard that is set up.
+/// The result of a shard's setup: its io_uring, its journal directory and its `partitions` directory.
 pub(super) type Resources = (Ring, Journal, Partitions);
 
 pub(crate) fn run<M: Machine>(start: Start<M>) {

@@ -11,18 +11,18 @@ use bytes::{Buf as _, Bytes};
 
 use crate::reactor::tls::{ListenerTls, Session};
 
-/// Maximum plaintext that is encrypted for one send, in bytes. This takes about 60 us.
+/// Maximum number of plaintext bytes encrypted for one send. Encrypting this much takes about 60 us.
 const SEND_BYTES_MAX: usize = 256 * 1024;
-/// Maximum plaintext of a TLS record, in bytes.
+/// Maximum number of plaintext bytes in one TLS record.
 const RECORD_BYTES: usize = 16 * 1024;
 /// Upper bound on the bytes that a TLS record adds to its plaintext.
 const RECORD_OVERHEAD: usize = 32;
-/// An upper bound of the stack that a handshake uses, in bytes.
+/// Upper bound on a TLS handshake's stack usage, in bytes.
 const STACK_BYTES: usize = if cfg!(debug_assertions) { 256 * 1024 } else { 48 * 1024 };
 
 pub(super) struct Layer {
     pub session: Box<dyn Session>,
-    /// Bytes of the handshake that wait to be processed. Nothing is received while there are any.
+    /// Handshake bytes that were received but not processed yet. Receiving pauses until this buffer is empty.
     pub held: Vec<u8>,
     /// Whether any handshake bytes from the other end have been processed.
     pub has_begun: bool,
@@ -53,7 +53,8 @@ impl Layer {
         })
     }
 
-    /// Returns the next records to send. With `is_closing`, `close_notify` follows the last plaintext.
+    /// Encrypts buffered plaintext and returns the next TLS records to send. If `is_closing` is set, a `close_notify`
+    /// alert is appended once all plaintext has been encrypted.
     pub fn encrypt(&mut self, is_closing: bool) -> Option<Bytes> {
         let mut parts = Vec::new();
         let mut len = 0;

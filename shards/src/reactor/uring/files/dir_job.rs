@@ -37,7 +37,7 @@ pub(super) enum Task {
 pub(super) enum FolderStage {
     Open,
     Flush,
-    /// Flushes the parent directory, `partitions`. One such flush serves many folders.
+    /// Flushes the parent directory, `partitions`. Jobs for different partition folders can share one such flush.
     Above,
 }
 
@@ -62,7 +62,7 @@ pub(super) struct DirJob {
 /// What a job has to do after a step.
 pub(super) enum Next {
     Step,
-    /// The job waits until the `partitions` directory was flushed.
+    /// The job waits for a flush of the parent directory, `partitions`.
     FlushAbove,
     Done(Result<(), DiskError>),
 }

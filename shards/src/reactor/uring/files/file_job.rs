@@ -1,8 +1,8 @@
-//! One write, read, flush or truncation of a segment or an index. The job first opens the file if
-//! necessary; a write also creates a missing file.
+//! A job that writes, reads, flushes or truncates a segment or an index. The job first opens the file if necessary; a
+//! write also creates a missing file.
 //!
-//! The job belongs to one shard core. The file is opened through io_uring, because an uncached path lookup blocks. This
-//! step is skipped if the file is already open.
+//! The job belongs to one shard core. The file is opened through io_uring, because an uncached path lookup blocks. The
+//! open is skipped if the file's descriptor is already cached.
 
 #![expect(unsafe_code, reason = "driver: an opened descriptor comes as a bare number")]
 
@@ -50,7 +50,7 @@ pub(super) struct FileJob {
     /// Whether the path was unlinked before the open completed. If so, the job may get either the
     /// deleted file or a new file at the same path.
     is_name_gone: bool,
-    /// The flush to perform. Set only for a sync job, once its file is open.
+    /// The flush to perform. Only a sync job has one, and only after its file has been opened.
     flush: Option<Flush>,
 }
 

@@ -17,7 +17,7 @@ pub(super) struct Gather {
     parts: Vec<Bytes>,
     /// The index of the next part to write.
     next: usize,
-    /// The number of bytes of the part `next` that are already written.
+    /// How many bytes of `parts[next]` have already been written.
     within: usize,
     /// The iovecs of the latest write, which stay unchanged while that write is in flight.
     vectors: Vec<libc::iovec>,
@@ -25,7 +25,7 @@ pub(super) struct Gather {
     /// The length of all parts together.
     bytes: usize,
     uncached: Uncached,
-    /// The flags with which the last write was submitted.
+    /// The `RWF_*` flags of the most recently submitted write.
     flags: i32,
 }
 

@@ -45,8 +45,8 @@ use read::Read;
 /// Maximum size of one write or read, in bytes. A larger request is a bug in the log.
 const TRANSFER_MAX: usize = 1 << 30;
 
-/// The largest number of background operations that are submitted at a time. It is smaller
-/// than [`super::ring::WORKERS_MAX`], so that a flush of the journal always finds a thread.
+/// Maximum number of background operations in flight. The limit is smaller than [`super::ring::WORKERS_MAX`], so that a
+/// flush of the journal never has to wait for a kernel worker thread.
 const SLOW_MAX: usize = 48;
 
 /// The file extension of incomplete files, without the dot.
@@ -84,17 +84,17 @@ enum Op {
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct FileCounters {
     pub writes: u64,
-    /// How often the journal was flushed.
+    /// Number of journal flushes.
     pub syncs: u64,
     pub reads: u64,
     pub prepared: u64,
     pub recycled: u64,
     pub removed: u64,
-    /// How many writes and reads the kernel executed in more than one piece.
+    /// Number of times that a write or read was resubmitted to transfer its remaining bytes.
     pub continued: u64,
     pub puts: u64,
     pub put_bytes: u64,
-    /// How often segments and indexes were flushed.
+    /// Number of segment and index flushes.
     pub file_syncs: u64,
     /// Number of flushes of partition folders and of their parent directory.
     pub folder_syncs: u64,
@@ -155,7 +155,7 @@ impl Files {
         self.ops.len() - self.free.len()
     }
 
-    /// Returns how often a file was closed to make room for another one.
+    /// Returns the number of files that were closed to stay within the limit on open files.
     pub fn evicted(&self) -> u64 {
         self.partitions.evicted
     }
@@ -471,8 +471,8 @@ impl Files {
         self.flush_above(ring);
     }
 
-    /// Drops the cached handle of `file`. Called before and after the file's deletion, so that
-    /// no later operation uses the old file.
+    /// Drops the cached handle of `file`. This is called both before and after the file is deleted, so that no later
+    /// operation uses the old file.
     fn forget(&mut self, ring: &mut Ring, file: FileName) {
         let FileName::Journal(no) = file else {
             self.note_removed(|other| other == file);

@@ -25,9 +25,10 @@ use crate::ids::{Map, PartitionId};
 use crate::log::disk::{DiskError, FileName, FolderName, SegmentName};
 use crate::reactor::lifecycle::StartError;
 
-/// Kernel writeback starts after this many bytes were written to one file. This cuts the tail latency of journal
-/// flushes. On a shared host writing 286 MiB/s, the slowest flushes took 22-32 ms with early writeback and 218-249 ms
-/// without. The p50 and p99 did not change. A sync after 64 MiB took 1-5 ms instead of 360-400 ms.
+/// The shard starts kernel writeback of a file each time this many bytes have been written to it. This cuts the tail
+/// latency of journal flushes. On a shared host writing 286 MiB/s, the slowest flushes took 22-32 ms with early
+/// writeback and 218-249 ms without. The p50 and p99 did not change. A sync after writing 64 MiB took 1-5 ms instead of
+/// 360-400 ms.
 const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
 pub(in crate::reactor::uring) struct Partitions {
@@ -43,8 +44,8 @@ pub(in crate::reactor::uring) struct Partitions {
     leaving: usize,
     uses: u64,
     open_max: usize,
-    /// Incremented at the start and at the end of each file or folder removal, so that a job can detect a concurrent
-    /// removal.
+    /// A counter that lets a job detect a concurrent removal. It is incremented at the start and at the end of each
+    /// file or folder removal.
     pub removals: u64,
     /// The partitions whose folder is known to survive a crash, because this process has flushed its directory entry.
     pub lasting: BTreeSet<PartitionId>,
@@ -62,7 +63,7 @@ struct Open {
     is_leaving: bool,
     /// The error from flushing this file in order to evict it. The next flush that the log requests reports this error.
     failed: Option<DiskError>,
-    /// The `(start, end)` range written since writeback was last started.
+    /// The byte range `(start, end)` that covers all writes to the file since its writeback was last started.
     unwritten: Option<(u64, u64)>,
 }
 
@@ -330,7 +331,7 @@ impl Partitions {
     }
 }
 
-/// Returns the partition in whose folder the file is, or `None` for a file in the journal's directory.
+/// Returns the partition whose folder contains the file, or `None` for a file in the journal's directory.
 pub(super) fn folder_of(file: FileName) -> Option<PartitionId> {
     match file {
         FileName::Segment(name) | FileName::Index(name) => Some(name.partition),

@@ -23,7 +23,7 @@ use crate::log::disk::{DiskError, FileNo, OpNo, SECTOR};
 /// The number of zero bytes that one operation writes.
 const PIECE: usize = 1024 * 1024;
 
-/// The zeros that all preparations write. They are in memory only while a file is being prepared.
+/// A shared buffer of zeros for filling new journal files. It is allocated only while a file is being prepared.
 #[derive(Default)]
 pub(super) struct Zeros(Weak<AlignedBuf>);
 
@@ -58,7 +58,7 @@ pub(super) struct Prepare {
     fd: Option<OwnedFd>,
     temporary: CString,
     name: CString,
-    /// The zeros to write, or `None` if the blocks are only allocated.
+    /// The buffer of zeros, or `None` if the file's blocks are to be allocated but not zero-filled.
     zeros: Option<Rc<AlignedBuf>>,
     step: Step,
 }

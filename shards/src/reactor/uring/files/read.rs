@@ -1,8 +1,8 @@
 //! Reads a byte range from a file. Each read fetches whole sectors into its own buffer, and returns the requested
 //! bytes.
 //!
-//! Large reads leave nothing in the page cache, because the log caches those segment ranges itself. The buffers of
-//! large reads are reused, because allocating a fresh page costs more than copying into it.
+//! Large reads leave nothing in the page cache, because the log keeps that data in its own cache. The buffers of large
+//! reads are reused, because allocating a fresh page costs more than copying into it.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;
@@ -78,7 +78,7 @@ pub(super) struct Read {
     skip: usize,
     len: usize,
     uncached: Uncached,
-    /// The flags with which the last io_uring operation was submitted.
+    /// The `RWF_*` flags of the most recently submitted read.
     flags: i32,
 }
 

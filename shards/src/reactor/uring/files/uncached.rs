@@ -1,6 +1,6 @@
 //! Large writes and reads that leave nothing in the page cache (RWF_DONTCACHE).
 //!
-//! The log keeps the data of a large transfer in its own memory. If the kernel cached it too, it would need a fresh
+//! The log keeps the data of a large transfer in its own memory. Caching that data again would cost the kernel a fresh
 //! page for each page of data. With the flag, appends of 1 MiB batches to one log went from 346 to 631 MB/s, on a
 //! loaded host. ext4 supports the flag from Linux 6.17 on and xfs from 6.16 on. Without support, the kernel rejects the
 //! operation before transferring any data. After the first rejection, the flag is no longer used in that directory.

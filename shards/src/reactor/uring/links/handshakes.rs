@@ -26,7 +26,7 @@ const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
 const EXPIRY_CHECK: Duration = Duration::from_secs(60);
 /// The first byte of a TLS handshake record.
 const HANDSHAKE_RECORD: u8 = 22;
-/// Log messages are rate-limited per failure cause, for at most this many causes.
+/// Maximum number of TLS failure causes that each have their own rate limit for log messages.
 const CAUSES_MAX: usize = 32;
 
 #[derive(Default)]

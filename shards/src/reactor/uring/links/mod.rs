@@ -75,11 +75,12 @@ impl Default for LinkConfig {
 /// after this time.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
-/// The largest number of buffers for single-shot receives that are kept for reuse.
+/// Maximum number of spare buffers kept for reuse by single-shot receives.
 const SPARE_MAX: usize = 64;
 
-/// With at most this many active connections, each send is a direct system call. With more, all sends are batched into
-/// one io_uring submission. Batching makes it 5 to 10 % cheaper to serve 64 clients that each wait for a response.
+/// Small sends are direct system calls if at most this many connections are active in an event loop iteration.
+/// Otherwise all sends are batched into one io_uring submission. Batching makes it 5 to 10 % cheaper to serve 64
+/// clients that each wait for a response.
 const AT_ONCE_CONNECTIONS: usize = 4;
 
 /// Placeholder address for an in-process client, which has no socket.
@@ -109,7 +110,7 @@ pub(super) struct LinkCounters {
     pub peers_closed: u64,
     pub peer_bytes_received: u64,
     pub peer_bytes_sent: u64,
-    /// How many receives found no free buffer.
+    /// How many receives failed because all shared receive buffers were in use.
     pub no_buffers: u64,
     /// How many receives wrote directly into a frame's body.
     pub bulk: u64,
@@ -526,7 +527,8 @@ impl Links {
         self.mark(slot);
     }
 
-    /// Starts sends and receives on all connections marked dirty, and removes those that have finished closing.
+    /// Starts sends and receives on all connections marked dirty, and removes the connections that have finished
+    /// closing.
     pub fn flush(&mut self, ring: &mut Ring, now: Instant) {
         for slot in self.intake.freed() {
             self.mark(slot);

@@ -69,8 +69,8 @@ struct Conn {
     receiving: bool,
 }
 
-/// Echoes every frame. Stops receiving while more than `unsent_max` bytes are unsent. The frame "close" closes the
-/// connection after its answer, and "kill" closes it immediately.
+/// Echoes every frame. Stops receiving while more than `unsent_max` bytes are unsent. The frame "close" is echoed
+/// before the connection closes, whereas "kill" closes the connection immediately.
 pub(super) struct Echo {
     shard: ShardId,
     shards: u16,
@@ -346,7 +346,8 @@ impl Running {
         panic!("waited in vain for: {what}");
     }
 
-    /// Returns the next message of a shard to the control core. Sleeps on the control core's doorbell until it comes.
+    /// Returns the next message that `shard` sends to the control core. Sleeps on the control core's doorbell until a
+    /// message arrives.
     pub fn recv(&mut self, shard: usize) -> ToControl<String> {
         loop {
             if let Some(message) = self.link(shard).recv() {

@@ -129,7 +129,7 @@ fn a_missing_file_is_an_error_of_the_operation() {
     assert!(matches!(&events[2], DiskEvent::Synced { op: OpNo(3), result: Err(e) } if *e == missing));
 }
 
-/// A small file system that is mounted for one test, if this user may mount one.
+/// A small file system that is mounted for one test, if the current user has permission to mount.
 struct Small(TempDir);
 
 impl Small {

@@ -9,7 +9,8 @@ use crate::front::CloseReason;
 use crate::reactor::boot::ShardExit;
 use crate::reactor::uring::{KernelUse, LinkConfig, Spin};
 
-/// Checks that frames of all shapes are echoed. This must hold for every kernel feature set and wait mode.
+/// Checks that frames of many sizes are echoed, including frames that arrive byte by byte. This must hold for every
+/// kernel feature set and wait mode.
 fn echoes_all_shapes(options: &Options) {
     let mut running = run(options);
     let mut client = running.connect();
