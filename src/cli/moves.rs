@@ -43,8 +43,8 @@ pub(super) fn not_a_member(id: NodeId) -> Failure {
     refused(format!("node {id} is not in the cluster; `highwater cluster status` shows all"))
 }
 
-/// Returns the planner's input: the nodes that accept replicas, and each partition's replica set. A partition that is
-/// moving is listed with its target replicas.
+/// Returns the input for planning replica moves: the nodes that accept replicas, and each partition's replica set. A
+/// partition that is moving is listed with its target replicas.
 pub(super) fn site(layout: &Layout) -> (Vec<NodeView>, Vec<Placed>) {
     let nodes = layout.nodes.iter().filter(|(_, node)| node.takes_replicas);
     let nodes = nodes.map(|(id, node)| NodeView { rack: node.rack.clone(), ..NodeView::new(*id) });

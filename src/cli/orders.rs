@@ -26,7 +26,8 @@ pub(super) enum Order {
     Diff,
     /// Applies the configuration changes that need no restart, and answers with all differences.
     Reload,
-    /// Sets keys until the next reload or restart, and answers with the differences.
+    /// Overrides configuration keys with these `(key, value)` pairs until the next reload or restart. Answers with the
+    /// differences from the running configuration.
     Set(Vec<(String, String)>),
     /// Checks that the node could restart into the installed binary, and answers with a description of that binary.
     CheckProgram,
@@ -45,7 +46,7 @@ pub(super) struct Follower {
     pub out_of_sync: u64,
     pub lag_records: u64,
     pub lag_ms: u64,
-    /// Number of latency samples in `acks_us`, counted since the leader started.
+    /// Number of acknowledgements whose latencies are summed in `acks_us`, counted since the leader started.
     pub acks: u64,
     /// Sum of the follower's acknowledgement latencies, in microseconds, as measured by the leader.
     pub acks_us: u64,

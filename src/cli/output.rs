@@ -93,8 +93,8 @@ impl Outcome {
         self.failures.push(format!("{name}: {why}"));
     }
 
-    /// Prints the topics that succeeded, then returns all failures as one error. Also fails if the node answered for
-    /// fewer topics than were `asked`.
+    /// Prints the topics that succeeded, then returns all failures as one error. Also fails if the response covered
+    /// fewer topics (`answered`) than the request named (`asked`).
     pub fn finish(mut self, asked: &[String], answered: usize, out: &mut dyn Write) -> Result<(), Failure> {
         if self.json {
             print(out, &pretty(&self.values.into()))?;
@@ -118,7 +118,7 @@ pub fn check_code(code: i16, message: Option<&str>) -> Result<(), Failure> {
     if code == 0 { Ok(()) } else { Err(refused(why_refused(code, message))) }
 }
 
-/// Explains a Kafka error code. Used when a node sends no message with the code.
+/// Explains a Kafka error code, for responses that carry no error message.
 pub fn words_of(code: i16) -> String {
     let words = match code {
         3 => "there is no such topic; `highwater topic list` shows all",

@@ -14,8 +14,8 @@ use crate::error::{ExitStatus, Failure};
 
 /// How long to wait for a node's response before also trying the next address.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Used instead of `PATIENCE` for a node that has already answered. The wait is longer because switching nodes is
-/// risky: another node may not have seen this command's changes yet.
+/// The wait that replaces `PATIENCE` for a node that has answered an earlier request. The wait is longer because
+/// switching nodes is risky: another node may not have seen this command's changes yet.
 const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
 
 /// The addresses from which this process has received a response, most recent first.

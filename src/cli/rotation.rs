@@ -29,7 +29,7 @@ pub(super) enum Step {
     Accept(String),
     /// Switches to the secret with this fingerprint, and still accepts the other secret.
     Use(Fingerprint),
-    /// Stops accepting the secret that is not in use.
+    /// Stops accepting the second secret, so that only the secret in use remains valid.
     Retire,
 }
 

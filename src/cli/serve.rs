@@ -64,7 +64,8 @@ Later layers win: built-in defaults, the profile, the file, HIGHWATER_* variable
 ";
 
 impl ServeArgs {
-    /// Returns the `config check` command line for this configuration, in a form that every release accepts.
+    /// Returns the arguments that run `config check` on this configuration. They use only syntax that every release
+    /// accepts, because the installed binary may be a different release.
     pub(super) fn check_line(&self) -> Vec<OsString> {
         let settings =
             self.overrides.settings().into_iter().map(|it| format!("--set={}={}", it.path, it.value).into());
@@ -113,7 +114,7 @@ impl Overrides {
     }
 }
 
-/// Adds the configuration file that a flag or the environment names, if there is one.
+/// Reads the configuration file, if any, and adds it to `sources`. The path is `file`, or else `HIGHWATER_CONFIG`.
 pub(super) fn with_file(sources: Sources, file: Option<&Path>) -> Result<Sources, Failure> {
     let from_env = std::env::var_os(ENV_CONFIG).filter(|path| !path.is_empty()).map(PathBuf::from);
     let file = file.map(Path::to_owned).or(from_env);

@@ -29,12 +29,12 @@ use crate::runtime::{Command, ask};
 
 /// Maximum number of queued operator requests. Further requests are refused.
 const ORDERS_MAX: usize = 16;
-/// Time limit for each check that runs the installed binary before a restart.
+/// Time limit for one trial run of the installed binary. Such runs check the binary before a restart.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(8);
 /// Delay between answering a restart request and stopping the node, so that the response can be sent.
 const ANSWER_TIME: Duration = Duration::from_millis(100);
 
-/// Why a node is to stop.
+/// The reason for stopping a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
     /// The process got the signal with this name.

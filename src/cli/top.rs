@@ -56,8 +56,8 @@ impl TopArgs {
     }
 }
 
-/// Returns `text` with escape codes that draw it over the previous screen, without scrolling or wrapping. Terminal
-/// modes are restored at the end, so Ctrl-C needs no cleanup.
+/// Returns `text` with escape codes that draw it over the previous screen, without scrolling or wrapping. The returned
+/// string ends by turning line wrapping back on, so Ctrl-C needs no cleanup.
 fn screen(text: &str) -> String {
     let lines: String = text.lines().map(|line| format!("\x1b[K{line}\r\x1b[B")).collect();
     format!("\x1b[H\x1b[?7l{lines}\x1b[J\x1b[?7h")

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 
 use crate::error::{ExitStatus, Failure};
 
-/// At most this many IP addresses of a host name are tried.
+/// Maximum number of IP addresses to try for one host name.
 const ADDRESSES_MAX: usize = 16;
 /// Extra time to wait for a response, beyond the timeout in the request.
 pub const ANSWER_GRACE: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ impl Debug for Login {
 }
 
 impl Access {
-    /// Connects to `address`, and makes the TLS handshake if there is one. `timeout` limits each step.
+    /// Connects to `address`, and performs the TLS handshake if TLS is enabled. `timeout` limits each step.
     pub fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Transport>, Failure> {
         let stream = open(address, timeout)?;
         if self.tls { self.encrypt(stream, address) } else { Ok(Box::new(stream)) }

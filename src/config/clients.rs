@@ -18,7 +18,8 @@ pub struct ClientSecurity {
     pub first_user_file: Option<PathBuf>,
     /// Maps the subjects of client certificates to users.
     pub mapping_rules: MappingRules,
-    /// The SASL mechanisms on offer. `None` means all that are configured.
+    /// The enabled SASL mechanisms. `None` enables all of them, but OAUTHBEARER only if `jwks_url` or `jwks_file`
+    /// is set.
     pub mechanisms: Option<Vec<Mechanism>>,
     /// How long a SASL login is valid. `None` means until the connection closes or the OAuth token expires.
     pub reauthenticate_after: Option<Duration>,

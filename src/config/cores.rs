@@ -49,7 +49,8 @@ pub fn parse_cores(text: &str) -> Option<Vec<CoreId>> {
     Some(cores)
 }
 
-/// Formats cores in the kernel's list format, such as `0-3,6`. For a sorted list, [`parse_cores`] reverses this.
+/// Formats cores in the kernel's list format, such as `0-3,6`. If `cores` is sorted, [`parse_cores`] parses the
+/// result back into the same list.
 pub fn show_cores<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> String {
     let mut runs: Vec<(u16, u16)> = Vec::new();
     for core in cores {
@@ -99,7 +100,8 @@ pub struct CorePlan {
     pub shards: Vec<Option<CoreId>>,
     /// Whether every thread is pinned to its own core. Either all threads are pinned, or none.
     pub pinned: bool,
-    /// Why `auto` leaves the threads unpinned, for messages. Empty if the threads are pinned or `cores.pin` is `false`.
+    /// The reason why `auto` leaves the threads unpinned, as text for messages. Empty if the threads are pinned or
+    /// `cores.pin` is `false`.
     pub because: &'static str,
 }
 
@@ -210,7 +212,7 @@ pub enum CoreError {
 }
 
 impl CorePlan {
-    /// Fits the `cores` section to the host.
+    /// Resolves the `cores` section into a plan for this host.
     ///
     /// Cores that are named in the configuration are checked and pinned. With `auto`, the control thread gets the
     /// first usable core, and each remaining core gets a shard. `auto` pins the threads only if all of these hold:

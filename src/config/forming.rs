@@ -7,7 +7,7 @@ use super::{Config, Mode, Routing, SECRET_BYTES_MIN, SHARDS_MAX, overlap_ip};
 /// Minimum number of heartbeats in the shortest election timeout. With fewer, one late heartbeat could depose a leader.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 3;
 
-/// The keys that contradict each other, and what to do about it.
+/// The paths of keys that contradict each other, and a message that says how to fix the conflict.
 type Contradiction = (&'static [&'static str], String);
 pub(super) type Contradictions = Vec<Contradiction>;
 

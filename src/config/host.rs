@@ -15,9 +15,9 @@ use super::cores::{CoreId, CorePlan, Host, parse_cores};
 /// files are far smaller.
 const FILE_BYTES_MAX: usize = 1 << 20;
 
-/// Claims on CPU cores: one abstract Unix socket per core, held by this process.
-/// Other nodes in the same network namespace see these cores as taken. The kernel
-/// closes the sockets with the process, so a crash leaves no claim behind.
+/// Claims on CPU cores: one abstract Unix socket per core, held by this process. Other nodes in the same network
+/// namespace see these cores as taken. The kernel closes the sockets when the process exits, so a crash leaves no
+/// claim behind.
 #[derive(Debug, Default)]
 pub struct CoreClaims {
     held: BTreeMap<CoreId, UnixDatagram>,
@@ -54,8 +54,8 @@ impl Host {
         (host, claims)
     }
 
-    /// Reads the host like [`Host::detect`], but claims no core.
-    /// So the result does not show which cores other nodes claim.
+    /// Reads the host's properties like [`Host::detect`], but claims no core. `claimed` is left empty, because
+    /// another node's claim is detected only by trying to claim the same core.
     pub fn read() -> Self {
         let fallback = || {
             let count = std::thread::available_parallelism().map_or(1, |n| n.get());
@@ -88,8 +88,8 @@ pub fn memory_limit() -> Option<u64> {
     groups("memory").iter().flat_map(|group| limits_in(group)).chain(total).min()
 }
 
-/// Whether this process is in a container, and so may not see the core claims of other nodes on the host. True in
-/// either case:
+/// Whether this process is in a container, and so may not see the core claims of other nodes on the host. Returns
+/// true if either of these holds:
 ///
 /// - The process is outside the initial PID namespace. That namespace has the same id on every host.
 /// - The process and PID 1 are in different network namespaces. This can happen for a system service.

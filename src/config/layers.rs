@@ -13,9 +13,9 @@ use super::shape::{Raw, shorten};
 use super::yaml::{self, Node, Value};
 use super::{Config, LogFormat, Profile};
 
-/// Prefix of the environment variables that set keys. A variable with this prefix that names no key
-/// is an error. The exceptions are [`ENV_CONFIG`], CLI variables such as `HIGHWATER_BOOTSTRAP`, and
-/// the variables that Kubernetes sets for a Service.
+/// Prefix of the environment variables that set keys. It is an error if a variable has this prefix but matches no
+/// key. The exceptions are [`ENV_CONFIG`], CLI variables such as `HIGHWATER_BOOTSTRAP`, and the variables that
+/// Kubernetes sets for a Service.
 pub const ENV_PREFIX: &str = "HIGHWATER_";
 /// Name of the environment variable with the path of the configuration file. A flag takes precedence over it.
 pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
@@ -43,7 +43,7 @@ pub struct Sources {
     pub flags: Vec<Setting>,
 }
 
-/// A key that a flag sets, with its value.
+/// A configuration key and its value, as set by a command-line flag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Setting {
     /// The path of the key, such as `cores.shards`.
@@ -207,9 +207,10 @@ fn is_for_commands(name: &str) -> bool {
         || CONTEXT_KEYS.iter().any(|key| env_name(key) == name)
 }
 
-/// Whether Kubernetes set this variable to describe a Service. Kubernetes describes every Service to the containers of
-/// a namespace, so a Service named `highwater` sets `HIGHWATER_SERVICE_HOST`, `HIGHWATER_PORT=tcp://10.0.0.1:9092`,
-/// `HIGHWATER_PORT_9092_TCP_ADDR` and more. Docker's links set the same kinds of variables.
+/// Whether Kubernetes set this variable to describe a Service. Kubernetes injects such variables into every
+/// container in the Service's namespace. For example, a Service named `highwater` produces
+/// `HIGHWATER_SERVICE_HOST`, `HIGHWATER_PORT=tcp://10.0.0.1:9092`, `HIGHWATER_PORT_9092_TCP_ADDR` and more.
+/// Docker's links set the same kinds of variables.
 fn describes_a_service(name: &str, value: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
     let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
@@ -290,7 +291,8 @@ impl Reader {
         reader
     }
 
-    /// Returns the default configuration with only the key `path` overridden. Invalid values are skipped.
+    /// Returns the default configuration with only the assignments to the key `path` applied. Invalid values are
+    /// skipped.
     fn with_only(&self, path: &str) -> Config {
         let mut config = Config::default();
         for Assignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {

@@ -29,7 +29,7 @@ pub struct Listener {
     pub advertised: Option<HostPort>,
     /// How connections are protected.
     pub protocol: SecurityProtocol,
-    /// Files that replace those of `security.tls` for this listener.
+    /// This listener's own PEM files, which override the files in `security.tls`.
     pub files: TlsFiles,
     /// Overrides `security.tls.client_auth` for this listener. With `None`, an SSL listener inherits that setting,
     /// and a SASL listener asks for no certificate.
@@ -43,7 +43,7 @@ pub struct Tls {
     pub files: TlsFiles,
     /// Whether clients of SSL listeners present a certificate.
     pub client_auth: ClientAuth,
-    /// How often the files are read again.
+    /// How often the PEM files are reloaded.
     pub reload_interval: Duration,
 }
 
@@ -63,7 +63,7 @@ pub struct TlsFiles {
 pub enum ClientAuth {
     /// Clients are not asked for a certificate.
     None,
-    /// A client without a certificate is anonymous.
+    /// Clients are asked for a certificate. A client that presents none is accepted as anonymous.
     Requested,
     /// A client without a certificate is refused.
     Required,
@@ -105,7 +105,8 @@ impl Listener {
 }
 
 impl Config {
-    /// Returns the node's listeners: those of `kafka.listeners`, or else a plain one at `cluster.client_addr`.
+    /// Returns the node's listeners: `kafka.listeners`, or one plaintext listener at `cluster.client_addr` if that
+    /// list is empty.
     pub fn listeners(&self) -> Vec<Listener> {
         if !self.kafka.listeners.is_empty() {
             return self.kafka.listeners.clone();

@@ -81,7 +81,7 @@ impl Memory {
         self.load / 8
     }
 
-    /// Returns a copy of `config` with its limits capped to this plan.
+    /// Returns a copy of `config` with its memory limits lowered to fit this plan.
     #[must_use]
     pub fn bound(&self, config: &Config) -> Config {
         let mut config = config.clone();
@@ -94,7 +94,7 @@ impl Memory {
         config
     }
 
-    /// Lowers the limits of one shard's log to this plan.
+    /// Lowers the memory limits in one shard's storage settings so that they fit this plan.
     pub fn bound_storage(&self, storage: &mut StorageConfig) {
         let at_most =
             |bytes: &mut usize, max: u64| *bytes = (*bytes).min(usize::try_from(max).unwrap_or(usize::MAX));

@@ -5,7 +5,7 @@
 //! suggestions, environment variable names and `config show-default`. A new key therefore needs only one table entry
 //! and one field in this file. Every key has an effect.
 //!
-//! Only `host` and `secret` do I/O. This module is used once at startup, on the main thread.
+//! Only `host` and `secret` do I/O. This module is used on the main thread, at startup and on each reload.
 
 mod admin;
 mod clients;
@@ -70,7 +70,7 @@ pub struct Config {
     pub memory_bytes: Option<u64>,
     /// The node's identity and addresses, the cluster's protocols, and topic defaults.
     pub cluster: Cluster,
-    /// The secret with which nodes authenticate each other.
+    /// The cluster's shared secret, and the settings for TLS, logins and ACLs.
     pub security: Security,
     /// The number of shards, and the CPU cores on which threads run.
     pub cores: Cores,
@@ -186,8 +186,8 @@ pub struct Replication {
     /// Maximum number of record bytes in flight on one replication stream between two shards.
     pub stream_credit_bytes: u64,
     /// Limit on how fast all out-of-sync replicas together may fetch from this node, in bytes per second. With
-    /// `None`, out-of-sync replicas get the bandwidth that in-sync replicas leave unused. They get more if their
-    /// lag is not shrinking.
+    /// `None`, out-of-sync replicas get the bandwidth that in-sync replicas leave unused. An out-of-sync replica
+    /// gets more than that if its lag is not shrinking.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -202,7 +202,7 @@ pub struct Groups {
     pub consumer_session_timeout: Duration,
 }
 
-/// Settings of SWIM, with which the nodes detect which of them are alive.
+/// Settings of SWIM, the gossip protocol that detects failed nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Swim {
     /// The UDP port. `None` means the port number of `cluster_addr`.
@@ -215,22 +215,23 @@ pub struct Swim {
     pub ping_timeout: Duration,
     /// How many other nodes are asked to probe a node that missed a direct ping.
     pub indirect_probes: u32,
-    /// Scales the shortest suspicion timeout: `suspicion_multiplier * max(1, log10(nodes)) * ping_interval`.
+    /// The factor in the minimum suspicion timeout, which is
+    /// `suspicion_multiplier * max(1, log10(nodes)) * ping_interval`.
     pub suspicion_multiplier: u32,
 }
 
-/// The `security` section: the shared secret with which nodes authenticate each other.
+/// The `security` section: TLS, logins, ACLs, and the shared secret with which nodes authenticate each other.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Security {
     /// The cluster's secret. At most one of `cluster_secret` and `cluster_secret_file` is set.
     pub cluster_secret: Option<Secret>,
-    /// A file that holds the cluster's secret and nothing else. It is read at start.
+    /// A file that holds the cluster's secret and nothing else. It is read at startup and on each reload.
     pub cluster_secret_file: Option<PathBuf>,
     /// A file with a second secret that is also accepted during a secret rotation.
     pub cluster_secret_next_file: Option<PathBuf>,
     /// Encryption and certificates between nodes.
     pub peer: PeerSecurity,
-    /// The certificate for clients and the admin port.
+    /// The TLS settings of the Kafka listeners and the admin port.
     pub tls: Tls,
     /// Logins and ACLs of Kafka clients.
     pub clients: ClientSecurity,
@@ -359,19 +360,19 @@ pub struct Kafka {
     pub routing: Routing,
     /// Port of shard 0 with `routing: core`. Shard `k` listens on this port + `k`.
     pub core_port_first: u32,
-    /// Size of the largest request in bytes. For a larger request, the node closes the connection
-    /// without allocating a buffer.
+    /// Maximum size of a request in bytes. For a larger request, the node closes the connection without allocating
+    /// a buffer.
     pub request_bytes_max: u64,
     /// Maximum number of record bytes in one fetch response. A single larger batch is returned whole.
     pub fetch_bytes_max: u64,
     /// The largest `transaction.timeout.ms` that a producer may have.
     pub transaction_timeout_ms_max: u32,
-    /// Maximum number of connections of one shard. Further connections are closed when they are accepted.
+    /// Maximum number of connections of one shard. Further connections are accepted and closed at once.
     pub connections_max: u32,
     /// How long a client connection may go without traffic before the node closes it.
     pub connection_idle: Duration,
-    /// Maximum number of response bytes that wait on one connection for a slow
-    /// reader. At the limit, the node stops reading requests from the connection.
+    /// Maximum number of unsent response bytes buffered for one connection. At the limit, the node stops reading
+    /// requests from the connection.
     pub unsent_bytes_max: u64,
 }
 
@@ -380,7 +381,7 @@ pub struct Kafka {
 pub enum Routing {
     /// The node has one address, and each request is passed on to the core that owns the partition.
     Node,
-    /// Every shard has its own port, and clients see it as a broker of its own.
+    /// Every shard has its own port, and clients see each shard as a separate broker.
     Core,
 }
 
@@ -565,7 +566,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the gossip address of the node whose cluster address is `node`.
+    /// Derives another node's gossip address from its cluster address, `node`.
     pub fn swim_of(&self, node: &HostPort) -> HostPort {
         HostPort { host: node.host.clone(), port: self.swim_port().unwrap_or(node.port) }
     }
@@ -684,7 +685,8 @@ impl Config {
     }
 }
 
-/// Minimum number of journal files of a shard: the active file, the next file, and two that a checkpoint covers.
+/// Minimum number of journal files per shard: the active file, the next file, and two files for the data being
+/// checkpointed.
 pub const JOURNAL_FILES_MIN: u64 = 4;
 /// Upper estimate for the size of a Produce request without its batch, in bytes.
 const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;

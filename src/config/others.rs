@@ -7,7 +7,7 @@ pub enum Meaning {
     Same(&'static str),
     /// An alias of the given key, except that a number without a unit means seconds.
     Seconds(&'static str),
-    /// No equivalent. The text explains why the setting is not needed.
+    /// A key with no equivalent in Highwater. The text explains why the setting is not needed.
     Nothing(&'static str),
 }
 

@@ -1,7 +1,7 @@
 //! Translates the configuration into the settings of the node's parts: storage, replication and topics.
 //!
-//! This code is pure. Any configuration that `load` accepts is also valid for these parts. The range checks on the keys
-//! and `contradictions` guarantee this, and the tests in this file verify it.
+//! This code is pure. Any configuration that `load` accepts is also valid for these parts. The per-key range
+//! checks and the cross-key checks in `contradictions` guarantee this, and the tests in this file verify it.
 
 use std::time::Duration;
 
@@ -133,7 +133,7 @@ impl Config {
         self.kafka.auto_create_partitions.or(for_all).unwrap_or(1)
     }
 
-    /// Returns the settings that a topic has unless its creator overrides them, under Kafka's names.
+    /// Returns the default topic settings, converted to Kafka's topic config names such as `retention.ms`.
     pub fn topic_defaults(&self) -> TopicDefaults {
         let own = &self.cluster.topic_defaults;
         let mut defaults = TopicDefaults::default();

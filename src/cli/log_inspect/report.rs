@@ -1,5 +1,5 @@
-//! Prints the results as text lines or JSON objects. There is one for each file and each finding, and optionally one
-//! for each item in a file, such as a batch.
+//! Prints the results of `log inspect` as text or JSON. Each file and each finding gets one line. Optionally, so does
+//! each item in a file, such as a batch.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -15,7 +15,8 @@ use crate::error::{ExitStatus, Failure};
 pub enum Severity {
     /// Required data is missing or invalid.
     Damaged,
-    /// An incomplete tail after the durable part, as left by a crash. The node truncates or rebuilds it at startup.
+    /// A torn write after the durable part of a file, as left by a crash. The node truncates or rebuilds this tail at
+    /// startup.
     Torn,
     /// A fact that is worth knowing but is not a problem.
     Noted,

@@ -44,7 +44,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
     pass.run(report)
 }
 
-/// The inspection of one segment.
+/// The state of one segment file's inspection.
 struct Pass<'a> {
     path: &'a Path,
     source: Source,

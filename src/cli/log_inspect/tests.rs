@@ -170,8 +170,8 @@ impl Data {
         fs::write(self.checkpoint(), checkpoint.encode().concat()).unwrap();
     }
 
-    /// Writes a journal and syncs each entry as a separate chunk. A chunk's presence then proves that the previous
-    /// entry was durable.
+    /// Writes a journal and syncs each entry as a separate chunk. Finding a chunk on disk then proves that the entry
+    /// before it was durable.
     fn write_journal(&self) {
         let config = JournalConfig {
             file_bytes: 64 * SECTOR as u64,
@@ -197,7 +197,7 @@ impl Data {
     }
 }
 
-/// Inspects `path`. Returns the lines that are printed as JSON, and whether damage was found.
+/// Inspects `path`. Returns the output lines, parsed as JSON, and whether damage was found.
 fn inspected(path: &Path, batches: bool) -> (Vec<Value>, bool) {
     let mut out = Vec::new();
     let args = InspectArgs { path: path.to_owned(), batches, json: true };

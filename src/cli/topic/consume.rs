@@ -21,7 +21,8 @@ use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 
-/// Total long-poll time for one round of fetches when there are no new records. It is split among the leaders.
+/// Total long-poll time for one round of fetches when there are no new records. The leaders are polled in turn, and
+/// each gets an equal share of this time.
 const ROUND_WAIT_MS: usize = 200;
 const PARTITION_BYTES_MAX: i32 = 1 << 20;
 const FETCH_BYTES_MAX: i32 = 16 << 20;

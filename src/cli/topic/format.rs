@@ -1,4 +1,5 @@
-//! Records as lines: the templates of `topic consume --format`, and the JSON that `consume` writes and `produce` reads.
+//! Text formats for records: the templates of `topic consume --format`, and the JSON that `consume` writes and
+//! `produce` reads.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -33,7 +34,7 @@ impl From<&Read<'_>> for Line {
     }
 }
 
-/// Bytes in JSON: a string if they are UTF-8, and otherwise `{"base64": "..."}`.
+/// Bytes that are encoded in JSON as a string if they are valid UTF-8, and otherwise as `{"base64": "..."}`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(into = "Encoded", try_from = "Encoded")]
 pub(super) struct Blob(pub Vec<u8>);

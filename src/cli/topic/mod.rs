@@ -1,4 +1,4 @@
-//! `highwater topic`: the topics of a running node, over the Kafka protocol.
+//! `highwater topic`: manages the topics of a running node over the Kafka protocol.
 //!
 //! The commands run on the main thread of a process without shards, and work with any node that speaks the protocol. A
 //! command tries all of its topics, even if some fail. It prints the topics that succeeded, and then reports the
@@ -258,13 +258,13 @@ fn describe<S: Read + Write>(
     outcome.finish(&args.names, answer.topics.len(), out)
 }
 
-/// Returns every broker of the cluster, because each may lead partitions.
+/// Returns every broker in `metadata` as a potential partition leader.
 pub(in crate::cli) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = Leader> {
     metadata.brokers.iter().map(|broker| Leader::new(broker.node_id, &broker.host, broker.port))
 }
 
-/// Requests each partition's offsets from its leader. Partitions whose leader does not respond are omitted, because the
-/// rest of the description is still worth printing.
+/// Requests each partition's offsets from its leader. Partitions whose leader does not respond are omitted, so that the
+/// caller can still print the other partitions.
 pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: AskOffsets<'_>) -> Offsets {
     let mut found = Offsets::new();
     for (at, offset) in offsets_at(metadata, EARLIEST, ask) {
@@ -276,7 +276,7 @@ pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: AskOffsets<'_>) 
     found
 }
 
-/// Requests each partition's first offset at or after `timestamp` from its leader.
+/// Asks each partition's leader for the offset of the first record at or after `timestamp`.
 pub(in crate::cli) fn offsets_at(
     metadata: &MetadataResponse,
     timestamp: i64,

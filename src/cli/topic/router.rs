@@ -16,7 +16,7 @@ use crate::kafka::messages::metadata::MetadataResponse;
 /// The last version of Produce and Fetch that identifies topics by name.
 const BY_NAME: i16 = 12;
 
-/// Errors that clear once a leader is elected or a replica returns.
+/// Transient errors, which end once a leader is elected or a replica comes back.
 const RETRIABLE: [ErrorCode; 7] = [
     ErrorCode::UnknownTopicOrPartition,
     ErrorCode::LeaderNotAvailable,

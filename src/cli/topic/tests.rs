@@ -379,8 +379,8 @@ fn delete_records_args(targets: &[(&str, Option<i32>)], before: Before, json: bo
     DeleteRecordsArgs { targets: targets.iter().map(target).collect(), before, node: node_args(json) }
 }
 
-/// Returns the metadata of a topic whose partitions are led by
-/// the nodes 1 and 2 in turn. The last partition has no leader.
+/// Returns the metadata of a topic whose partitions are led alternately by nodes 1 and 2. The last partition has no
+/// leader.
 fn two_leaders(topic: &str, partitions: i32) -> MetadataResponse {
     let broker =
         |node_id| MetadataResponseBroker { node_id, host: format!("h{node_id}"), port: 9, rack: None };

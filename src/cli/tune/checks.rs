@@ -32,8 +32,8 @@ impl Verdict {
         Finding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
     }
 
-    /// Returns the finding for a setting whose current state is `now`. The verdict is `Fine` if `changes` is empty.
-    /// Otherwise the verdict is `self`, and `why` explains the changes.
+    /// Returns the finding for a kernel setting. `now` describes its current state, and `changes` would fix it. The
+    /// verdict is `Fine` if `changes` is empty. Otherwise the verdict is `self`, and `why` explains the changes.
     fn unless_set(self, now: &str, why: &str, changes: impl IntoIterator<Item = Change>) -> Finding {
         let changes = Vec::from_iter(changes);
         if changes.is_empty() {

@@ -25,7 +25,7 @@ use crate::store::direct::{BLOCK, Block, DirectFile};
 const MIB: u64 = 1 << 20;
 /// Maximum size of the test file. The file is also limited to a quarter of the free space.
 const FILE_BYTES_MAX: u64 = 1024 * MIB;
-/// Number of concurrent large writes, as in a shard's journal.
+/// Number of large writes that the test keeps in flight, to mimic a shard's journal.
 const WRITERS: u64 = 4;
 
 #[derive(Debug, Default, Serialize)]
@@ -151,7 +151,8 @@ pub fn settings(measured: &Measured, journal_file_bytes: u64) -> Settings {
     ]
 }
 
-/// Returns the YAML text with these settings in its section `storage`. Other lines and all comments stay.
+/// Returns the YAML `text` with `settings` written into its `storage` section. Other lines and all comments are
+/// preserved.
 pub fn with_settings(text: &str, settings: &Settings) -> String {
     let code = |line: &str| line.split('#').next().unwrap_or_default().trim_end().to_owned();
     let indent_of = |line: &str| line.len() - line.trim_start().len();

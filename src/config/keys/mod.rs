@@ -1,5 +1,5 @@
-//! The table of all keys. An entry has the key's name, the [`Shape`]
-//! of its values, the field that it sets, and its documentation.
+//! The table of all configuration keys. Each entry gives a key's name, its value type ([`Shape`]), its field in
+//! the configuration, and its documentation.
 //!
 //! This is the only list of keys. A key that is not in it is
 //! unknown, and `config show-default` prints exactly these keys.
@@ -129,7 +129,7 @@ pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });
 
-/// The keys outside of sections.
+/// The top-level keys, which belong to no section.
 const TOP: &[Key] = &[
     key!(
         "profile",
@@ -203,7 +203,7 @@ pub fn profile_text(profile: Profile) -> &'static str {
     }
 }
 
-/// Maximum number of seeds. All seeds become voters, and more voters only make agreement slower.
+/// Maximum number of seed nodes. All seeds become Raft voters, and more voters would only slow down consensus.
 const SEEDS_MAX: usize = 9;
 const SEEDS_MAX_U32: u32 = SEEDS_MAX as u32;
 
@@ -272,8 +272,8 @@ impl Shape for SecretText {
 /// Text that is printed in place of the secret.
 const SECRET_HIDDEN: &str = "(hidden)";
 
-/// Whether the value of `path` must be redacted in messages. Also true for a path that may be a
-/// misspelling of a secret's key.
+/// Whether the value of `path` must be redacted in messages. This includes paths that may be misspellings of a key
+/// that holds a secret.
 pub fn is_secret(path: &str) -> bool {
     let path = path.to_ascii_lowercase();
     let is_misspelt = path.starts_with("security") && KEYS.iter().all(|key| key.path != path);
