@@ -30,7 +30,7 @@ pub(super) struct Pace {
     pause_max: Duration,
     /// Number of disk operations in flight that are not reads: writes, flushes and changes of file names.
     writes: usize,
-    /// When the last write began or ended.
+    /// The most recent time at which a write began or ended.
     written_at: Option<Instant>,
     /// Whether the shard is behind in copying batches from the journal to the segments.
     is_behind: bool,
@@ -40,8 +40,8 @@ pub(super) struct Pace {
     began_at: Instant,
     /// Approximate duration of the fastest recent bulk read. Zero if there was none yet.
     fastest: Duration,
-    /// While the shard writes, no bulk read begins before this time. It is at most `pause_max` after the
-    /// end of the last bulk read.
+    /// End of the pause after the most recent bulk read. While the shard is writing, no bulk read begins before this
+    /// time. The pause lasts at most `pause_max`.
     ready_at: Instant,
 }
 

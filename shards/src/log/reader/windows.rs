@@ -1,7 +1,7 @@
-//! The windows of segment files that are being read or kept in memory, within a budget. Pure.
+//! A cache of segment file contents with a memory budget. It also tracks pending disk reads. Pure.
 //!
-//! A *window* is the part of a segment file that one disk read returns. It begins at a frame. When memory is needed,
-//! fully consumed windows are evicted first, then the least recently used ones.
+//! A *window* is the part of a segment file that one disk read returns. It begins at a frame boundary. When memory is
+//! needed, fully consumed windows are evicted first, then the least recently used ones.
 //!
 //! A prefetched window is protected from eviction for a while. Otherwise sequential readers would evict each other's
 //! windows before using them. The cost is that some readers get no prefetch when the budget cannot hold one window for
@@ -16,7 +16,8 @@ use super::super::disk::SegmentName;
 use super::JobId;
 use crate::ids::PartitionId;
 
-/// Minimum bytes charged to the budget per window, since windows at the end of a log can be very small.
+/// Minimum number of bytes charged to the cache budget for one window. Windows at the end of a log can be very small,
+/// and without this minimum the cache could hold a huge number of them.
 const CHARGE_MIN: usize = 4096;
 /// One log may use at most 1 / `LOG_SHARE` of the cache budget.
 const LOG_SHARE: usize = 8;
@@ -66,7 +67,7 @@ type Age = (bool, u64);
 /// The result of [`Windows::find`].
 #[derive(Debug)]
 pub(super) enum Found {
-    /// A window in memory holds the requested bytes. The fields are the position at which it begins, and its bytes.
+    /// A cached window holds the requested bytes. The fields are the window's file position and its contents.
     Here(u64, Bytes),
     /// A disk read is pending for the window at this place. The window either covers the requested bytes or begins at
     /// the requested position.
@@ -139,8 +140,8 @@ impl Windows {
         })
     }
 
-    /// Registers a pending window read that `job` waits for. If a window already exists at `place`, it was too short
-    /// for the job, so it is replaced.
+    /// Registers a pending disk read at `place`, with `job` as its first waiter. Replaces any existing window at
+    /// `place`, since the caller has found that window too short for the job.
     pub fn expect(&mut self, place: Place, serial: u64, len: u32, job: JobId) {
         self.remove(place);
         let coming = Coming { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
@@ -250,8 +251,8 @@ impl Windows {
         }
     }
 
-    /// Drops windows until `len` more bytes of a partition's log fit into the budget. Returns `false` if this is
-    /// impossible without dropping a window that must be kept.
+    /// Evicts windows until `len` more bytes fit into both the total budget and the share of `partition`. Returns
+    /// `false` if it cannot free enough, for example because the next window to evict is a protected prefetch.
     fn make_room(&mut self, partition: PartitionId, len: usize) -> bool {
         let len = charge(len);
         if len > self.log_bytes_max {

@@ -4,7 +4,7 @@
 //! without padding; `scan.rs` reads them.
 //!
 //! An index file (`index.rs`) begins with the same header as a segment, except that the magic differs and the append
-//! time is zero. Header:
+//! time is zero. The segment header has this layout:
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|

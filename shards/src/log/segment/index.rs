@@ -169,7 +169,7 @@ pub struct LoadedIndex {
     pub bad: Option<BadIndex>,
 }
 
-/// Why an index file, or the rest of it, is invalid.
+/// The reason why all or part of an index file is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadIndex {
@@ -260,8 +260,8 @@ impl Index {
         self.before(|e| e.timestamp_before_ms < timestamp_ms)
     }
 
-    /// Returns the position of the last entry that matches the predicate `is`, or of the first frame if none matches.
-    /// The matching entries must form a prefix of the index.
+    /// Returns the segment position stored in the last entry that matches the predicate `is`. If no entry matches,
+    /// returns the position of the segment's first frame. The matching entries must form a prefix of the index.
     fn before(&self, is: impl Fn(&IndexEntry) -> bool) -> u64 {
         match self.entries.partition_point(is) {
             0 => FIRST_FRAME,

@@ -13,14 +13,13 @@ use crate::ids::Offset;
 /// The segments of a log are ordered by `base`; each ends at or before the base offset of the next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentMeta {
-    /// The segment's base offset, after which its file is named. The segment holds no record before it.
+    /// The segment's base offset, which is part of its file name. No record in the segment has a lower offset.
     pub base: Offset,
     /// The offset after the segment's last record; equal to `base` if there is no record.
     pub end: Offset,
     /// Compaction generation of the segment; see [`super::disk::SegmentName`].
     pub generation: u32,
-    /// Length of the part of the file that belongs to the log, in bytes,
-    /// including the header. Later bytes in the file are ignored.
+    /// The segment's logical length in bytes, including its header. Any bytes in the file past this length are ignored.
     pub bytes: u64,
     /// The largest timestamp of the segment's records, in ms since the Unix epoch.
     pub max_timestamp_ms: i64,

@@ -178,8 +178,8 @@ impl<'a> Scanner<'a> {
         Scanned::Frame(frame)
     }
 
-    /// Skips all frames that end at or before `offset`, and returns the next frame. This frame
-    /// holds `offset` or, if compaction left a gap there, is the first frame after the gap.
+    /// Skips ahead to the frame that holds `offset`, and returns that frame. If compaction left a gap at `offset`,
+    /// returns the first frame after the gap.
     pub fn scan_to(&mut self, offset: Offset) -> Scanned {
         loop {
             match self.scan() {

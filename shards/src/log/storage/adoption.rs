@@ -45,7 +45,7 @@ pub(super) struct Adoptions {
     hot: Vec<Slot>,
     /// When the logs in `hot` stop waiting for the next journal file.
     hot_until: Instant,
-    /// Sequence number of the last chunk in the newest full journal file.
+    /// Sequence number of the last chunk in the most recently filled journal file.
     full: u64,
     /// `(chunk sequence, log, bytes appended)` for the chunks after `full`. Consecutive appends to one log in one chunk
     /// share an entry.
@@ -66,8 +66,8 @@ struct Offer {
 /// How a log's next batch gets from the journal into a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
-    /// The batch is copied to a segment, along with the log's later batches. The number is the sequence number of the
-    /// last journal chunk to copy from.
+    /// The batch is copied to a segment, along with the log's later batches. Copying stops after the journal chunk with
+    /// this sequence number.
     Copy(u64),
     /// The batch waits until its journal file is full, or until the high watermark advances.
     Wait,
@@ -105,8 +105,8 @@ fn unmoved_in<'a>(log: &'a Log, file: &FilledFile) -> impl DoubleEndedIterator<I
 }
 
 impl Storage {
-    /// Picks the logs that may link each newly filled journal file as a segment, and resumes the
-    /// logs whose wait is over.
+    /// Decides, for each newly filled journal file, which logs may hard-link it as a segment. Also resumes segment
+    /// writes for logs that no longer need to wait for such a file.
     pub(super) fn step_adoptions(&mut self, noted: &dyn Noted) {
         while let Some(file) = self.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
             self.offer(file);

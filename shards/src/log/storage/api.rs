@@ -31,11 +31,11 @@ pub struct StorageConfig {
     /// Journal size that triggers a checkpoint, in bytes. Another checkpoint is due each time the journal has grown by
     /// a quarter of this size. `checkpoints.rs` has the other triggers.
     pub checkpoint_bytes: u64,
-    /// Limit on the journal bytes that no checkpoint has released yet. Above half
-    /// of this limit, producers are throttled. At the limit, appends are refused.
+    /// Maximum size of the journal in bytes, not counting files that a checkpoint has released. Above half of this
+    /// limit, producers are throttled. At the limit, appends are refused.
     pub journal_bytes_max: u64,
-    /// A log's flushed batches are written to a segment once they total this many bytes, or the log's segment size if
-    /// that is smaller.
+    /// Number of bytes that a log accumulates before its flushed batches are written to a segment. If the log's segment
+    /// size is smaller, that size is the threshold instead.
     pub move_bytes: u64,
     /// Maximum number of logs whose files are written concurrently. This limit applies during recovery and while
     /// segment writes lag far behind the journal. Otherwise a lower limit applies.
@@ -108,7 +108,8 @@ pub trait Noted {
     /// Returns the high watermark of the log. Retention and compaction do not touch the records at or after it.
     fn high_watermark(&self, slot: Slot) -> Offset;
 
-    /// Returns the last stable offset of the log. Compaction ends there, because later records may still be aborted.
+    /// Returns the last stable offset of the log. Compaction stops at that offset, because later records may still be
+    /// aborted.
     fn last_stable(&self, slot: Slot) -> Offset {
         self.high_watermark(slot)
     }
@@ -160,8 +161,8 @@ pub enum FoundBatch {
 /// An event of a shard's log. Events come in the order in which they occurred.
 #[derive(Clone, Debug)]
 pub enum StorageEvent {
-    /// Recovery has restored a log to the state of its segments. Its later entries follow as [`Self::ReplayedBatch`]
-    /// and [`Self::ReplayedNote`]. [`Self::Recovered`] follows after the entries of all logs.
+    /// Recovery has restored the part of a log that is stored in segments. The log's later journal entries follow as
+    /// [`Self::ReplayedBatch`] and [`Self::ReplayedNote`]. [`Self::Recovered`] follows after the entries of all logs.
     Restored {
         /// The shard-local id assigned to the restored log.
         slot: Slot,
@@ -188,7 +189,7 @@ pub enum StorageEvent {
         /// The batch's effect on the log's transaction state.
         entry: Entry,
     },
-    /// Recovery has truncated a log, advanced its start or dropped it.
+    /// Recovery has truncated a log, advanced the log start offset, or dropped the log.
     ReplayedNote {
         /// The log that was changed. After [`Note::Dropped`] this id is invalid.
         slot: Slot,
@@ -205,10 +206,10 @@ pub enum StorageEvent {
         /// The end of the last durable journal chunk.
         upto: Marker,
     },
-    /// [`super::Storage::over_backlog`] has become false, so responses to appends with
-    /// [`crate::log::journal::Urgency::Lazy`] need not wait any more.
+    /// [`super::Storage::over_backlog`] has become false. The caller may now acknowledge the
+    /// [`crate::log::journal::Urgency::Lazy`] appends whose responses it has held back.
     BacklogCleared,
-    /// The disk has space again. Sent after the journal has refused appends with
+    /// The disk has space again. This event is sent after the journal has refused appends with
     /// [`crate::log::journal::AppendRefused::Full`].
     Room,
     /// Retention has advanced the log start offset.
@@ -234,7 +235,7 @@ pub enum StorageEvent {
     },
     /// [`super::Storage::stop`] is complete and everything is durable.
     Stopped,
-    /// The log has failed. No other event follows.
+    /// The shard's storage has failed. No other event follows.
     Fatal(FatalReason),
 }
 

@@ -25,8 +25,8 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// Encoding this many segments costs about as much as encoding one log. A log with many segments therefore counts as
-/// several logs against `LOGS_PER_TURN`.
+/// Number of segments that count as one extra log against `LOGS_PER_TURN`. Encoding their metadata in a checkpoint
+/// costs about as much as encoding the rest of a log's state.
 const SEGMENTS_AS_LOG: usize = 16;
 /// A shard with at most this many segments has cheap checkpoints. Such a shard makes them twice as often while journal
 /// files are being hard-linked as segments.
@@ -45,8 +45,7 @@ const DOOMED_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
     state: State,
-    /// Number of the checkpoint in progress, or of the last one if none is in progress. The first checkpoint has number
-    /// 1.
+    /// Sequence number of the most recently started checkpoint. Numbering begins at 1.
     number: u64,
     /// Size of the journal after the last checkpoint, in bytes.
     live_then: u64,
@@ -62,8 +61,8 @@ pub(super) struct Checkpoints {
     is_needed: bool,
     /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
-    /// Partitions that were dropped after the running checkpoint had encoded them. If such a partition is recreated,
-    /// this checkpoint skips the new log.
+    /// Partitions that were dropped after the checkpoint in progress had recorded their state. If such a partition is
+    /// recreated, this checkpoint skips the new log.
     replaced: BTreeSet<PartitionId>,
     /// Segments that compaction has replaced, but that the last checkpoint still references.
     doomed: Vec<Doomed>,
@@ -109,7 +108,8 @@ struct Syncing {
     failed: bool,
 }
 
-/// A snapshot of a log's state, taken when its syncs were requested and encoded once they complete.
+/// A snapshot of a log's state, taken when the checkpoint requests the syncs of the log's files. The snapshot is
+/// encoded after those syncs complete.
 #[derive(Debug)]
 struct Open {
     state: LogState,
@@ -127,8 +127,8 @@ struct Encoded {
 }
 
 impl Checkpoints {
-    /// Returns the last journal entry that must be applied to the segments before the checkpoint can proceed, or `None`
-    /// if no checkpoint is waiting for entries.
+    /// Returns the journal position that the checkpoint is waiting for: all entries up to it must be applied to the
+    /// segments. Returns `None` if no checkpoint is waiting for entries.
     pub fn target(&self) -> Option<Lsn> {
         match self.state {
             State::Moving { target } => Some(target),
@@ -176,10 +176,10 @@ impl Checkpoints {
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Takes the replaced segments that lie wholly outside the offsets `start..end`, and returns their files for
-    /// immediate removal. Normally, a segment that compaction has replaced stays until no checkpoint references it.
-    /// These segments need not wait: a truncation or deletion ([`Note`](crate::log::Note)) in the journal has made them
-    /// obsolete, and recovery would replay that entry.
+    /// Returns the files of replaced segments that lie wholly outside the offsets `start..end`, and stops tracking
+    /// them. The caller removes them at once. Normally, a segment that compaction has replaced stays until no
+    /// checkpoint references it. The returned files need not wait: a truncation or deletion
+    /// ([`Note`](crate::log::Note)) in the journal has made them obsolete, and recovery would replay that entry.
     ///
     /// They must be removed now for two reasons:
     ///

@@ -27,13 +27,13 @@ use crate::log::segment::SegmentMeta;
 use crate::log::{Note, Slot};
 use crate::time::Instant;
 
-/// Bytes that a job may read, decompress and write in one slice, before it yields the core. Any overrun is deducted
-/// from the following slices.
+/// Number of bytes that a compaction job may read, decompress and write in one time slice, before it yields the core.
+/// Any overrun is deducted from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
 /// Sets the burst size of the compaction rate limit. The token bucket holds `per_second / BURST_PER_SECOND` bytes, but
 /// at least `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
-/// Delay before a log is examined again when the last stable offset has blocked its compaction.
+/// Delay before retrying a compaction that had to wait for the log's last stable offset to advance.
 const AGAIN_MS: i64 = 10_000;
 /// Delay before retrying a compaction after a disk error.
 const RETRY_MS: i64 = 60_000;
@@ -49,8 +49,8 @@ pub(super) struct Compactions {
     ready: BTreeSet<(Reverse<u32>, Slot)>,
     /// Maps each scheduled log to its key in `later` or `ready`.
     places: BTreeMap<Slot, Place>,
-    /// For each log in which compaction found damage, the damaged segment. A log is not compacted while it contains
-    /// that segment.
+    /// Maps a log to the segment in which compaction found corruption. A log is not compacted while it contains that
+    /// segment.
     damaged: BTreeMap<Slot, SegmentName>,
     /// Logs whose file updates are suspended until a compaction ends or its replaced files are removed.
     held: Vec<Slot>,
@@ -456,9 +456,9 @@ impl Storage {
         }
     }
 
-    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. Always `true` for a truncation:
-    /// segments created after it may reuse the names of files that compaction has replaced but that are not removed
-    /// yet.
+    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. A truncation always counts, even
+    /// if it changes no segment. The reason is that segments created afterwards may reuse the names of files that still
+    /// await removal after a compaction.
     pub(super) fn changes_segments(&self, slot: Slot, note: Note) -> bool {
         match note {
             Note::Started { start } => {

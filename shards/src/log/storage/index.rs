@@ -59,7 +59,7 @@ pub(super) fn put_index(index: &mut GrowingIndex, name: SegmentName) -> Option<P
 }
 
 impl GrowingIndex {
-    /// Resumes indexing `segment` from `index`, the loaded content of its index file.
+    /// Resumes indexing `segment`. `index` holds the entries loaded from the segment's index file.
     pub fn resume(index: &Index, segment: &SegmentMeta) -> Self {
         let builder = IndexBuilder::resume(index, segment.max_timestamp_ms);
         let bytes = if index.entries().is_empty() { 0 } else { index.file_bytes() };

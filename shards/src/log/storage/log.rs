@@ -1,8 +1,8 @@
 //! The state of one log: its segments, its recent batches in memory,
 //! and the journal entries that are not applied to the segments yet.
 //!
-//! Owned by its shard's storage. It performs no disk operations: it only knows which work is to be done, and records
-//! its results. An idle log costs no more memory than this struct and its list of segments.
+//! The shard's `Storage` owns each `Log`. A `Log` performs no disk operations: it only tracks pending work and records
+//! the results. An idle log uses memory only for that struct and its list of segments.
 
 use std::collections::VecDeque;
 
@@ -22,17 +22,18 @@ use crate::time::Instant;
 pub(super) struct Log {
     pub partition: PartitionId,
     pub config: LogConfig,
-    /// The log start offset, with every journal entry applied. `start <= end`.
+    /// The current log start offset. It reflects all journal entries, even those not yet applied to the segments.
+    /// `start <= end`.
     pub start: Offset,
-    /// The log end offset, with every journal entry applied.
+    /// The current log end offset. It reflects all journal entries, even those not yet applied to the segments.
     pub end: Offset,
     /// Position of the log's last journal entry. For a log without entries, this is where the journal ended when the
     /// log was created.
     pub last: Lsn,
     /// Position of the last journal entry that truncated the log, or advanced the start offset past the end offset.
     pub cut: Lsn,
-    /// The newest batches, kept in memory. They are contiguous up to `end`. They include every batch that is not yet
-    /// written to a segment.
+    /// The newest batches, kept in memory. They have no gaps and extend to the log end offset. They include every batch
+    /// that is not yet written to a segment.
     pub tail: VecDeque<TailBatch>,
     /// Number of batches at the front of `tail` that are also in a segment.
     pub tail_moved: usize,
@@ -48,8 +49,9 @@ pub(super) struct Log {
     pub segment_bytes: u64,
     /// Whether batches may be appended to the last segment.
     pub is_growing: bool,
-    /// When the last segment write began. All records in the segments arrived before this time. If there was no such
-    /// write since startup, this is when the log was restored or first configured.
+    /// Start time of the most recent write to any of the log's segments. If there was none since startup, this is when
+    /// the log was restored or first configured. Retention uses it as an upper bound on the arrival time of records
+    /// whose timestamps are missing or implausible.
     pub grown: Option<Instant>,
     /// The index file of the active segment.
     pub index: IndexState,
@@ -217,17 +219,17 @@ impl Log {
         self.notes.front().is_some_and(|note| batch.is_none_or(|batch| note.lsn < batch))
     }
 
-    /// Returns the first entry of `notes` if it can be applied ahead of the batches that precede it in the journal. The
-    /// entry must be durable (in a chunk up to `flushed`), and must only advance the log start, at most to the end of
-    /// the segments. Applying it early lets retention free space even on a full disk, since no batch has to be written
-    /// first.
+    /// Returns the first entry of `notes` if it can be applied out of order, before earlier batches are written to a
+    /// segment. The entry must be durable (in a journal chunk up to `flushed`). It must set a new log start offset that
+    /// is not past `moved.end`, the end offset of the segments. Applying it early lets retention free space even on a
+    /// full disk, since no batch has to be written first.
     pub fn early_start(&self, flushed: u64) -> Option<PendingNote> {
         let first = self.notes.front().filter(|first| first.lsn.chunk <= flushed)?;
         matches!(first.note, Note::Started { start } if start <= self.moved.end).then_some(*first)
     }
 
-    /// Returns the offset at which the batches in memory begin. Segments are read only below this offset, because above
-    /// it their files may still hold records that were truncated from the log.
+    /// Returns the base offset of the oldest batch in memory, or the log end offset if there is none. Only lower
+    /// offsets are read from segments. At higher offsets, the segment files may still hold truncated records.
     pub fn tail_base(&self) -> Offset {
         self.tail.front().map_or(self.end, |batch| batch.base)
     }

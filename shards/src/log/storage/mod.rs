@@ -1,4 +1,5 @@
-//! The log of one shard: it stores the batches of all its partitions, first in the journal, then in segments.
+//! The log storage of one shard. It writes the batches of all the shard's partitions first to the journal (a shared
+//! write-ahead log), and later to each partition's segment files.
 //!
 //! This module is pure and owned by its shard. It reads no clock and touches no file: it issues disk operations and
 //! handles their results. Three rules keep records safe:
@@ -100,8 +101,8 @@ pub struct Storage {
     waiting: BTreeSet<(Lsn, Slot)>,
     /// Like `waiting`, but for logs that have file work in progress.
     busy: BTreeSet<(Lsn, Slot)>,
-    /// `(chunk sequence, log)` for the logs whose files are updated next. An update may begin only once that journal
-    /// chunk is durable.
+    /// Queue of logs whose files are due for an update. Each log is paired with the sequence number of a journal chunk
+    /// that must be durable before the update may begin.
     ripe: VecDeque<(u64, Slot)>,
     /// Logs whose folders must still be searched for leftover files.
     untidy: VecDeque<Slot>,
@@ -113,8 +114,8 @@ pub struct Storage {
     parked: Vec<Slot>,
     /// Partitions whose folder is being removed.
     removing: BTreeMap<PartitionId, Removing>,
-    /// Maps each dropped partition to the position of its old log's last journal entry. A partition stays here as long
-    /// as the journal may hold entries of that log.
+    /// Tombstones of dropped partitions. Each holds the position of the dropped log's last journal entry, and is kept
+    /// as long as the journal may hold entries of that log.
     tombs: BTreeMap<PartitionId, Lsn>,
     /// Dropped logs whose [`Note::Dropped`] the journal has not accepted yet.
     undropped: VecDeque<Slot>,
@@ -173,7 +174,8 @@ struct Removing {
     /// Dropped logs of the partition, oldest first. Their folders are removed in this order. `None` stands for a folder
     /// left over from an earlier run.
     logs: VecDeque<Option<Slot>>,
-    /// The new log of the partition, if there is one. Its work waits until the old folders are removed.
+    /// The partition's new log, if the partition was recreated. Writes to the new log's files wait until the old
+    /// folders are removed.
     waits: Option<Slot>,
 }
 
@@ -519,7 +521,7 @@ impl Storage {
         self.live(slot).map(|log| log.end)
     }
 
-    /// Returns the offset up to which the log survives a crash. `start <= flushed_end <= end`.
+    /// Returns the end offset of the durable part of the log. `start <= flushed_end <= end`.
     pub fn flushed_end(&self, slot: Slot) -> Option<Offset> {
         let log = self.live(slot)?;
         let flushed = log.tail.partition_point(|batch| batch.lsn.chunk <= self.flushed);
@@ -557,7 +559,8 @@ impl Storage {
             && journal.stats().unflushed_bytes <= unflushed_max
     }
 
-    /// Whether responses to appends with [`Urgency::Lazy`] should wait for [`StorageEvent::BacklogCleared`].
+    /// Whether the journal needs backpressure. If so, the caller should not acknowledge [`Urgency::Lazy`] appends
+    /// until [`StorageEvent::BacklogCleared`] arrives.
     pub fn over_backlog(&self) -> bool {
         self.journal.as_ref().is_some_and(|journal| journal.over_backlog())
     }
@@ -589,7 +592,7 @@ impl Storage {
         matches!(self.phase, Phase::Running)
     }
 
-    /// Whether the log has stopped or failed. Disk events that arrive later are ignored.
+    /// Whether the shard's storage has stopped or failed. Disk events that arrive later are ignored.
     fn is_over(&self) -> bool {
         matches!(self.phase, Phase::Stopped | Phase::Failed)
     }
@@ -609,12 +612,12 @@ impl Storage {
         self.wall_ms_at(self.now)
     }
 
-    /// Returns what the wall clock reads at the time `at`, in ms since the epoch.
+    /// Converts the monotonic time `at` to wall-clock time, in ms since the epoch.
     pub fn wall_ms_at(&self, at: Instant) -> i64 {
         self.config.wall_ms_at_zero.saturating_add(whole_ms(at))
     }
 
-    /// Returns the time at which the wall clock will read `at_ms`, but at most [`WALL_CLOCK_TRUSTED`] from now.
+    /// Converts the wall-clock time `at_ms` to a monotonic deadline, capped at [`WALL_CLOCK_TRUSTED`] from now.
     fn when_wall_reads(&self, at_ms: i64) -> Instant {
         let ms = u64::try_from(at_ms.saturating_sub(self.config.wall_ms_at_zero)).unwrap_or(0);
         (Instant::ZERO + Duration::from_millis(ms)).min(self.now + WALL_CLOCK_TRUSTED)

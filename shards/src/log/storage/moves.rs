@@ -23,7 +23,7 @@ use crate::log::segment::format::SEGMENT_HEADER_BYTES;
 use crate::log::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES};
 use crate::log::{Lsn, Note, Slot};
 
-/// Read size when scanning a segment for a truncation position, in bytes.
+/// Number of bytes per disk read when scanning a segment to find where to truncate it.
 pub(super) const SEEK_BYTES: usize = 256 * 1024;
 /// Maximum number of logs with file work in progress, unless segments lag far behind the journal. More concurrency
 /// would only delay urgent operations on the disk and on this core.
@@ -229,8 +229,8 @@ impl Storage {
         }
     }
 
-    /// Begins to read the index file of the active segment, and returns `false`. If the index is known to be empty,
-    /// skips the read and returns `true`.
+    /// Starts loading the active segment's index. Returns `true` if the index is known to be empty and is ready at
+    /// once, or `false` if a disk read was issued.
     fn begin_load_index(&mut self, slot: Slot) -> bool {
         let is_clean = self.is_clean_start;
         let log = self.log_mut(slot).expect("the caller found it");
@@ -286,9 +286,9 @@ impl Storage {
         self.amend(slot, &removed, VecDeque::new(), then)
     }
 
-    /// Deletes the segments in `removed` and makes the file changes in `todo`. Once all files are changed, applies the
-    /// update `then` to the log's in-memory state. Returns `true` if no file had to change and `then` was applied at
-    /// once.
+    /// Deletes the segments in `removed` and performs the file operations in `todo`. After they have all completed,
+    /// updates the log's in-memory state as `then` specifies. Returns `true` if no file had to change and `then` was
+    /// applied at once.
     pub(super) fn amend(
         &mut self,
         slot: Slot,

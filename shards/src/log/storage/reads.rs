@@ -1,7 +1,7 @@
 //! Reads batches: immediately from memory, or asynchronously from segments.
 //!
-//! Segments are read only below the offset at which the batches in memory begin. So
-//! truncated batches are never returned, even while their bytes are still in a file.
+//! Only offsets below the oldest batch in memory are read from segments. A truncation takes effect in memory at once,
+//! so truncated batches are never returned, even while their bytes are still in a file.
 
 use super::log::Log;
 use super::work::{Amend, Then, Work};
@@ -15,7 +15,7 @@ use crate::time::Instant;
 /// Maximum number of retries of a read whose file was removed or changed while the read was in flight.
 const TRIES_MAX: u8 = 32;
 
-/// Reads and searches that wait for the disk, by ticket.
+/// Reads and timestamp searches that are waiting for the disk, keyed by the caller's ticket.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     pending: Map<u64, Pending>,
@@ -30,8 +30,8 @@ struct Pending {
 
 #[derive(Clone, Copy, Debug)]
 enum What {
-    /// A read request, and the offset at which the log's in-memory batches began when the read started. Segments are
-    /// read only below this offset.
+    /// A read request, and the log's first in-memory offset at the start of the read. Only lower offsets are read from
+    /// segments.
     Read(ReadRequest, Offset),
     Find(Find),
 }
@@ -43,7 +43,7 @@ struct Find {
     /// Batches that end at or before this offset are known not to match.
     from: Offset,
     below: Offset,
-    /// The offset at which the batches in memory began when the search started. Segments are searched only below it.
+    /// The log's first in-memory offset at the start of the search. Segments are searched only for lower offsets.
     searched: Offset,
 }
 

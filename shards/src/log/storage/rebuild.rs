@@ -3,9 +3,10 @@
 //! Every frame of every segment is read and checked. A segment ends before the first frame that is missing or damaged.
 //! There may be gaps between segments. Whether such a gap is damage is decided after the journal has been replayed.
 //!
-//! Segments on disk may overlap. If both are uncompacted, the first is read only up to the base offset of the second:
-//! no checkpoint ever covered its records past that offset. In any other overlap, the segment with the higher
-//! compaction generation wins. A segment without a valid header was never finished and is skipped.
+//! Two segments on disk may overlap. If neither is compacted, the first is read only up to the base offset of the
+//! second. The rest of the first segment can be ignored, because no checkpoint ever covered it. In any other overlap,
+//! the segment with the higher compaction generation wins. A segment without a valid header was never finished and is
+//! skipped.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -36,7 +36,8 @@ const LOGS_PER_TURN: usize = 256;
 pub(super) struct Recovery {
     stage: Stage,
     start: Start,
-    /// For each log, the last journal entry reflected in the log's restored epochs, producers and high watermark.
+    /// For each log, the journal position of its restored replication state (leader epochs, producers and high
+    /// watermark). That state already reflects all entries up to this position.
     noted: Vec<Lsn>,
     /// Rebuilt logs for which at least one batch has been replayed from the journal.
     met: BTreeSet<Slot>,
@@ -178,8 +179,8 @@ impl Storage {
         }
     }
 
-    /// Marks the recovery as a rebuild. Called when a shard without a checkpoint turns out not to be new: either it has
-    /// segments, or its journal holds a log whose beginning was deleted.
+    /// Marks the recovery as a rebuild. Call this when a shard without a checkpoint turns out not to be new: either it
+    /// has segments, or its journal holds a log whose beginning was deleted.
     pub(super) fn is_rebuilt(&mut self) {
         self.recovery().expect("rebuilding is recovering").start = Start::Rebuilt;
     }
@@ -288,8 +289,8 @@ impl Storage {
         }
     }
 
-    /// If this is the first replayed batch of a rebuilt log, truncates the log to the batch's base offset `base` and
-    /// returns `true`.
+    /// Truncates a rebuilt log to `base`, the base offset of its first batch in the journal. Call this for each
+    /// replayed batch. Returns `true` only for the first batch of a rebuilt log, and does nothing for other batches.
     fn meet(&mut self, slot: Slot, base: Offset, lsn: Lsn) -> bool {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         // Without a checkpoint and without segments, the shard counts as new until the journal shows that it is not.
@@ -416,8 +417,8 @@ impl Storage {
         self.undropped.push_back(slot);
     }
 
-    /// Clamps all recorded journal positions to the journal's end. Called after recovery has truncated a damaged
-    /// journal, because new entries will reuse the positions past that end.
+    /// Clamps all recorded journal positions to the journal's end. This is necessary after recovery has truncated a
+    /// damaged journal, because new entries will reuse the positions past that end.
     fn forget_lost_places(&mut self) {
         let last = self.journal.as_ref().expect("it was just recovered").last_lsn();
         for log in self.logs.iter_mut().flatten() {

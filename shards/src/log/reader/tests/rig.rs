@@ -143,8 +143,8 @@ pub struct Rig {
     pub done: BTreeMap<u64, Result<ReadOutput, ReadFault>>,
     /// Tickets in the order in which their reads ended.
     pub order: Vec<u64>,
-    /// Results of the in-flight reads with an odd `OpNo`. These reads see the files as they were when the read was
-    /// issued. Reads with an even `OpNo` see the files as they are at completion.
+    /// Precomputed results of in-flight reads. The rig executes a read with an odd `OpNo` as soon as it is issued, and
+    /// a read with an even `OpNo` only at completion. This tests both outcomes of a race with a file change.
     pub found: BTreeMap<OpNo, Result<Bytes, DiskError>>,
     /// All bytes that disk reads have returned to the reader.
     pub given: Vec<Bytes>,
