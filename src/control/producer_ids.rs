@@ -40,7 +40,8 @@ impl ProducerIds {
         self.reserving = true;
     }
 
-    /// Ends a reservation. `first` is the first id of the new block, or `None` when the proposal failed.
+    /// Handles the result of the proposal to reserve a block of ids. `first` is the first id of the new block, or
+    /// `None` when the proposal failed.
     pub fn on_reserved(&mut self, first: Option<ProducerId>) {
         self.reserving = false;
         if let Some(ProducerId(first)) = first {

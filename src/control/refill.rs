@@ -7,7 +7,7 @@
 //! Once the removed node has no replicas left, it leaves the image.
 //!
 //! A node that lost its disk and comes back with a new one keeps its replicas. All decisions derive from the image and
-//! the members of the metadata log, so a new controller continues where the last one stopped.
+//! the Raft membership, so a new controller continues where the last one stopped.
 //!
 //! An internal topic has too few replicas if it was created while the cluster was still small. Each missing replica is
 //! treated as a replica on a removed placeholder node.
@@ -32,7 +32,7 @@ const NOBODY: [NodeId; REPLICAS] = [NodeId(u32::MAX), NodeId(u32::MAX - 1), Node
 pub struct Refill {
     /// Nodes that are still registered in the metadata but are no longer Raft members.
     gone: Vec<NodeId>,
-    /// Nodes that could take replicas at the last [`Self::look`].
+    /// The nodes that were eligible for new replicas when [`Self::look`] last ran.
     takers: Vec<NodeId>,
     /// The topic at which the scan resumes; `None` once all topics have been checked.
     next: Option<TopicId>,
@@ -40,7 +40,7 @@ pub struct Refill {
 
 impl Refill {
     /// Recomputes which nodes were removed and which can take replicas. If either set changed, restarts the scan of all
-    /// partitions. `members` are the members of the metadata log.
+    /// partitions. `members` are the nodes in the metadata log's Raft group.
     pub fn look(&mut self, members: impl Iterator<Item = NodeId>, image: &Image) {
         let members: BTreeSet<NodeId> = members.collect();
         let nodes = || image.nodes.values();

@@ -10,7 +10,7 @@ use highwater_shards::ids::{PartitionIndex, TopicId};
 use highwater_metadata::command::{Command, ElectLeaders, ElectionKind, NewReplicas, ReassignTopic};
 use highwater_metadata::image::{Image, PartitionState};
 
-/// The controller's progress in checking the leaders of all topics.
+/// The controller's progress in scanning all topics for partitions that are not led by their preferred replica.
 #[derive(Debug, Default)]
 pub struct Review {
     /// The topic at which the scan resumes; `None` once all topics have been checked.

@@ -17,7 +17,7 @@ use highwater_metadata::groups::request::{
 };
 use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 
-/// The default for the shortest session timeout that a member may request.
+/// The default lower limit on a member's session timeout.
 pub const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
 /// Minimum rebalance timeout. If only static members remain and none has rejoined, the rebalance timer keeps
@@ -714,7 +714,7 @@ impl Group {
         self.stores.front().map(|(stored, _)| stored)
     }
 
-    /// Continues after the state from [`Self::to_store`] was stored or rejected.
+    /// Handles the result of storing the state from [`Self::to_store`], and answers the requests that waited for it.
     pub fn on_stored(&mut self, cx: &mut Cx<'_>, result: Result<(), GroupError>) {
         let (stored, then) = self.stores.pop_front().expect("a state was to be stored");
         match (then, result) {

@@ -35,8 +35,8 @@ pub fn encode(image: &Image, subscription: &[u8], partitions: &Partitions) -> By
     encode_assignment(&Subscription::decode(subscription).unwrap_or_default(), &named.collect())
 }
 
-/// Converts a group so that a consumer-protocol member can join. Returns `None` if its members are not consumers, or if
-/// a client-side assignor attached user data to their assignments.
+/// Converts a classic group to the consumer protocol, so that a consumer-protocol member can join. Returns `None` if
+/// its members are not consumers, or if a client-side assignor attached user data to their assignments.
 pub fn to_consumer(image: &Image, group: &ClassicGroup) -> Option<ConsumerGroup> {
     if group.protocol_type != CONSUMER {
         return None;
@@ -81,7 +81,7 @@ pub fn to_consumer(image: &Image, group: &ClassicGroup) -> Option<ConsumerGroup>
     Some(converted)
 }
 
-/// Converts a group whose members all have the classic protocol.
+/// Converts a consumer-protocol group to a classic group. All of its members must use the classic protocol.
 pub fn to_classic(image: &Image, group: &ConsumerGroup) -> ClassicGroup {
     let all = || group.members.values().filter_map(|member| member.classic.as_ref());
     let is_common = |name: &String| all().all(|classic| classic.protocols.iter().any(|(n, _)| n == name));

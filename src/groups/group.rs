@@ -261,7 +261,7 @@ impl Group {
         }
     }
 
-    /// Continues after the in-flight update was stored or rejected.
+    /// Handles the result of storing the in-flight update in the metadata log.
     pub fn on_stored(&mut self, cx: &mut Cx<'_>, result: Result<(), GroupError>) {
         match self {
             Self::Classic(group) => group.on_stored(cx, result),

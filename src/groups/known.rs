@@ -56,7 +56,7 @@ impl Known {
     }
 
     /// Completes the in-flight proposal and releases the replies held for it. Returns whether the caller must pass
-    /// `result` on to `self.group`. The caller must not do so if the group has changed protocol since the proposal.
+    /// `result` on to `self.group`. The return value is `false` if the group has changed protocol since the proposal.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,

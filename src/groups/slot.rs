@@ -1,10 +1,10 @@
 //! Loads and appends the records of a "slot": a partition of an internal topic that this node leads.
 //!
-//! This module is pure. After an election, the coordinator loads the partition up to the high watermark. The shard
-//! reports the high watermark only once it has reached the new leader epoch's start offset. All records committed in
-//! earlier epochs are below that offset, so the load misses none. From then on, the state in memory matches the log. If
-//! an append has an unknown outcome, the slot reads the log to catch up. Transactional writes are always read back from
-//! the log, because only the shard knows which transaction markers are duplicates.
+//! This module is pure. After an election, the coordinator loads the partition up to the high watermark. The shard does
+//! not report a high watermark below the new leader epoch's start offset. All records committed in earlier epochs are
+//! below that offset, so the load misses none. From then on, the state in memory matches the log. If an append has an
+//! unknown outcome, the slot reads the log to catch up. Transactional writes are always read back from the log, because
+//! only the shard knows which transaction markers are duplicates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,9 +52,9 @@ pub enum Txn {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Looking up the log start offset.
+    /// The slot is looking up the log start offset.
     Beginning,
-    /// Looking up the high watermark, which is where the next read of the log will end.
+    /// The slot is looking up the high watermark, which is where the next read of the log will end.
     Looking,
     Reading {
         end: Offset,

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::offsets::{get_text, put_text};
 
-/// Partitions by the name of their topic.
+/// A list of `(topic name, partition indexes)` pairs.
 pub type Named = Vec<(String, Vec<i32>)>;
 
 /// A consumer's metadata in JoinGroup (Kafka's `ConsumerProtocolSubscription`).
@@ -15,9 +15,10 @@ pub struct Subscription {
     version: u16,
     /// The names of the topics that the member subscribes to.
     pub topics: Vec<String>,
-    /// The partitions that the member owned when it joined; empty with eager assignors, which revoke all first.
+    /// The partitions that the member owned when it joined. The list is empty with an eager assignor, because the
+    /// member then revokes all partitions before it joins.
     pub owned: Named,
-    /// The consumer's `client.rack`; `None` if it is unset, and before version 3.
+    /// The consumer's `client.rack`; `None` if it is unset or the subscription's version is below 3.
     pub rack: Option<String>,
 }
 

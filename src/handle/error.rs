@@ -1,4 +1,4 @@
-//! The errors of the engine's handles.
+//! The errors that the engine's public API returns.
 
 use highwater_shards::mail::PartitionError;
 
@@ -23,7 +23,7 @@ pub struct Error {
 pub enum ErrorKind {
     /// There is no such topic or partition.
     Unknown,
-    /// There is such a topic already.
+    /// The topic already exists.
     Exists,
     /// The request is not valid for the engine or the topic.
     Invalid,

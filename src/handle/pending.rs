@@ -1,4 +1,4 @@
-//! Waiting for the engine's results, from any async runtime or from a plain thread.
+//! Lets callers wait for the engine's results from any async runtime or from a plain thread.
 
 #![expect(clippy::disallowed_methods, reason = "driver: a waiting thread looks at the clock")]
 
@@ -16,7 +16,7 @@ use super::error::{Error, Result};
 /// The result of an asynchronous operation. It needs no runtime: await it anywhere, or call
 /// [`Pending::wait`] on a plain thread.
 ///
-/// Dropping it cancels the operation only while the operation still waits for room in a queue.
+/// Dropping a `Pending` cancels the operation only if the operation is still waiting for room in a queue.
 #[must_use = "this is the only way to learn of an error"]
 pub struct Pending<T>(Pin<Box<dyn Future<Output = Result<T>> + Send>>);
 
@@ -57,7 +57,7 @@ impl<T> Pending<T> {
     /// Blocks this thread until the operation completes.
     ///
     /// # Errors
-    /// When the operation fails.
+    /// Returns the operation's error if it fails.
     pub fn wait(self) -> Result<T> {
         block_on(self.0)
     }
@@ -128,7 +128,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     run(future, None).expect("without a limit there is an outcome")
 }
 
-/// Like `block_on`, but returns `None` after `time`.
+/// Blocks like `block_on`, but returns `None` if `future` does not complete within `time`.
 pub(crate) fn block_on_for<T>(future: &mut (impl Future<Output = T> + Unpin), time: Duration) -> Option<T> {
     run(future, Instant::now().checked_add(time))
 }

@@ -81,7 +81,7 @@ apis! {
     DeleteRecords = 21, versions 0..=2, flexible from 2;
     InitProducerId = 22, versions 0..=5, flexible from 2;
     OffsetForLeaderEpoch = 23, versions 2..=4, flexible from 4;
-    /// Later versions are used only between Kafka brokers, to verify transactions. Highwater nodes do that over the
+    /// Versions above 3 are used only between Kafka brokers, to verify transactions. Highwater nodes do that over the
     /// cluster port instead.
     AddPartitionsToTxn = 24, versions 0..=3, flexible from 3;
     AddOffsetsToTxn = 25, versions 0..=4, flexible from 3;
@@ -169,7 +169,7 @@ impl Head {
     /// Reads the beginning of a request's header.
     ///
     /// # Errors
-    /// When the frame is shorter than the eight bytes that every request has.
+    /// Fails if the frame is shorter than the eight bytes that every request has.
     pub fn decode(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let mut read = || Ok(Self { api_key: r.i16()?, version: r.i16()?, correlation: r.i32()? });
         read().map_err(|e: DecodeError| e.within("RequestHeader"))
@@ -178,7 +178,7 @@ impl Head {
     /// Reads the rest of the header and returns the client id. The tagged fields are skipped.
     ///
     /// # Errors
-    /// When the rest of the header is malformed.
+    /// Fails if the rest of the header is malformed.
     pub fn decode_rest<'a>(r: &mut Reader<'a>, v: Version) -> Result<Option<&'a str>, DecodeError> {
         // The length of the client id has 16 bits even in flexible versions.
         let client = r.str(Version { flexible: false, ..v });
@@ -219,13 +219,15 @@ pub fn request_frame<C: Call>(version: i16, correlation: i32, client_id: &str, b
     w.finish_frame(0)
 }
 
-/// Maximum number of array elements that a client accepts in one response. The metadata of a whole cluster fits.
+/// Maximum number of array elements that a client accepts in one response. The limit is high enough for the metadata of
+/// a whole cluster.
 const ANSWER_ELEMENTS_MAX: usize = 1 << 24;
 
-/// Decodes a response as a client does, from a frame without its length. Returns the correlation id and the message.
+/// Decodes a response on the client side. `frame` excludes the length prefix. Returns the correlation id and the
+/// message.
 ///
 /// # Errors
-/// When the frame is not a response to this type of request in this version.
+/// Fails if the frame is not a response to this type of request in this version.
 pub fn decode_response<C: Call>(version: i16, frame: &Bytes) -> Result<(i32, C::Response), DecodeError> {
     let v = C::API.version(version);
     let mut r = Reader::with_elements_max(frame, ANSWER_ELEMENTS_MAX);

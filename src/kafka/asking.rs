@@ -54,9 +54,9 @@ impl<E: Element> Asking<E> {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
 
-    /// Adds `element` to the response, and appends its change, `question`, to `questions` for the control core. If
-    /// `question` is an error or the client is over its mutation quota, sets an error on `element` instead of
-    /// appending.
+    /// Adds `element` to the response. `question` is the change requested for that element, and is appended to
+    /// `questions`, the list for the control core. If `question` is an error or the client is over its mutation quota,
+    /// nothing is appended and `element` gets an error.
     pub fn put<Q>(
         &mut self,
         kafka: &mut Kafka,

@@ -22,8 +22,8 @@ pub(super) const CHANGES_MAX: usize = 64;
 /// The limit is low because a response may be a hundred times as large as its request.
 pub(super) const CHANGES_BYTES_MAX: usize = 128 << 10;
 
-/// Whether requests of this API change metadata and can start
-/// before earlier changes of the same connection are answered.
+/// Whether this API's requests are metadata changes that can be pipelined. Such a request can start before earlier
+/// changes on the same connection are answered.
 pub(super) fn is_change(api: ApiKey) -> bool {
     matches!(
         api,

@@ -303,7 +303,8 @@ fn incremental(request: AlterConfigsRequest) -> IncrementalAlterConfigsRequest {
     IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only }
 }
 
-/// Deletes every setting that `alter` does not name, because AlterConfigs replaces all settings of a resource.
+/// Extends `alter` with DELETE operations for the settings that it does not name, because AlterConfigs replaces all
+/// settings of a resource.
 fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
     let mut others: Vec<_> = match &alter.resource {
         ConfigResource::Topic(name) if image.topic(name).is_none() => Vec::new(),

@@ -1,6 +1,6 @@
 //! Kafka's error codes. All of the node's own errors are mapped to them here, and nowhere else.
 //!
-//! This module is pure. The code of an error decides what clients do. Most clients retry after the retriable codes
+//! This module is pure. The error code determines how a client reacts. Most clients retry after the retriable codes
 //! ([`ErrorCode::RequestTimedOut`], [`ErrorCode::NotLeaderOrFollower`], [`ErrorCode::KafkaStorageError`] …) and give up
 //! after the others.
 

@@ -137,8 +137,8 @@ impl<G: Gather> Gathering<G> {
         Ok(())
     }
 
-    /// Fills in the shard's reply for the partition with the index
-    /// `part`. Returns the complete response after the last reply.
+    /// Records a shard's reply. `part` is the partition's position in the request. Returns the complete response after
+    /// the last reply.
     pub fn on_answer(
         &mut self,
         kafka: &mut Kafka,

@@ -44,11 +44,12 @@ pub(super) enum Waiting {
     /// state to enter once that request is sent.
     Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
-    /// The partial response. Partitions that have no error yet get the coordinator's error code.
+    /// An OffsetCommit, with its partial response. Partitions that have no error yet get the coordinator's error code.
     Commit(OffsetCommitResponse),
     /// The requested groups, each with the coordinator's reply once it has arrived.
     Fetch(Vec<(OffsetFetchRequestGroup, Option<Fetched>)>),
-    /// The partial response. Partitions that have no error yet get their results from the coordinator.
+    /// An OffsetDelete, with its partial response. Partitions that have no error yet get their results from the
+    /// coordinator.
     DeleteOffsets(OffsetDeleteResponse),
     List,
     Describe(DescribeGroupsRequest),
@@ -82,7 +83,7 @@ fn committed(partition: OffsetCommitRequestPartition) -> Committed {
     }
 }
 
-/// Starts a request of one of the group APIs. `peer` and `client_id` identify the client.
+/// Starts handling a request to any of the group APIs. `peer` and `client_id` identify the client.
 pub(super) fn start(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,

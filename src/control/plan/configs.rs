@@ -86,7 +86,7 @@ pub(super) fn check(name: &str, value: Option<&str>, basis: &Basis<'_>) -> Resul
     check_level(feature_level_of_value(name, value), &format!("'{name}'"), basis.image)
 }
 
-/// Returns the feature level that these settings need.
+/// Returns the lowest cluster feature level that supports all of `settings`, given as `(name, value)` pairs.
 pub(super) fn level_of<'a>(settings: impl Iterator<Item = (&'a String, Option<&'a str>)>) -> FeatureLevel {
     settings.map(|(name, value)| feature_level_of_value(name, value)).max().unwrap_or(FeatureLevel::FIRST)
 }

@@ -111,7 +111,8 @@ fn new_replicas(
     site.place(basis.placement, &NewPartitions { topic: id, first: PartitionIndex(0), count, factor })
 }
 
-/// The nodes that can take replicas, and their load including the topics planned so far.
+/// The input to replica placement: the nodes that can take replicas, and their load. The load includes the topics
+/// planned so far.
 pub(crate) struct Site {
     pub nodes: Vec<NodeView>,
     pub load: Load,

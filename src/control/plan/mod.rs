@@ -1,8 +1,8 @@
 //! Turns a request into commands for the metadata log, and builds the reply from the commands' outcomes.
 //!
-//! This module runs on the control core and is pure. A plan is made against the image that its commands will be applied
-//! to, so most refusals are found here and never reach the log. A request that is too large for one entry is split into
-//! several commands, called steps.
+//! This module runs on the control core and is pure. A plan is checked against the metadata image to which its commands
+//! will be applied. Most invalid requests are therefore refused here and never reach the log. A request that is too
+//! large for one entry is split into several commands, called steps.
 
 mod configs;
 mod create;
@@ -170,7 +170,7 @@ pub struct Plan {
 pub struct Step {
     pub command: Command,
     pub slots: Vec<usize>,
-    /// Upper bound of the bytes that the command adds to an entry.
+    /// Upper bound on the command's size in a metadata log entry, in bytes.
     pub weight: usize,
     /// Number of partitions that the command creates, changes or deletes.
     pub partitions: usize,
@@ -185,7 +185,7 @@ enum Done {
 }
 
 impl Plan {
-    /// Plans a request. Requests for producer ids need no plan.
+    /// Plans a request. Do not call this with a group, transaction or producer id request: these need no plan.
     pub fn new(request: &Request, basis: &mut Basis<'_>) -> Self {
         let mut plan = Self::of(request);
         match request {
@@ -288,7 +288,8 @@ impl Plan {
         self.steps.pop_front()
     }
 
-    /// Requeues commands that were skipped as predicted no-ops. The prediction failed, so they may now have an effect.
+    /// Requeues steps that were left out of a proposal because they were predicted to change nothing. Call this when
+    /// the proposal failed or had an unexpected outcome, because the steps may then have an effect.
     pub fn put_back(&mut self, held: Vec<(Step, Outcome)>) {
         for (step, _) in held.into_iter().rev() {
             self.steps.push_front(step);
@@ -328,7 +329,8 @@ impl Plan {
         }
     }
 
-    /// Marks all results so far as tentative: they hold only if the uncommitted entry has its predicted outcome.
+    /// Marks all results so far as tentative. They were computed from the predicted outcome of an uncommitted log
+    /// entry, and are valid only if that prediction is right.
     pub fn rely_on_entry(&mut self) {
         self.tentative = (0..self.slots.len()).filter(|&slot| self.slots[slot].is_some()).collect();
     }
@@ -428,7 +430,7 @@ impl<T> Pack<T> {
     }
 }
 
-/// Refuses items that a request names more than once, and items beyond [`ITEMS_MAX`].
+/// A check that refuses duplicate items in a request, and items beyond [`ITEMS_MAX`].
 struct Once<'a, K> {
     seen: BTreeMap<&'a K, u32>,
     taken: usize,

@@ -7,8 +7,8 @@
 //! once they are free. So a partition never has two owners, and members with unchanged assignments keep consuming.
 //! State is stored in the metadata log before it is sent to a member.
 //!
-//! `assign.rs` computes targets, `topics.rs` looks up subscriptions, and `classic.rs` lets members with the classic
-//! protocol take part.
+//! `assign.rs` computes targets, `topics.rs` looks up subscriptions, and `classic.rs` supports members that use the
+//! classic protocol.
 
 mod assign;
 mod classic;
@@ -38,7 +38,7 @@ use highwater_metadata::image::Image;
 pub const SESSION: Duration = Duration::from_secs(45);
 /// The longest interval between a member's heartbeats.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(5);
-/// A member sends at least this many heartbeats in one session timeout, as with Kafka's defaults.
+/// Minimum number of heartbeats that a member sends per session timeout. Kafka's defaults have the same ratio.
 const HEARTBEATS_PER_SESSION: u32 = 9;
 /// Bytes budgeted in the metadata log for each partition of the group's topics.
 const PARTITION_BYTES: usize = 20;

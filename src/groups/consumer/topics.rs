@@ -45,7 +45,7 @@ pub enum Rights {
     #[default]
     Unknown,
     All,
-    /// The topics that the ACLs allow this client to describe.
+    /// The member is permitted only the topics on which the ACLs grant this client `Describe`.
     Of(Arc<Subject>),
 }
 

@@ -36,9 +36,10 @@ use highwater_metadata::image::Image;
 
 /// Interval between scans for expired offsets and groups.
 const EXPIRE_EVERY: Duration = Duration::from_secs(10 * 60);
-/// Maximum size of the records of one commit in bytes: enough for 100,000 partitions.
+/// Maximum total size of the records in one offset commit, in bytes. This is enough for 100,000 partitions.
 const COMMIT_BYTES_MAX: usize = 32 << 20;
-/// Maximum size of one change of a group in bytes. An entry of the metadata log has at most 1 MiB.
+/// Maximum size of one update to a group's stored state, in bytes. The update must fit in a metadata log entry, which
+/// is limited to 1 MiB.
 const CHANGE_BYTES_MAX: usize = 960 * 1024;
 /// Maximum number of assignment protocols that a member may offer.
 const PROTOCOLS_MAX: usize = 100;
@@ -64,7 +65,7 @@ pub struct GroupStats {
     pub expired: u64,
     /// Number of offsets committed since startup.
     pub commits: u64,
-    /// Commits that could not be stored.
+    /// Number of offset commits that could not be stored.
     pub commits_failed: u64,
     /// Latency of offset commits, from arrival at the coordinator to the reply.
     pub commit_times: Latencies,
@@ -88,7 +89,7 @@ pub struct GroupOffset {
 enum Waiter {
     /// A client's OffsetCommit request, with its arrival time.
     Commit(AskId, Instant),
-    /// A client's request to delete offsets. Its results are in `Coordinator::partial`.
+    /// A client's request to delete offsets. The request's results are collected in `Coordinator::partial`.
     Delete(AskId),
     /// The group is removed once its offsets are deleted.
     Remove,
@@ -521,8 +522,9 @@ impl Coordinator {
         self.commit(&group, changes, Waiter::Commit(ask, self.now), txn);
     }
 
-    /// Answers each OffsetFetch that waits on offsets partition `index`, if the commits before it have completed. If
-    /// this node no longer leads the partition, fails all of these requests.
+    /// Answers the waiting OffsetFetch requests for partition `index` of the offsets topic. A request is answered only
+    /// if the commits that preceded it have completed. If this node no longer leads the partition, all of the
+    /// partition's waiting requests fail.
     fn answer_fetches(&mut self, index: PartitionIndex) {
         let state = self.slots.get(&index).map(|slot| (slot.ended, slot.is_ready()));
         let is_due = |f: &Fetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
@@ -688,7 +690,7 @@ impl Coordinator {
         Some((number + u64::from(index.0), partition, op))
     }
 
-    /// Returns the replies since the last call, in order.
+    /// Removes and returns the queued replies, oldest first.
     pub fn take_replies(&mut self) -> Vec<(AskId, GroupReply)> {
         std::mem::take(&mut self.replies)
     }

@@ -8,8 +8,8 @@ use highwater_shards::time::Instant;
 
 use super::Coordinator;
 
-/// How long a node without a leadership lease still expects a new lease, measured from the lease's expiry or from
-/// the last metadata change, whichever is later.
+/// How long a node without a leadership lease answers OffsetFetch with `Loading` before it switches to
+/// `NotCoordinator`. The period starts at the lease's expiry or at the last metadata change, whichever is later.
 const LEASE_EXPECTED_FOR: Duration = Duration::from_secs(10);
 
 impl Coordinator {

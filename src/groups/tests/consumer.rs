@@ -1,4 +1,4 @@
-//! Groups with the consumer protocol, and their conversion.
+//! Tests of consumer-protocol groups, and of conversion to and from the classic protocol.
 
 use std::collections::BTreeSet;
 

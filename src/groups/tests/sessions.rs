@@ -1,4 +1,4 @@
-//! Members stay in their group while the coordinator cannot serve them.
+//! Tests that members stay in their group while the coordinator cannot serve them.
 
 use super::*;
 

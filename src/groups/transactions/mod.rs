@@ -1,5 +1,5 @@
-//! The transaction coordinator. It runs two-phase commits and logs their state in `__transaction_state`. Each node
-//! serves the partitions ("slots") that it leads in that topic.
+//! The transaction coordinator. It runs two-phase commits and logs their state in `__transaction_state`. The partitions
+//! of that topic are called "slots", and each node serves the slots that it leads.
 //!
 //! This module is pure and runs on the control core. `rules.rs` has the state transitions of one transactional id, and
 //! `stored.rs` has the record format. `progress.rs` sequences requests, log writes and markers. This file loads the
@@ -103,7 +103,8 @@ pub struct TxnCoordinator {
     now: Instant,
     wall_ms: i64,
     image: Image,
-    /// The slots that this node leads. Each write is tagged with `(entry number, version being stored)`.
+    /// The slots that this node leads. Each write to a slot is tagged with the transactional id's key in `entries` and
+    /// the `Entry::version` that it stores.
     slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
     /// The slots that may have an operation to submit, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
@@ -111,7 +112,7 @@ pub struct TxnCoordinator {
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The last number issued. One counter supplies both the keys of `entries` and the serial numbers of each `Stamp`.
+    /// The counter that generates both the keys of `entries` and `Stamp` serial numbers. It holds the last value used.
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,
@@ -203,7 +204,7 @@ impl TxnCoordinator {
     /// that still lack a marker are listed.
     ///
     /// # Errors
-    /// If this node does not coordinate the id, or does not know it.
+    /// Fails if this node does not coordinate the id, or does not know it.
     pub fn describe(&self, id: &str) -> Result<Transaction, TxnError> {
         self.check(id)?;
         let entry = &self.entries[self.numbers.get(id).ok_or(TxnError::NotFound)?];
@@ -221,7 +222,7 @@ impl TxnCoordinator {
     /// Lists the transactional ids of this node that match `filter`.
     ///
     /// # Errors
-    /// If a slot is still loading, or if the filter's pattern is invalid.
+    /// Fails if a slot is still loading, or if the filter's pattern is invalid.
     pub fn list(&self, filter: &TxnFilter) -> TxnResult {
         if !self.slots.values().all(Slot::was_read) {
             return Err(TxnError::Loading);

@@ -17,8 +17,8 @@ const RETRY: Duration = Duration::from_millis(50);
 /// How long an idle transactional id is kept (Kafka's `transactional.id.expiration.ms`).
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Returns `(timeout, start)` for the current state of `txn`. `start` is when the timeout began, in ms since the Unix
-/// epoch.
+/// Returns the duration of the timer for `txn`, and the timer's start time in ms since the Unix epoch. Depending on the
+/// transaction's state, the timer aborts the transaction, resends its markers or expires the idle transactional id.
 fn lifetime(txn: &Transaction) -> (Duration, i64) {
     match txn.state {
         TxnState::Ongoing => (Duration::from_millis(txn.timeout_ms.into()), txn.started_ms),
@@ -28,7 +28,8 @@ fn lifetime(txn: &Transaction) -> (Duration, i64) {
 }
 
 impl TxnCoordinator {
-    /// Resumes a transactional id loaded after a failover. This is the only place where timeouts use the wall clock.
+    /// Restarts the timer and any unfinished work of a transactional id that was loaded after a failover. This is the
+    /// only place where timeouts use the wall clock.
     pub(super) fn take_over(&mut self, no: No) {
         if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(lifetime) {
             let passed =

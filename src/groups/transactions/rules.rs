@@ -183,7 +183,7 @@ impl Rules<'_> {
         (txn.state, txn.updated_ms) = (state, self.wall_ms);
     }
 
-    /// Bumps the producer epoch to fence the current producer. `previous` is the producer id and epoch that may still
+    /// Bumps the producer epoch to fence the current producer. A producer whose id and epoch equal `previous` may still
     /// obtain the new epoch through InitProducerId.
     fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);

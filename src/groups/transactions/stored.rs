@@ -22,7 +22,7 @@ const VERSION: [u8; 2] = [0, 0];
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stored(pub Arc<str>, pub Option<Transaction>);
 
-/// Returns an upper bound for the size of a value with these partitions, in bytes.
+/// Returns an upper bound on the size of the record value for a transaction that includes `partitions`, in bytes.
 pub fn value_bytes_max(partitions: &BTreeMap<Arc<str>, BTreeSet<PartitionIndex>>) -> usize {
     64 + partitions.iter().map(|(topic, all)| 6 + topic.len() + 4 * all.len()).sum::<usize>()
 }

@@ -10,9 +10,10 @@
 //! only the partitions that may have changed.
 //!
 //! The client's limit for the whole response is a byte budget, spent on the partitions in request order. Each read
-//! reserves from the remaining budget and releases the bytes that it did not use. Once the budget is spent, partitions
-//! are still read with a limit of zero bytes, to get their offsets and errors. A batch that is larger than the limits
-//! is returned whole if the response would have no records otherwise, so that a consumer always makes progress.
+//! reserves part of the remaining budget, and releases the unused bytes when it completes. Once the budget is spent,
+//! partitions are still read with a limit of zero bytes, to get their offsets and errors. A batch that is larger than
+//! the limits is returned whole if the response would have no records otherwise, so that a consumer always makes
+//! progress.
 
 mod sessions;
 pub(super) mod state;
@@ -81,7 +82,8 @@ struct Partition {
     /// this node is the leader.
     nearer: Vec<NodeId>,
     state: State,
-    /// Whether the response can omit the partition, because the client's fetch session is already up to date on it.
+    /// Whether the response can omit the partition, because nothing has changed since the fetch session's last
+    /// response.
     is_known: bool,
     error: ErrorCode,
     /// The follower that the client should read from instead.
