@@ -1,6 +1,6 @@
 //! The stored form of the metadata image. A node that starts from it need not replay the whole metadata log.
 //!
-//! This module runs on the control core and is pure. These types are a file format: a new field needs a new schema
+//! This module runs on the control core and is pure. Its types are stored on disk, so a new field needs a new schema
 //! number. The placement of partitions on this node's shards is not stored with the image.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,8 @@ use super::security::Security;
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 6 };
 /// The schema without [`Level5`], written while the feature level is below 5.
 const WITHOUT_LEVEL_5: Schema = Schema { schema: 5, ..SNAPSHOT };
-/// The schema without the key-value space, written while the feature level is below [`FeatureLevel::STORE`].
+/// The schema without the embedding program's key-value store, written while the feature level is below
+/// [`FeatureLevel::STORE`].
 const WITHOUT_STORE: Schema = Schema { schema: 4, ..SNAPSHOT };
 /// The schema without consumer groups, written while the feature level is below [`FeatureLevel::GROUPS`].
 const WITHOUT_GROUPS: Schema = Schema { schema: 3, ..SNAPSHOT };
@@ -50,7 +51,7 @@ struct WithGroups {
     groups: Vec<(String, StoredGroup)>,
 }
 
-/// A [`WithGroups`] plus the key-value space, sorted by key.
+/// A [`WithGroups`] plus the entries of the embedding program's key-value store, sorted by key.
 #[derive(Serialize, Deserialize)]
 struct WithStore {
     rest: WithGroups,

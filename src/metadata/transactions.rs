@@ -1,6 +1,7 @@
 //! Requests to the transaction coordinator, and its replies.
 //!
-//! Plain types. Nodes exchange them over the network, so new enum variants must be added at the end.
+//! This module has only data types. Nodes exchange them over the network, so new enum variants must be added at the
+//! end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,9 +20,9 @@ pub enum TxnRequest {
     /// Appends a commit or abort marker to each listed partition. The receiving node must lead the partition in the
     /// given leader epoch. Answered by [`TxnReply::Marked`].
     Mark(Ending, Vec<(PartitionId, LeaderEpoch)>),
-    /// DescribeTransactions. Answered by [`TxnReply::Described`].
+    /// A DescribeTransactions request for these transactional ids. Answered by [`TxnReply::Described`].
     Describe(Vec<String>),
-    /// ListTransactions. Answered by [`TxnReply::Listed`].
+    /// A ListTransactions request. Answered by [`TxnReply::Listed`].
     List(TxnFilter),
 }
 
@@ -41,7 +42,8 @@ pub enum TxnStep {
     Add(Producer, Vec<PartitionId>),
     /// Checks that the ongoing transaction has these partitions. Answered by [`TxnReply::Verified`].
     Verify(Producer, Vec<PartitionId>),
-    /// EndTxn. Answered by [`TxnReply::Producer`] once the outcome is stored; the markers follow.
+    /// EndTxn: commits or aborts the transaction. Answered by [`TxnReply::Producer`] once the outcome is stored. The
+    /// markers are written afterwards.
     End {
         /// The producer id and epoch that the transaction used.
         producer: Producer,
@@ -70,7 +72,7 @@ pub struct TxnFilter {
     pub states: BTreeSet<String>,
     /// Producer ids; empty means all.
     pub producers: BTreeSet<ProducerId>,
-    /// If set, lists only ids whose latest transaction began more than this many ms ago.
+    /// An optional minimum age, in ms. An id is listed only if its latest transaction began longer ago than this.
     pub older_than_ms: Option<i64>,
     /// A regular expression that must match the whole transactional id.
     pub pattern: Option<String>,
@@ -155,7 +157,7 @@ impl TxnState {
     }
 }
 
-/// Why a request about transactions is refused. The client protocol maps each reason to its own code, in one place.
+/// Why a request about transactions is refused. The Kafka protocol layer maps each reason to its own error code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum TxnError {
@@ -175,7 +177,7 @@ pub enum TxnError {
     /// The producer's epoch is not the current one.
     #[error("the producer is fenced by a newer one, or its transaction timed out")]
     Fenced,
-    /// The transactional id has another producer id, or has expired.
+    /// The transactional id is mapped to a different producer id than the request's, or has expired.
     #[error("the producer id does not belong to the transactional id")]
     WrongProducerId,
     /// The request does not fit the state of the transaction.

@@ -6,7 +6,7 @@
 //! RPC protocol is versioned separately: each peer states its version in the handshake
 //! ([`super::auth::PeerIdentity::version`]).
 //!
-//! This module is pure. The connection does not look into bodies.
+//! This module is pure. The connection layer treats bodies as opaque bytes.
 
 pub use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 

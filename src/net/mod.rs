@@ -2,7 +2,7 @@
 //!
 //! This is I/O code, and all of it runs on the control core's thread, inside a `LocalSet`. This file is the interface.
 //! Callers use a [`Network`], and the called node gets an [`Incoming`]. Neither depends on sockets, so tests can use a
-//! network of their own. This module only carries messages and has no logic of the protocols above it.
+//! network of their own. This module only carries messages and contains no logic from higher-level protocols.
 //!
 //! [`peers::Peers`] is the network over TCP, TLS or QUIC, with pooled connections and keepalive.
 //! It can be used on its own:
@@ -162,7 +162,7 @@ pub struct Incoming {
 type Reply = Box<dyn FnOnce(Result<Bytes, String>)>;
 
 impl Incoming {
-    /// Returns a call and the receiver of its response, for a [`Network`] within one process.
+    /// Creates a call for an in-process [`Network`]. Returns the call and the channel on which its response arrives.
     pub fn new(from: NodeId, kind: u16, body: Bytes) -> (Self, oneshot::Receiver<Result<Bytes, String>>) {
         let (reply, answered) = oneshot::channel();
         let reply: Reply = Box::new(move |answer| {

@@ -86,7 +86,7 @@ impl Outbox {
     }
 
     /// Appends the next frames to `out`, at most [`FRAME_MAX`] bytes in total, and returns the number of frames. The
-    /// caller sends them in a single write, so an urgent body that is queued later waits for at most that write.
+    /// caller sends them in a single write, so an urgent body queued afterwards is delayed by at most that one write.
     pub fn fill(&mut self, key: &mut FrameKey, out: &mut Vec<u8>) -> u64 {
         let end = out.len() + FRAME_MAX;
         let mut frames = 0;

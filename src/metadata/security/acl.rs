@@ -1,6 +1,6 @@
 //! A single ACL, and the filters that select ACLs (KIP-11, KIP-290).
 //!
-//! This module is pure. Its types are a file format.
+//! This module is pure. Its types are stored on disk, so their encoding must stay compatible.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// The resource name or host that matches any name or host.
 pub const WILDCARD: &str = "*";
-/// The name of the only resource of the type [`ResourceType::Cluster`].
+/// The resource name used for [`ResourceType::Cluster`]. No other resource has that type.
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 
 macro_rules! numbered {
@@ -88,7 +88,7 @@ impl Operation {
     }
 }
 
-/// A resource that a request uses.
+/// A resource accessed by a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Resource<'a> {
     /// The topic with this name, which need not exist.
@@ -195,7 +195,7 @@ pub enum PatternFilter {
     /// Selects literal and prefixed ACLs with exactly the filter's name.
     #[default]
     Any,
-    /// Selects all ACLs that apply to a resource with the filter's name.
+    /// Treats the filter's name as a resource name, and selects all ACLs that apply to that resource.
     Match,
     /// Selects the ACLs that have this pattern type and exactly the filter's name.
     Only(Pattern),

@@ -57,7 +57,7 @@ fn key_of(principal: &str) -> u64 {
 #[derive(Clone, PartialEq)]
 struct Rule {
     key: u64,
-    /// `None` matches every host.
+    /// The client address to which the rule applies; `None` matches every host.
     host: Option<IpAddr>,
     /// Bit set of the operations that the ACL allows or denies, including implied operations.
     operations: u16,
@@ -178,7 +178,7 @@ impl Acls {
         self.of(filter.principal.as_deref()).filter(|acl| filter.matches(acl))
     }
 
-    /// Returns the ACLs of one principal, or all of them.
+    /// Returns the ACLs of `principal`, or all ACLs if it is `None`.
     fn of<'a>(&'a self, principal: Option<&'a str>) -> impl Iterator<Item = &'a Acl> {
         let first = Arc::new(Acl {
             principal: principal.unwrap_or_default().to_owned(),

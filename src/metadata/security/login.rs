@@ -1,5 +1,5 @@
-//! Request and result types for the login steps that a shard delegates. These steps are too slow for a shard, or need a
-//! clock or the network.
+//! Request and result types for the login steps that a shard delegates to other threads. These steps are too slow for a
+//! shard, or need a clock or the network.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 /// A login step that a client session delegates to the control core.
 #[derive(Clone, PartialEq, Eq)]
 pub enum LoginCheck {
-    /// Waits until this node has applied all user changes that the cluster has acknowledged.
+    /// Waits until this node has applied all acknowledged changes to the cluster's users.
     CatchUp,
     /// Verifies a password against the user's SCRAM credentials.
     Password {
@@ -29,7 +29,7 @@ impl fmt::Debug for LoginCheck {
 /// The result of a [`LoginCheck`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The shard's metadata now includes every user change that was acknowledged before the request.
+    /// The shard's metadata now includes every change to users that was acknowledged before the `CatchUp` request.
     CaughtUp,
     /// The password or token is valid.
     Accepted {

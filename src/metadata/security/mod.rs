@@ -71,10 +71,11 @@ impl From<Stored> for Security {
     }
 }
 
-/// A change of users or ACLs. This is a file format: variants are added only at the end.
+/// A change to users or ACLs. This enum is stored on disk, so new variants must be added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SecurityChange {
-    /// A no-op read barrier. A node that has applied it has also applied all changes acknowledged before its proposal.
+    /// A no-op read barrier. A node that has applied it has also applied all changes acknowledged before the barrier
+    /// was proposed.
     Barrier,
     /// Adds an ACL, unless it exists.
     CreateAcl(Acl),

@@ -1,6 +1,6 @@
 //! The SCRAM credentials (RFC 5802) that the cluster stores in place of a user's password.
 //!
-//! This module is pure. Its types are a file format.
+//! This module is pure. Its types are stored on disk, so their encoding must stay compatible.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -125,7 +125,7 @@ pub enum InvalidSetting {
         /// Name of the refused setting.
         name: &'static str,
     },
-    /// One request changes a setting more than once.
+    /// The same setting is changed more than once in one request.
     #[error("setting '{name}' is changed more than once in one request")]
     Twice {
         /// Name of the repeated setting.
@@ -133,7 +133,7 @@ pub enum InvalidSetting {
     },
 }
 
-/// Where the value of a setting comes from. The first variant that has a value wins.
+/// Where the value of a setting comes from. The variants are listed in order of precedence, highest first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConfigSource {
     /// The value was set for the topic itself.
@@ -142,7 +142,7 @@ pub enum ConfigSource {
     Node,
     /// The value was set for the whole cluster at run time.
     Cluster,
-    /// The node's config file.
+    /// The value comes from the node's config file.
     File,
     /// The value is the built-in default.
     Default,
@@ -249,7 +249,7 @@ pub fn broker_name(name: &str) -> Option<&'static str> {
     setting(name).ok()?.broker_name
 }
 
-/// Returns `value` as it is stored. Like Kafka, this ignores surrounding blanks and the case of `true` and `false`.
+/// Converts `value` to its stored form: trims whitespace, and lowercases `true` and `false`. Kafka is equally lenient.
 pub fn normalize(value: &str) -> String {
     let value = value.trim();
     ["true", "false"].into_iter().find(|word| word.eq_ignore_ascii_case(value)).unwrap_or(value).to_owned()
@@ -324,14 +324,14 @@ pub fn inherited(name: &'static str, image: &Image, defaults: &TopicDefaults) ->
     value(setting(name).expect("callers pass names from the table"), None, image, defaults).0.to_owned()
 }
 
-/// The values of the [`CLUSTER_WIDE`] settings for one topic, which are the same on every node.
+/// One topic's values for the [`CLUSTER_WIDE`] settings. Every node computes the same values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Settings {
     /// The topic's `min.insync.replicas`, not yet capped at a partition's replica count.
     pub isr_min: usize,
     /// Whether a replica that may lack acknowledged records can be elected (`unclean.leader.election.enable`).
     pub unclean: bool,
-    /// Whether records are flushed or only replicated before they are acknowledged (`highwater.durability`).
+    /// Whether an acknowledgement waits for an fsync or only for replication (`highwater.durability`).
     pub durability: Durability,
 }
 
@@ -468,7 +468,7 @@ fn setting(name: &str) -> Result<&'static Setting, InvalidSetting> {
     }
 }
 
-/// Returns every value that a setting has, beginning with the one in effect and ending with the default.
+/// Returns a setting's value from each config source. The effective value comes first, and the built-in default last.
 fn values<'a>(
     setting: &Setting,
     topic: Option<&'a Topic>,

@@ -84,8 +84,9 @@ pub enum Refusal {
     SameNodeId = 4,
     /// The acceptor has reached a limit on inbound connections or waiting streams.
     TooManyConnections = 5,
-    /// The connection needs a registered peer. For a shard-to-shard stream, one node's metadata lacks the other node's
-    /// current incarnation. For Kafka requests, the two ends are not distinct members of one cluster.
+    /// The peer is not registered as the connection requires. Kafka connections and shard-to-shard streams require two
+    /// different nodes of the same cluster. A stream also requires each node's metadata to list the other node's
+    /// current incarnation.
     NotRegistered = 6,
     /// The connection is for a stream to a shard that the acceptor does not have.
     NoSuchShard = 7,
@@ -164,7 +165,8 @@ impl Judged {
         Ok(())
     }
 
-    /// Returns an operator message with the cause of the refusal and its remedy; `None` if the connection was accepted.
+    /// Returns a message that tells the operator the cause of the refusal and its remedy; `None` if the connection was
+    /// accepted.
     pub fn why(&self) -> Option<String> {
         let (me, node, disk) = (self.me.node, self.peer.node, self.peer.disk);
         let cluster = |of: &PeerIdentity| of.cluster.map_or("none".to_owned(), |id| id.to_string());
@@ -369,7 +371,7 @@ impl Acceptor {
         self
     }
 
-    /// Returns what the connection is for, as stated by the dialer, which is not authenticated yet.
+    /// Returns the purpose stated in the dialer's hello. The dialer is not authenticated yet.
     pub fn purpose(&self) -> Purpose {
         hello::decode(&self.its, Role::Dialer).expect("it was decoded once already").purpose
     }

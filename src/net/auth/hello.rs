@@ -40,7 +40,7 @@ use highwater_metadata::image::Incarnation;
 
 /// The highest version of the protocol that this node speaks.
 pub const VERSION: u16 = 2;
-/// The first version that knows [`Purpose::Kafka`].
+/// The first protocol version that supports [`Purpose::Kafka`].
 pub(crate) const VERSION_KAFKA: u16 = 2;
 /// Length of a hello message in every protocol version, in bytes.
 pub const HELLO_LEN: usize = 104;
@@ -58,7 +58,7 @@ const ENCRYPTION_SHIFT: u8 = 6;
 const ENCRYPTIONS: [Option<Encryption>; 4] =
     [None, Some(Encryption::Off), Some(Encryption::On), Some(Encryption::Required)];
 
-/// The identity that a node claims. A peer's identity is authenticated once the handshake has succeeded.
+/// The identity claimed by a node. A peer's identity is authenticated once the handshake has succeeded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerIdentity {
     /// The node's configured id (`cluster.node_id`).
@@ -170,8 +170,8 @@ pub(super) fn encode(
     hello
 }
 
-/// Decodes a hello whose sender has `role`; `None` if the bytes are not such a hello. The
-/// content is not authenticated yet.
+/// Decodes a hello. Returns `None` if it is malformed or if the sender's role is not `role`. The content is not
+/// authenticated yet.
 pub(super) fn decode(hello: &[u8; HELLO_LEN], role: Role) -> Option<Hello> {
     let flags = hello[11];
     let version = u16::from_le_bytes(array(hello, 8));

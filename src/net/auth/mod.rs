@@ -18,8 +18,8 @@
 //! Each proof covers both nonces, both identities and both roles. So a proof fails if a message was modified in
 //! transit, replayed from another connection or reflected to its sender. The acceptor gives no reason for a refusal
 //! before the dialer has proven that it knows the secret. After the handshake, each direction has a key of its own,
-//! derived from the secret and the whole exchange (extract and expand as in RFC 5869). Each frame ends with a tag over
-//! its number and its bytes ([`session::FrameKey`]).
+//! derived from the secret and the whole exchange (extract and expand as in RFC 5869). Each frame ends with a tag
+//! computed over the frame's sequence number and bytes ([`session::FrameKey`]).
 //!
 //! The dialer's hello states what the connection is for ([`Purpose`]). An RPC connection continues with frames that
 //! carry authentication tags. For a stream between two shards, this protocol ends with the handshake: all later bytes
@@ -29,9 +29,9 @@
 //! For a stream, there is one more condition: at each end, the committed cluster metadata must list the other node's
 //! current incarnation. The metadata also gives the registration epoch of that node.
 //!
-//! The hellos also say whether each node can and wants to encrypt (`terms`). If they agree, TLS 1.3 begins on the same
-//! socket after the last message, and frames have no tags. Otherwise anybody between the nodes can read the frames,
-//! and can read or change the bytes of a stream.
+//! The hellos also say whether each node can and wants to encrypt (see the `terms` module). If the nodes agree to
+//! encrypt, TLS 1.3 begins on the same socket after the last message, and frames have no tags. Otherwise anybody
+//! between the nodes can read the frames, and can read or change the bytes of a stream.
 //!
 //! On a QUIC stream, TLS has already authenticated both ends and prevents replays, so the handshake is shorter. The
 //! dialer sends its hello together with a proof that covers only this hello. The acceptor answers with its own hello,
@@ -106,8 +106,8 @@ impl Secret {
         Ok(Self { keyed: keyed(bytes) })
     }
 
-    /// Derives the gossip `(key id, key)` from this secret, so that all nodes get the same pair. Neither value
-    /// reveals anything about the secret.
+    /// Derives the key for gossip messages from this secret, and returns `(key id, key)`. All nodes get the same pair.
+    /// Neither value reveals anything about the secret.
     pub fn gossip_key(&self) -> (u8, Zeroizing<[u8; 32]>) {
         (self.derive(GOSSIP_NUMBER)[0], self.derive(GOSSIP_KEY))
     }

@@ -1,9 +1,9 @@
 //! The keys of one connection, and the tag at the end of each of its frames.
 //!
-//! This module is pure. A tag is the first [`TAG_LEN`] bytes of HMAC-SHA256 over the frame's number (8 bytes, little
-//! endian, counted from 0 in each direction) and the frame's bytes. Each direction of each connection has its own key.
-//! So a frame is rejected if it was modified, replayed or reordered, if an earlier frame is missing, or if it belongs
-//! to another connection or to the other direction.
+//! This module is pure. A tag is the first [`TAG_LEN`] bytes of HMAC-SHA256 over the frame's sequence number (8 bytes,
+//! little endian, counted from 0 in each direction) and the frame's bytes. Each direction of each connection has its
+//! own key. So a frame is rejected if it was modified, replayed or reordered, if an earlier frame is missing, or if it
+//! belongs to another connection or to the other direction.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
@@ -14,10 +14,10 @@ use super::{EXTRACT, HELLO_LEN, KEY_OF_ACCEPTOR, KEY_OF_DIALER, Label, Secret, k
 /// Length of a frame's authentication tag, a truncated HMAC-SHA256, in bytes.
 pub const TAG_LEN: usize = 16;
 
-/// The key for one direction of a connection, and the number of the next frame.
-/// It is wiped when it is dropped, and can be neither copied nor printed.
+/// The key for one direction of a connection, and the next frame's sequence number. The key is wiped on drop, and can
+/// be neither copied nor printed.
 pub struct FrameKey {
-    /// `None` if frames have no tags.
+    /// The keyed HMAC state; `None` if frames have no tags.
     keyed: Option<Box<Hmac<Sha256>>>,
     next: u64,
 }
@@ -69,7 +69,7 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// Returns the keys of an encrypted connection, whose frames need no tags.
+    /// Returns placeholder keys for an encrypted connection, whose frames need no tags.
     pub(crate) fn untagged() -> Self {
         Self { send: FrameKey { keyed: None, next: 0 }, receive: FrameKey { keyed: None, next: 0 } }
     }

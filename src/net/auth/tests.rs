@@ -200,7 +200,7 @@ fn an_acceptor_without_room_says_so() {
     refused(&Play { obstacle, ..Play::good() }, Refusal::TooManyConnections);
 }
 
-/// Returns a handshake for a stream between two nodes that know each other's current incarnation.
+/// Returns the handshake parameters for a shard-to-shard stream. Each node knows the other's current incarnation.
 fn stream<'a>() -> Play<'a> {
     let knows: Knows<'_> = &|_| Known { disk: None, registered: Some(Incarnation(3)) };
     let purpose = Purpose::Stream { from: ShardId(5), to: ShardId(0x0203) };

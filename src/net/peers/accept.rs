@@ -31,7 +31,7 @@ use crate::refusals::Who;
 use crate::stats::add;
 use crate::{BODY_MAX, Class, Incoming, REFUSAL_MAX};
 
-/// Pause after `accept` fails. The usual cause is that no file descriptors are left.
+/// How long to wait after `accept` fails, which usually means that no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 const TOO_MANY_CALLS: &str = "the node has too many calls to answer; try again later";
@@ -40,7 +40,7 @@ const TOO_MANY_CALLS: &str = "the node has too many calls to answer; try again l
 #[derive(Default)]
 pub(super) struct Inbound {
     next: u64,
-    /// The connections that are not authenticated yet. The oldest has the lowest number.
+    /// The connections that are not authenticated yet, keyed by an id that increases with each new connection.
     pub(super) unproven: BTreeMap<u64, Unproven>,
     proven: BTreeMap<u64, Proven>,
     by_address: BTreeMap<IpAddr, Count>,
@@ -184,7 +184,7 @@ impl Inner {
         self.note_refusal(Who::Inbound(from), reason, &format!("from {from}: {why}"));
     }
 
-    /// Returns why a new connection must be refused, if it must. Checks only conditions that do not depend on the
+    /// Returns the reason to refuse a new connection, if there is one. Checks only conditions that do not depend on the
     /// peer's identity, such as connection limits.
     pub(super) fn obstacle(&self, from: IpAddr, purpose: Purpose) -> Option<Refusal> {
         match purpose {
@@ -200,7 +200,7 @@ impl Inner {
     }
 
     /// Handles the outcome of an inbound handshake, and returns whether both ends accept the connection. A refusal is
-    /// counted, and a success ends this node's reconnect backoff for the peer.
+    /// counted in the metrics. An accepted connection ends this node's reconnect backoff for the peer.
     pub(super) fn on_judged(&self, from: IpAddr, judged: &Judged) -> bool {
         match (judged.refusal, judged.why()) {
             (Some(refusal), Some(why)) if refusal.is_passing() => {
@@ -326,7 +326,7 @@ struct Answerer {
     open: Rc<[Cell<usize>; 3]>,
     /// The memory accounting guard ([`Charge`]) of each partly received body, indexed by [`Class`].
     charges: [Option<Charge>; 3],
-    /// See [`Channel::early_kinds`].
+    /// The call kinds allowed if the stream began as 0-RTT data; see [`Channel::early_kinds`].
     early_kinds: Option<&'static [u16]>,
 }
 

@@ -113,7 +113,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the most urgent class on the connection that carries `class`. The result identifies that connection.
+    /// Returns which connection to a peer carries `class`. A connection is identified by the most urgent class it
+    /// carries.
     pub(super) fn lane(&self, class: Class) -> Class {
         match (class, self.connections_per_peer) {
             (Class::Bulk, 2..) | (Class::Append, 3..) => class,

@@ -1,5 +1,5 @@
 //! One authenticated connection over any byte stream. Its reader reassembles frames into messages, and its writer sends
-//! the content of the outbox. The calling end and the answering end differ in their [`Handler`].
+//! the content of the outbox. The client end and the server end each supply their own [`Handler`].
 //!
 //! Runs on the control core's thread, and lets other tasks run after each large read or write.
 

@@ -26,7 +26,7 @@ pub(super) struct Credentials {
     /// The secret with which this node dials, optionally followed by a second secret that it also accepts.
     pub secrets: Rc<[Secret]>,
     pub offer: Offer,
-    /// The TLS key of each secret.
+    /// The TLS key derived from each entry of `secrets`.
     #[cfg(feature = "tls")]
     keys: Vec<Arc<rustls::sign::CertifiedKey>>,
     #[cfg(feature = "tls")]
@@ -92,8 +92,8 @@ impl Peers {
 
     /// Makes new connections use this certificate, if the other node has one too. With
     /// [`Encryption::Required`](crate::auth::Encryption::Required), nodes without a certificate are refused. If
-    /// `certificate` drops a previously trusted CA, all RPC connections are closed, so that every peer is verified
-    /// again.
+    /// `certificate` no longer lists a previously trusted CA, all RPC connections are closed, so that every peer is
+    /// verified again.
     #[cfg(feature = "tls")]
     pub fn set_certificate(&self, certificate: impl Into<Arc<Certificate>>) {
         let certificate = certificate.into();

@@ -27,7 +27,7 @@ pub(super) fn nonce() -> io::Result<[u8; NONCE_LEN]> {
     if drawn == NONCE_LEN { Ok(nonce) } else { Err(io::Error::other("the host has too little entropy")) }
 }
 
-/// Runs the dialer's end. [`Judged::refusal`] says whether the connection was accepted.
+/// Runs the dialer's end of the handshake. [`Judged::refusal`] says whether the connection was accepted.
 pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     own: &Own<'_>,
@@ -53,9 +53,9 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(Box::new(judged))
 }
 
-/// Runs the acceptor's end. [`Judged::refusal`] says whether the connection was accepted. `hear` handles the dialer's
-/// hello, and `judge` its proof. Each unauthenticated connection holds one such future. To keep the future small,
-/// every value is dropped right after its use.
+/// Runs the acceptor's end of the handshake. [`Judged::refusal`] says whether the connection was accepted. `hear`
+/// handles the dialer's hello, and `judge` verifies the dialer's proof. Each unauthenticated connection holds this
+/// function's future. To keep the future small, every value is dropped right after its use.
 pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     hear: impl FnOnce(&[u8; HELLO_LEN]) -> Result<Acceptor, HandshakeError>,

@@ -23,7 +23,8 @@ use crate::auth::{Purpose, Refusal, VERSION_KAFKA};
 pub struct KafkaStream {
     /// The connected socket.
     pub socket: OwnedFd,
-    /// Set if the nodes agreed on TLS. A TLS handshake with these settings must precede all other traffic.
+    /// The TLS settings, if the nodes agreed on TLS. A TLS handshake with these settings must precede all other
+    /// traffic.
     pub tls: Option<Tls>,
 }
 

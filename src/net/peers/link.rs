@@ -1,8 +1,8 @@
 //! The link to one peer: its calls in flight, its connection if any, and its reconnect backoff.
 //!
-//! Runs on the control core's thread. A connection is opened when there is something
-//! to send. Every call ends with an answer, at its deadline, or when the connection
-//! ends. A call to a peer that is known to be unreachable fails without delay.
+//! Runs on the control core's thread. A connection is opened when there is something to send. A call completes when its
+//! response arrives, its deadline passes or the connection ends. A call to a peer that is known to be unreachable fails
+//! without delay.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -38,8 +38,8 @@ pub(super) struct Link {
 }
 
 struct State {
-    /// `(end of the backoff, error message)` after a failure. Until the backoff ends, new calls fail at once with this
-    /// error.
+    /// The reconnect backoff after a failure: when it ends, and an error message. Until it ends, new calls fail at once
+    /// with that message.
     away: Option<(Instant, String)>,
     failures: u32,
     pending: BTreeMap<u64, Pending>,
@@ -246,8 +246,8 @@ impl Handler for Caller<'_> {
     }
 }
 
-/// Exponential reconnect backoff. The pause doubles with each failure, and half of it is jitter, so that nodes that
-/// lost their connections together do not all reconnect together.
+/// Exponential reconnect backoff. The pause doubles with each failure, and half of it is random jitter. The jitter
+/// keeps nodes from all reconnecting at the same moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     /// Upper bound of the pause after the first failure.

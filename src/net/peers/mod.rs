@@ -111,8 +111,8 @@ impl Peers {
         Self::start_with(config, Options { encryption: None, ..Options::default() }, secret, me, listener)
     }
 
-    /// Starts to accept connections, with tasks on the current `LocalSet`. The returned receiver gets the calls of
-    /// other nodes. Without a listener, this node can make calls but not receive them.
+    /// Starts to accept connections, with tasks on the current `LocalSet`. Calls from other nodes arrive on the
+    /// returned channel. Without a listener, this node can make calls but not receive them.
     ///
     /// # Panics
     /// When `options` ask for encryption in a build without the feature `tls`.
@@ -166,7 +166,8 @@ impl Peers {
         }
     }
 
-    /// Forgets a peer's address and counters, and closes this node's call connections to it. Calls in flight fail.
+    /// Forgets a peer's address and counters, and closes this node's outbound RPC connections to it. Calls in flight
+    /// fail.
     pub fn remove_peer(&self, node: NodeId) {
         self.inner.addresses.borrow_mut().remove(&node);
         self.inner.close_links(|of, _| of == node, "the node was removed");

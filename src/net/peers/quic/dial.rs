@@ -28,8 +28,8 @@ use crate::peers::{Inner, handshake};
 use crate::tls::SERVER_NAME;
 use crate::{CallError, Class};
 
-/// Maximum number of cached `Route`s, one for each QUIC peer. At the limit, one route is evicted. The next TCP
-/// handshake with its peer restores it.
+/// Maximum number of cached `Route`s, one for each QUIC peer. At the limit, one route is evicted. It is learned again
+/// at the next TCP handshake with that peer.
 const ROUTES_MAX: usize = 1024;
 /// Capacity of the TLS session cache for one peer.
 const SESSIONS_MAX: usize = 16;
@@ -46,7 +46,8 @@ pub(super) struct Route {
     credential: Credential,
     /// The TLS settings, with the sessions that this node can resume.
     settings: ClientConfig,
-    /// The latest connection. It is locked while a stream is opened, so that all streams share one connection.
+    /// The latest connection to the peer. The lock is held while a stream is being opened, so that all streams share
+    /// one connection.
     connection: Mutex<Option<Connection>>,
     has_worked: Cell<bool>,
     blocked_until: Cell<Option<Instant>>,
@@ -106,7 +107,8 @@ impl Inner {
     }
 
     /// Opens a QUIC stream. Returns `None` if the peer is not known to offer QUIC, or if UDP to it seems blocked.
-    /// `early` holds frames to send before the handshakes complete, as 0-RTT data if possible.
+    /// `early` holds frames to send before the TLS handshake and the node handshake complete, as 0-RTT data if
+    /// possible.
     pub(in crate::peers) async fn connect_quic(
         &self,
         at: &Endpoint,

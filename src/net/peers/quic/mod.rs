@@ -4,8 +4,8 @@
 //! to TCP whenever QUIC fails. A cluster can therefore switch transports one node at a time. Each stream begins with a
 //! shortened node handshake (see [`crate::auth`]) and then carries the same frames as a TCP connection.
 //!
-//! `socket` shares the UDP port with gossip, `token` filters out dialers that lack the secret, and `dial` and
-//! `accept` are the two ends.
+//! The `socket` module shares the UDP port with gossip, and `token` filters out dialers that lack the cluster secret.
+//! `dial` and `accept` implement the two ends of a connection.
 
 mod accept;
 mod dial;
@@ -64,7 +64,8 @@ pub(super) struct Quic {
 }
 
 impl Peers {
-    /// Offers QUIC to other nodes, and uses it for calls to those that offer it too. Call this before the first call.
+    /// Offers QUIC to other nodes, and uses it for calls to nodes that offer it too. This method must run before the
+    /// first RPC.
     ///
     /// # Errors
     /// When the socket cannot be used.
@@ -104,8 +105,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Closes the QUIC connections to incarnation `ended` of `node` and to its earlier incarnations. The kernel resets
-    /// a dead process's TCP connections, but QUIC connections would stay open until they time out.
+    /// Closes the QUIC connections to all incarnations of `node` up to and including `ended`. The kernel resets a dead
+    /// process's TCP connections, but QUIC connections would stay open until they time out.
     pub fn close_quic(&self, node: NodeId, ended: Incarnation) {
         let Some(quic) = self.inner.quic.get() else { return };
         let has_ended = |peer: &PeerIdentity| peer.node == node && peer.incarnation <= ended;
