@@ -46,7 +46,7 @@ pub fn differences(old: &Config, new: &Config) -> Vec<Difference> {
     all.filter(|it| it.old != it.new || (has_other_secret && it.key == "security.cluster_secret")).collect()
 }
 
-/// Returns `(path, value, origin)` for each key, as text.
+/// Returns three strings for each configuration key: its dotted path, its value, and where the value came from.
 pub fn effective(loaded: &Loaded) -> impl Iterator<Item = (&str, String, String)> {
     KEYS.iter()
         .zip(&loaded.origins)

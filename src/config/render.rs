@@ -1,7 +1,8 @@
 //! Renders two YAML documents: the effective configuration, which shows where each value came from, and the
 //! reference file, which documents every key.
 //!
-//! Both use the table of keys, so neither can miss a key. `load` reads their output back to the same values.
+//! Both are generated from the table of all keys, so neither can miss a key. Passing either document to `load`
+//! gives back the same values.
 
 use std::fmt::Write as _;
 

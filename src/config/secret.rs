@@ -1,7 +1,7 @@
 //! The secret that the nodes of a cluster share. It is read once at start, never shown, and wiped when it is dropped.
 //!
-//! Runs on the main thread at start. A file is the best place for the secret: the operating system keeps copies of
-//! environment variables and flags, which the process cannot wipe.
+//! This module runs on the main thread at startup. A file is the best place for the secret: the operating system
+//! keeps copies of environment variables and flags, which the process cannot wipe.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -24,7 +24,7 @@ impl Secret {
         (SECRET_BYTES_MIN..=SECRET_BYTES_MAX).contains(&bytes.len()).then(|| Self(bytes.into()))
     }
 
-    /// Reads the secret from a file that contains nothing else. Line ends after the secret are not part of it.
+    /// Reads the secret from a file that contains nothing else. Trailing newlines are not part of the secret.
     ///
     /// # Errors
     /// When the file cannot be read, or its content is too short or too long. The error omits the content.
@@ -44,7 +44,7 @@ impl Secret {
     }
 }
 
-/// Reads a file that holds one line with a password. The line end is not part of the result.
+/// Reads a file that holds one line with a password. The trailing newline is not part of the result.
 ///
 /// # Errors
 /// When the file cannot be read, or holds anything but one line of text. The error omits the content.

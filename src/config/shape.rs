@@ -105,11 +105,11 @@ pub fn shorten(text: &str) -> String {
 
 pub trait Shape {
     type Value;
-    /// Describes the valid values, to follow "must be" in an error message.
+    /// Describes the valid values. The text follows "must be" in an error message.
     fn expected(&self) -> String;
     /// Parses `raw`. Returns `None` if it has the wrong form or is out of bounds.
     fn read(&self, raw: &Raw) -> Option<Self::Value>;
-    /// Describes a refused value, to follow "found" in an error message.
+    /// Describes a refused value. The text follows "found" in an error message.
     fn found(&self, raw: &Raw) -> String {
         raw.describe()
     }
@@ -182,7 +182,7 @@ const SIZE_UNITS: [(&str, u64); 8] = [
     ("B", 1),
 ];
 
-/// A number of bytes from `min` to `max` that is divisible by `step`. It may have a unit.
+/// A size in bytes, from `min` to `max` and divisible by `step`. It may be written with a unit, such as `MiB`.
 pub struct Size {
     pub min: u64,
     pub max: u64,
@@ -231,8 +231,8 @@ const TIME_UNITS: [(&str, u64); 7] = [
     ("d", 86_400_000_000),
 ];
 
-/// A duration. A number without a unit counts milliseconds if the
-/// key's name ends with `_ms`, and microseconds if it ends with `_us`.
+/// A duration. A number without a unit is read as milliseconds if the key's name ends with `_ms`, and as
+/// microseconds if the name ends with `_us`.
 pub struct Time {
     pub unit: TimeUnit,
     pub min: Duration,
@@ -521,8 +521,8 @@ impl Shape for Text {
     }
 }
 
-/// An optional value. The fields are `(keyword that means None, shape of any other value)`. An empty value also
-/// means `None`.
+/// An optional value. The first field is the keyword that stands for `None`; an empty value also means `None`. The
+/// second field is the shape that parses all other values.
 pub struct Or<S>(pub &'static str, pub S);
 
 impl<S: Shape> Shape for Or<S> {
@@ -544,8 +544,8 @@ impl<S: Shape> Shape for Or<S> {
     }
 }
 
-/// A list of CPU cores in the given order, such as `[1, 2]`, or as text `1,2`
-/// or `1-3,6`. It has at least one core, and none above [`CoreId::MAX`].
+/// An ordered list of CPU cores, written as `[1, 2]`, `1,2` or `1-3,6`. It has at least one core, and none above
+/// [`CoreId::MAX`].
 pub struct CoreList;
 
 impl Shape for CoreList {

@@ -34,7 +34,8 @@ pub struct LeaseId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TxnCallId(pub u64);
 
-/// Changed partitions, each with the shard that owns it now, or `None` if no shard of this node owns it any more.
+/// Changes to the partition-to-shard mapping. Each pair holds a partition and its new shard, or `None` if this node no
+/// longer has the partition.
 pub type Placements = Vec<(PartitionId, Option<ShardId>)>;
 
 /// An event that the driver passes to the control core.
@@ -58,7 +59,7 @@ pub enum Input {
         /// The commands to apply to the metadata.
         entry: Entry,
     },
-    /// A proposed entry is not in the log and never will be. [`Input::Image`] describes the one exception.
+    /// A proposal failed: its entry is not in the log and never will be. For the one exception, see [`Input::Image`].
     ProposalFailed {
         /// The id from the [`Output::Propose`] that failed.
         proposal: ProposalId,
@@ -108,8 +109,8 @@ pub enum Input {
     ClusterId(Arc<str>),
     /// A gossip hint about a node's liveness. A hint alone triggers no decision.
     Hint(Hint),
-    /// Time since the Raft leader's last contact with each node. Sent only on the leader: periodically, and soon
-    /// after a hint that a node died.
+    /// Time since the Raft leader's last contact with each node. Only the leader's driver sends this input. It does so
+    /// periodically, and soon after gossip reports a node dead.
     Heard(Heard),
     /// The write requested by an [`Output::Keep`] is durable.
     Kept {
@@ -145,7 +146,7 @@ pub enum Input {
     },
 }
 
-/// An action that the control core asks its driver to perform, or a change of its state.
+/// An action that the control core asks its driver to perform, or a notice that the control core's state has changed.
 #[derive(Debug)]
 pub enum Output {
     /// Append the entry to the metadata log. Answered by [`Input::Committed`] or [`Input::ProposalFailed`].
@@ -196,7 +197,7 @@ pub enum Output {
         /// The request: verify that partitions are part of a transaction, or append transaction markers.
         request: TxnRequest,
     },
-    /// Deliver the reply to a request from this process.
+    /// Deliver the reply to a request that the driver submitted directly.
     LocalReply {
         /// The id from the [`Input::Local`] that is answered.
         id: LocalId,

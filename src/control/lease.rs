@@ -5,8 +5,8 @@
 //! node refuses all requests that only a leader may answer, so the clients of an isolated node turn to other nodes.
 //!
 //! Two nodes may briefly act as leaders of one partition. The lease does not prevent this, and no guarantee depends on
-//! the lease. If gossip reports a node dead and the Raft leader has also lost contact with it, its partitions get new
-//! leaders immediately, before its lease expires.
+//! the lease. Suppose gossip reports a node dead, and the Raft leader has also lost contact with that node. The node's
+//! partitions then get new leaders immediately, before its lease expires.
 //!
 //! The leader epoch makes this safe. The new leader is one of the old leader's in-sync replicas, and has moved to a
 //! newer epoch. It no longer fetches from the old leader, which therefore can neither acknowledge `acks=all` nor

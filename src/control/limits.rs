@@ -13,11 +13,13 @@ pub const PARTITIONS_PER_REQUEST_MAX: usize = 10_000;
 /// Maximum length of an entry of the metadata log, in bytes. A
 /// longer one would hold up the heartbeats of the Raft group.
 pub const ENTRY_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of partitions that one entry changes, so that applying it takes no longer than a few ms.
+/// Maximum number of partitions changed by one metadata log entry. This keeps the time to apply an entry within a few
+/// milliseconds.
 pub const ENTRY_PARTITIONS_MAX: usize = 1000;
-/// Maximum length of one command of a request, in bytes. A longer request becomes several commands.
+/// Maximum length of one metadata command, in bytes. A longer request is split into several commands.
 pub const STEP_BYTES_MAX: usize = 30 * 1024;
-/// Maximum number of partitions that one command of a request changes. A larger request becomes several commands.
+/// Maximum number of partitions changed by one metadata command. A request that changes more is split into several
+/// commands.
 pub const STEP_PARTITIONS_MAX: usize = 1000;
 /// Upper bound for the timeout of any request.
 pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(300);
@@ -30,8 +32,8 @@ pub const STOP_GRACE: Duration = Duration::from_secs(1);
 /// The shards' shutdown timeout is counted down in steps of this length. If the process is paused, only one step of the
 /// timeout is lost, however long the pause.
 pub const STOP_STEP: Duration = Duration::from_millis(100);
-/// How long requests wait for a leader of the metadata log; about two elections. After that, they are
-/// refused until a leader is elected.
+/// How long requests wait while the metadata log has no leader. This is enough for about two elections. After that,
+/// requests are refused until a leader is elected.
 pub const LEADER_WAIT: Duration = Duration::from_secs(4);
 /// First delay before the node retries its own proposals. It doubles with each failure, up to [`RETRY_MAX`].
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -41,7 +43,7 @@ pub const RETRY_MAX: Duration = Duration::from_secs(5);
 pub const GATHER_MIN: usize = 8;
 /// Once this many requests are queued, the next entry never waits for more.
 pub const GATHER_ENOUGH: usize = 256;
-/// Longest time for which an entry waits for more requests.
+/// Maximum time by which a metadata log entry is delayed to batch more requests.
 pub const GATHER_MAX: Duration = Duration::from_millis(1);
 /// After a batching delay times out, at most this many entries are proposed before a delay is tried again.
 pub const GATHER_SKIPS_MAX: u32 = 1024;

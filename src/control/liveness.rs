@@ -117,7 +117,7 @@ struct Known {
     /// Number of times this incarnation was fenced because gossip reported it dead. The count decays over time; this is
     /// its value at `fenced_at`.
     returns: u32,
-    /// The node is not fenced again before this time; cleared when the proposal fails.
+    /// Earliest time at which the node may be fenced again. A failed fencing proposal resets this to `None`.
     not_before: Option<Instant>,
 }
 
@@ -148,7 +148,7 @@ impl Liveness {
         };
     }
 
-    /// Decides anew which nodes the controller fences. `me` is this node, which is never fenced.
+    /// Recomputes which nodes the controller should fence. `me` is this node, which is never chosen.
     pub fn on_heard(&mut self, now: Instant, heard: &Heard, image: &Image, me: NodeId) {
         self.decided.clear();
         self.nodes.retain(|node, known| image.nodes.contains_key(node) || known.gone.is_none());
@@ -219,7 +219,8 @@ impl Known {
         }
     }
 
-    /// Returns the number of gossip-triggered fences of the node, after decay up to `now`.
+    /// Returns how many times the node was fenced because gossip reported it dead. The count drops by one for each
+    /// `CALM` period since the last fence.
     fn returns_at(&self, now: Instant) -> u32 {
         let Some(at) = self.fenced_at else { return self.returns };
         let calm = now.since(at).as_nanos() / CALM.as_nanos();

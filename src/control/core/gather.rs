@@ -22,8 +22,8 @@ pub(super) struct Gather {
 }
 
 impl Gather {
-    /// Decides whether to delay the next entry to batch more requests. `answered` counts the previous entry's requests;
-    /// `waiting` counts the queued requests.
+    /// Decides whether to delay the next entry to batch more requests. `answered` is the number of requests in the
+    /// previous entry, and `waiting` is the number still queued.
     pub fn on_answered(&mut self, answered: usize, waiting: usize) {
         self.wanted = 0;
         if self.skips > 0 {

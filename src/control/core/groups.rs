@@ -24,8 +24,8 @@ impl Draw for Entropy<'_> {
 }
 
 impl Control {
-    /// Records that the wall clock reads `wall_ms` (since the epoch) at `now`. The driver calls this before the first
-    /// input, and at least every second while it runs, because the wall clock may be set at any time.
+    /// Records that the wall clock reads `wall_ms` (since the Unix epoch) at `now`. The driver calls this before the
+    /// first input, and then at least once a second, because the wall clock may jump at any time.
     pub fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         self.wall = (now, wall_ms);
     }
@@ -35,7 +35,8 @@ impl Control {
         self.groups.offsets()
     }
 
-    /// Passes the current time to the group and transaction coordinators, and the lease to the group coordinator.
+    /// Passes the current time to the group and transaction coordinators, and this node's lease expiry to the group
+    /// coordinator.
     pub(super) fn wind(&mut self) {
         let (at, wall_ms) = self.wall;
         let since_ms = i64::try_from(self.now.since(at).as_millis()).unwrap_or(0);

@@ -51,8 +51,8 @@ impl Control {
         self.tell_lease();
     }
 
-    /// Sends the lease to the shards. Does nothing during startup, because the shards get the lease with their first
-    /// assignments. Also does nothing once the shards are stopping.
+    /// Sends the lease's expiry time to the shards. Does nothing during startup, because the shards get the lease with
+    /// their first assignments. Also does nothing once the shards are stopping.
     pub(super) fn tell_lease(&mut self) {
         let lead = match self.phase {
             Phase::Assigning { .. }

@@ -59,7 +59,7 @@ pub struct ControlConfig {
     pub register: RegisterNode,
     /// Number of shards on this node; at least 1.
     pub shards: u16,
-    /// Values for the settings that a topic does not set itself.
+    /// Default topic settings, used unless a topic overrides them.
     pub defaults: TopicDefaults,
     /// The rules for choosing which nodes get new replicas.
     pub placement: Placement,
@@ -76,7 +76,7 @@ pub struct ControlConfig {
 pub struct ControlStats {
     /// Number of requests received, including refused ones and those for consumer groups.
     pub requests: u64,
-    /// Number of requests that wait for a reply now, not counting those for consumer groups.
+    /// Number of requests currently awaiting a reply, excluding consumer group requests.
     pub requests_waiting: u64,
     /// Number of requests that were not completed within their timeout.
     pub requests_timed_out: u64,
@@ -111,8 +111,7 @@ pub struct Control {
     listeners: Vec<Advertised>,
     listeners_logged: LogLimit,
     phase: Phase,
-    /// All committed metadata, and the placement of this node's
-    /// partitions on its shards. The placement may not be durable yet.
+    /// All committed metadata, plus this node's partition-to-shard mapping. The mapping may not be durable yet.
     image: Image,
     /// Whether this incarnation has registered. If it has, and the metadata no longer lists this node, then the node
     /// was removed from the cluster.
@@ -123,19 +122,19 @@ pub struct Control {
     /// Whether the metadata log has been without a leader for
     /// [`LEADER_WAIT`] or longer. If so, requests are refused without delay.
     is_leaderless: bool,
-    /// Used by the controller: returns leadership to preferred replicas.
+    /// State of the controller's task that moves partition leadership back to preferred replicas.
     review: Review,
-    /// Used by the controller: reassigns the replicas of removed nodes.
+    /// State of the controller's task that reassigns the replicas of removed nodes.
     refill: Refill,
     isr_proposals: IsrProposals,
-    /// Expiry of this node's partition leadership lease; `None` until the first one is granted.
+    /// When this node's partition leadership lease expires; `None` until the first lease is granted.
     lease: Option<Instant>,
     /// Time of the last input.
     now: Instant,
     /// The last wall clock reading: `(monotonic time of the reading, ms since the Unix epoch)`.
     wall: (Instant, i64),
     groups: Coordinator,
-    /// Who gets the reply to each request that is pending at the group coordinator.
+    /// Where to send the reply for each request pending at the group coordinator.
     group_askers: BTreeMap<AskId, Asker>,
     ask_last: u64,
     transactions: TxnCoordinator,
@@ -147,7 +146,7 @@ pub struct Control {
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
-    /// Time left for the shards to stop, counted from when [`Timer::Stop`] next fires.
+    /// The part of the shards' shutdown timeout that will remain when [`Timer::Stop`] next fires.
     stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
@@ -200,14 +199,14 @@ enum Phase {
     },
     /// Waits until the fencing of this node is committed.
     Departing,
-    /// Stopped or failed: further inputs are ignored.
+    /// The control core has stopped or failed, and ignores further inputs.
     Over,
 }
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Partitions that the shard recovered from its journal. `None` until recovery ends. Reset to `None` once the list
-    /// has been checked against the stored partition-to-shard mapping.
+    /// Partitions that the shard recovered from its journal. `None` until recovery ends. The field is reset to `None`
+    /// once the list has been checked against the stored partition-to-shard mapping.
     recovered: Option<Vec<PartitionId>>,
     applied: Revision,
     stopped: bool,
@@ -362,7 +361,7 @@ impl Control {
         self.outputs.pop_front()
     }
 
-    /// Returns the time at which [`Self::handle`] must get the next [`Input::Timeout`].
+    /// Returns the time at which the driver must next call [`Self::handle`] with [`Input::Timeout`].
     pub fn poll_timeout(&self) -> Option<Instant> {
         [self.timers.next(), self.groups.poll_timeout(), self.transactions.poll_timeout()]
             .into_iter()
@@ -613,7 +612,7 @@ impl Control {
         }
     }
 
-    /// Answers the request, using `refusal` for every item that has no result yet.
+    /// Answers the request now. Each of its items (such as a topic) that has no result yet fails with `refusal`.
     fn give_up(&mut self, no: RequestNo, refusal: &Refusal) {
         let Some(asked) = self.requests.get_mut(&no) else { return };
         let reply = match asked.plan.take() {

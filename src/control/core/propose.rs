@@ -33,13 +33,12 @@ pub(super) struct Proposed {
     /// Whether a snapshot was installed while the entry was in flight. If so, this node may never learn whether the
     /// entry was committed.
     pub(super) in_doubt: bool,
-    /// Expected outcomes of the entry's commands. They hold unless an entry of another node is committed first.
+    /// Predicted outcomes of the entry's commands. The prediction holds unless another node's entry is committed first.
     drafted: Vec<Outcome>,
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
-    /// The entry is the read barrier for all requests numbered below this value, which are the requests that arrived
-    /// before the entry was built.
+    /// Requests numbered below this value arrived before the entry was built. The entry serves as their read barrier.
     request_next: RequestNo,
 }
 
@@ -49,8 +48,8 @@ enum Own {
     Listeners,
     Unfence,
     TakeControl,
-    /// Copies the settings that must be the same on all nodes from this node's config file to the cluster-wide
-    /// defaults.
+    /// Sets the cluster-wide defaults from this node's config file. This covers the settings that must be the same on
+    /// all nodes.
     Defaults,
     ReserveIds,
     AlterIsr,
@@ -66,18 +65,18 @@ enum Own {
 #[derive(Debug)]
 struct InEntry {
     no: RequestNo,
-    /// Whether earlier entries held other parts of the request.
+    /// Whether the request spans several entries, and an earlier entry already carried part of it.
     goes_on: bool,
     /// Whether the request must wait for this entry as its read barrier, because the image may be stale.
     needs_barrier: bool,
-    /// One pair per command of the request:
-    /// `(index of the command in the entry, indexes of the request items that get the command's results)`.
+    /// The request's commands in this entry. Each pair holds the command's index in the entry, and the indexes of the
+    /// request items (such as topics) that receive its results.
     steps: Vec<(usize, Vec<usize>)>,
     /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
     held: Vec<(Step, Outcome)>,
 }
 
-/// Backoff of the node's own proposals after a failure.
+/// Backoff state after a failed proposal. It delays the commands that the node proposes on its own behalf.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Retry {
     failures: u32,
@@ -112,7 +111,8 @@ impl Draft {
         self.entry.commands.is_empty()
     }
 
-    /// Whether the step still fits into the entry. The first command always fits: plans keep commands small enough.
+    /// Whether the command in `step` still fits into the entry. The first command always fits, because large requests
+    /// are split into small enough commands.
     fn has_room(&self, step: &Step) -> bool {
         self.is_empty()
             || (self.bytes + step.weight <= ENTRY_BYTES_MAX

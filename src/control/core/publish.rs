@@ -50,9 +50,9 @@ impl Batch {
 /// Changes that were sent to the shards, and changes that are still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Publications {
-    /// The batch whose placements are being stored.
+    /// The batch that is waiting for its changes to the partition-to-shard mapping to become durable.
     keeping: Option<(KeepId, Batch)>,
-    /// Whether the last attempt to store placements failed; only the first failure in a row is logged.
+    /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
     keep_failed: bool,
     keep_next: u64,
     /// Batches to send after the one in `keeping`, in order.
@@ -77,7 +77,7 @@ impl Publications {
         self.told_last
     }
 
-    /// Returns the number of partitions whose changes are not sent to the shards yet.
+    /// Returns the number of partitions whose changes have not been sent to the shards yet.
     pub(super) fn changes_waiting(&self) -> usize {
         let keeping = self.keeping.iter().map(|(_, batch)| batch);
         keeping.chain(&self.waiting).map(|batch| batch.assign.len() + batch.unassign.len()).sum()
@@ -353,15 +353,15 @@ impl Control {
     }
 }
 
-/// Changed placements, and the partitions to unassign from shards.
+/// Changes to the partition-to-shard mapping, and the partitions to unassign from shards.
 #[derive(Debug, Default)]
 struct Moved {
     changes: Placements,
     unassign: BTreeSet<(PartitionId, ShardId)>,
 }
 
-/// Builds the assignments that shards get. Consecutive partitions
-/// of one topic share its config, which is computed once.
+/// Builds partition assignments for the shards. A topic's config is computed once and reused for consecutive partitions
+/// of that topic.
 pub(super) struct AssignmentMaker<'a> {
     pub(super) image: &'a Image,
     pub(super) defaults: &'a TopicDefaults,

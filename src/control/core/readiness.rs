@@ -5,7 +5,7 @@
 use super::{Control, Phase};
 
 impl Control {
-    /// Returns what this node waits for, or `None` when it serves clients.
+    /// Describes what this node is waiting for. Returns `None` if the node is serving clients.
     pub fn waits_for(&self) -> Option<String> {
         let what = match self.phase {
             Phase::Serving => return None,

@@ -37,7 +37,7 @@ impl Control {
         }
     }
 
-    /// Whether there are other nodes, which could take over.
+    /// Whether the cluster has other nodes that could take over from this node.
     fn has_others(&self) -> bool {
         self.is_registered && self.image.nodes.keys().any(|node| *node != self.node())
     }

@@ -31,12 +31,13 @@ const MARKER_WAIT: Duration = Duration::from_secs(5);
 pub(super) struct Relay {
     /// What to do with the result of each request to this or another node, by request number.
     then: BTreeMap<u64, Then>,
-    /// Progress of each request to append markers, by request number: `(result per marker, markers outstanding)`.
+    /// Progress of each request that appends transaction markers, keyed by request number. The value holds one result
+    /// per marker, and the number of markers still outstanding.
     marked: BTreeMap<u64, (Vec<Result<(), TxnError>>, usize)>,
     /// Maps each marker being appended to `(request number, index of the marker in that request)`.
     markers: BTreeMap<u64, (u64, usize)>,
-    /// Pending checks that a partition is part of a transaction, as
-    /// `(coordinator, requesting shard, verification number)`. Used to drop duplicate requests.
+    /// Pending requests to verify that a partition is part of a transaction, kept so that duplicates can be dropped.
+    /// Each tuple is `(coordinator, requesting shard, the shard's request id)`.
     verifying: BTreeSet<(NodeId, ShardId, u64)>,
 }
 

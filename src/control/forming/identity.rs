@@ -1,4 +1,4 @@
-//! Identities of nodes that are in no cluster yet.
+//! Identities of nodes that do not belong to a cluster yet.
 //!
 //! This module is pure. A node is identified by its id and its disk together, because a node that comes back with
 //! another disk has lost everything that it had acknowledged.
@@ -69,8 +69,8 @@ impl Founders {
         }))
     }
 
-    /// Returns an unkeyed hash of the members. It need not resist deliberate collisions, because only nodes that know
-    /// the cluster's secret supply its input.
+    /// Returns an unkeyed hash of the members. The hash need not resist deliberate collisions, because its input comes
+    /// only from nodes that know the cluster's secret.
     fn hash(&self, purpose: &[u8], more: impl Fn(&mut SipHasher24, &Member)) -> u128 {
         let mut hasher = SipHasher24::new();
         hasher.write(purpose);

@@ -41,15 +41,15 @@ use self::rounds::{AskedNode, Verdict};
 use self::wire::{JoinAnswer, Refused};
 use highwater_metadata::image::Endpoint;
 
-/// Maximum number of seeds. All of them vote, and more voters only make agreement slower.
+/// Maximum number of seeds. Every seed becomes a Raft voter, and more voters would only slow down commits.
 pub const SEEDS_MAX: usize = 9;
 /// Maximum length of a host name, in bytes.
 pub const HOST_BYTES_MAX: usize = 253;
 /// Maximum number of addresses of one seed. Answers from further addresses are ignored.
 pub const ADDRESSES_MAX: usize = 16;
-/// Timeout of a round. The driver's timeout for a single request is shorter.
+/// Timeout for one round of identity requests to the seeds. The driver's timeout for a single request is shorter.
 pub const ROUND_TIME_MAX: Duration = Duration::from_secs(5);
-/// Timeout of a join request; a leader may have to be elected first.
+/// Timeout of a join request. It is long because the cluster may have to elect a leader first.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
 /// Initial backoff between rounds. It doubles after each round, up to [`PAUSE_MAX`]. With jitter, the actual
 /// pause is 50 to 100 % of the backoff.
@@ -98,7 +98,7 @@ pub enum Standing {
 pub struct FormingConfig {
     /// This node, with its advertised address. A seed with the same address is this node itself.
     pub member: Member,
-    /// The configured seeds. A node that is missing from its own list still counts as a seed if all other seeds list
+    /// The configured seeds. This node may omit itself from the list: it still counts as a seed if all other seeds list
     /// it.
     pub seeds: Vec<Endpoint>,
     /// Random seed for the jitter between rounds, and for choosing which member gets the join request.
@@ -230,7 +230,7 @@ pub enum Fatal {
         /// The address of the node that has the old disk id on record.
         at: Endpoint,
     },
-    /// Never reported; kept for API compatibility. See [`Self::UnderOldIdentity`].
+    /// This variant is never reported, and is kept for API compatibility. See [`Self::UnderOldIdentity`].
     #[error("node {node} founded cluster {cluster} with another disk: put the old data directory back")]
     DiskReplaced {
         /// This node's id.
@@ -280,9 +280,9 @@ pub enum Fatal {
 enum Phase {
     /// Backs off before querying the seeds again.
     Pausing,
-    /// Waits until all seeds have answered, or for the timer.
+    /// Waits until all seeds have answered or the round times out.
     Asking(Vec<AskedNode>),
-    /// Waits for the join response, or for the timer.
+    /// Waits until the join request is answered or times out.
     Joining {
         call: CallId,
         cluster: ClusterId,
@@ -291,8 +291,8 @@ enum Phase {
     Done,
 }
 
-/// Brings a node into a cluster. After each [`Self::handle`], drain
-/// [`Self::poll_output`]. The first `Found`, `Joined` or `Fatal` is the last output.
+/// The state machine by which a node founds or joins a cluster. After each [`Self::handle`], drain
+/// [`Self::poll_output`]. No output follows `Found`, `Joined` or `Fatal`.
 #[derive(Debug)]
 pub struct Forming {
     member: Member,
@@ -354,7 +354,7 @@ impl Forming {
         Who { member: self.member.clone(), seeds: self.seeds.clone(), standing: Standing::Fresh { proposes } }
     }
 
-    /// Handles one input. Inputs are ignored after the last output.
+    /// Handles one input. Inputs are ignored once the node has founded a cluster, joined one, or failed.
     pub fn handle(&mut self, now: Instant, input: Input) {
         let since = *self.since.get_or_insert(now);
         match (input, &mut self.phase) {
@@ -401,7 +401,7 @@ impl Forming {
         self.outputs.pop_front()
     }
 
-    /// Returns the time at which [`Input::Timeout`] is due, or `None` after the last output.
+    /// Returns the time at which [`Input::Timeout`] is due, or `None` once formation has succeeded or failed.
     pub fn poll_timeout(&self) -> Option<Instant> {
         (!matches!(self.phase, Phase::Done)).then_some(self.timer)
     }

@@ -1,4 +1,5 @@
-//! Evaluates one round of identity requests to the seeds. Pure: the verdict depends only on the responses.
+//! Evaluates one round of identity requests to the seeds. This module is pure: the verdict depends only on the
+//! responses.
 
 use highwater_shards::ids::NodeId;
 
@@ -72,8 +73,8 @@ pub(super) enum Verdict {
     Waiting(String),
 }
 
-/// Evaluates the seeds' responses. With `may_found`, a node that is missing from its own seed list can still be a
-/// founder, if all other seeds list it.
+/// Evaluates the seeds' responses. If `may_found` is true, this node can be a founder even when it is missing from its
+/// own seed list, provided that all other seeds list it.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
@@ -155,7 +156,8 @@ fn join_or_found_with(me: &Member, asked: &[AskedNode]) -> Option<Verdict> {
     Some(Verdict::Formed { cluster, through })
 }
 
-/// Decides whether the seeds can found a cluster, when none of them is in one.
+/// Decides whether the seeds can create a new cluster. The caller has checked that no responding seed belongs to a
+/// cluster.
 fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let mut members: Vec<(Member, &Endpoint)> = Vec::new();
     let mut proposals = Vec::new();

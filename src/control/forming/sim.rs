@@ -69,7 +69,7 @@ struct Node {
     fatal: Option<(Instant, Fatal)>,
     /// The driver's requests in flight, each with its destination node.
     open: BTreeMap<CallId, usize>,
-    /// Time for which the driver's only timer is set.
+    /// When the simulated driver's only timer is due to fire.
     wake: Option<Instant>,
     waited: Vec<(Instant, String)>,
 }
@@ -431,7 +431,7 @@ impl World {
         self.nodes[node].forming = None;
     }
 
-    /// Answers a request to join. A cluster admits members while a majority of its founders run.
+    /// Answers a request to join. A cluster admits new members only while a majority of its founders are running.
     fn join(&mut self, at: usize, member: &Member) -> Option<JoinAnswer> {
         let (cluster, founders) = self.nodes[at].formed.clone().filter(|_| self.nodes[at].up)?;
         let running = |founder: &&Member| {
@@ -469,7 +469,7 @@ impl World {
         self.nodes.iter().all(|node| node.formed.is_some())
     }
 
-    /// Returns `(time, text)` for each of the node's reports of why it is waiting.
+    /// Returns the time and text of each message in which the node reported why it was waiting.
     pub(super) fn waited(&self, node: usize) -> &[(Instant, String)] {
         &self.nodes[node].waited
     }

@@ -16,7 +16,7 @@ use highwater_metadata::image::{DiskId, Endpoint};
 pub const CALL_WHO: u16 = 0x0201;
 /// The join request. Its body is the caller's [`Joining`], and the response is a [`JoinAnswer`].
 pub const CALL_JOIN: u16 = 0x0202;
-/// A [`CALL_JOIN`] that its receiver forwards to the leader.
+/// The call with which a member forwards a [`CALL_JOIN`] to the Raft leader.
 pub const CALL_JOIN_FORWARDED: u16 = 0x0203;
 
 /// Maximum length of the body of any of these calls or answers, in bytes.

@@ -19,7 +19,7 @@ const CHANGED: Schema = Schema { name: "answer to a change of the members", kind
 /// A membership change that an operator requests. Safe to retry. New variants are added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
-    /// Sent to a node that is in no cluster: join the cluster of the node at this address.
+    /// Join the cluster of the node at this address. The operator sends this to a node that is not in a cluster yet.
     JoinThrough(Endpoint),
     /// Remove the node. This takes several steps, which continue after the response.
     Remove(NodeId),

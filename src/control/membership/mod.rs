@@ -71,7 +71,7 @@ pub struct View {
     pub leader: NodeId,
     /// All members, both voters and learners.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// Whether a change of the members is in progress.
+    /// Whether a Raft membership change is in progress.
     pub is_changing: bool,
     /// Whether the Raft group is still in a joint consensus that an earlier leader began. If so, both the old and the
     /// new voters count.
@@ -84,7 +84,7 @@ pub struct View {
     pub is_full: bool,
 }
 
-/// One change of the members.
+/// One step of a Raft membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Makes exactly these nodes voters and all others learners, in one change of the log's membership.
@@ -123,7 +123,7 @@ impl View {
         self.nodes.iter().filter(|(_, node)| node.votes).map(|(id, _)| *id).collect()
     }
 
-    /// Returns the target number of voters, assuming enough eligible nodes.
+    /// Returns the target number of voters. The result may exceed the number of nodes that are eligible to vote.
     fn goal(&self) -> usize {
         let staying = self.nodes.keys().filter(|id| !self.leaving.contains(id)).count();
         match self.voters {
@@ -138,7 +138,8 @@ impl View {
         alive * 2 > voters.len()
     }
 
-    /// Checks whether the node can be removed. If it can, the caller adds it to `leaving` until it is gone.
+    /// Checks whether the node can be removed. If so, the caller keeps the node in `leaving` until the removal is
+    /// complete.
     ///
     /// # Errors
     /// When the node cannot be removed, with the reason.

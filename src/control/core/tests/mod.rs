@@ -43,7 +43,7 @@ struct World {
     shards: Vec<FakeShard>,
     local: Vec<(LocalId, Reply)>,
     ready: bool,
-    /// Set once the node has stopped: `(shards that missed the deadline, whether the stop was clean)`.
+    /// The shards that missed the shutdown deadline, and whether the shutdown was clean. `None` until the node stops.
     stopped: Option<(Vec<ShardId>, bool)>,
     fatal: Option<ControlFatal>,
 }
@@ -52,7 +52,8 @@ struct World {
 struct FakeShard {
     told: VecDeque<FromControl<Arc<Image>, Reply>>,
     owned: BTreeMap<PartitionId, Assignment>,
-    /// Partitions that were unassigned without ever being assigned, because the shard held a leftover log for them.
+    /// Partitions that the shard was told to drop although they were never assigned to it. This happens when the shard
+    /// holds a leftover log.
     unassigned: Vec<PartitionId>,
     revision: Revision,
     view: Option<Arc<Image>>,
