@@ -1,4 +1,4 @@
-//! The tables of the store and the operations on them, one transaction each.
+//! The store's tables and the operations on them. Each operation is one transaction.
 //!
 //! | table | key | value |
 //! |---|---|---|

@@ -93,7 +93,7 @@ pub enum StoreError {
     },
 }
 
-/// An error of the store that does not name the file yet. [`Failure::at`] adds the file.
+/// A store error without a file path. [`Failure::at`] adds the path.
 #[derive(Debug)]
 pub(crate) enum Failure {
     Redb(redb::Error),

@@ -1,4 +1,4 @@
-//! The file system interface of databases and snapshots: a folder with files.
+//! The file system abstraction that databases and snapshots use: a folder and its files.
 //!
 //! This is driver code. The simulator implements the traits on its own simulated disk.
 
@@ -21,8 +21,8 @@ use super::direct::DirectFile;
 /// replays up to this many bytes.
 pub const ROUND_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Size in bytes of a new journal of the Raft log. A full journal is applied to the database in one transaction, which
-/// at this size blocks the database for a few milliseconds.
+/// Size in bytes of a new Raft journal file. When the journal is full, it is applied to the Raft log's database in one
+/// transaction. At this size, that transaction blocks the database for a few milliseconds.
 const JOURNAL_BYTES: u64 = 512 * 1024;
 
 /// A folder with files. Creating, renaming or removing a file becomes durable when the folder is synced.

@@ -26,7 +26,7 @@ pub struct Identity {
     pub founders: Founders,
     /// The node's registration epoch at its last clean shutdown, when all data was flushed (rule R27 in
     /// `shards/README.md`). The value stays valid until the node registers with the controller again. It survives a run
-    /// in which the node never registers, because such a run changes no records.
+    /// in which the node never registers, because the node changes no partition data in such a run.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

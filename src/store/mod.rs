@@ -94,7 +94,7 @@ fn file_in(data_dir: &Path) -> PathBuf {
 /// An opened store, and the state that was recovered from it.
 #[derive(Debug)]
 pub struct Opened {
-    /// The node's identity, with an incarnation that the node never had before.
+    /// The node's identity, with a new incarnation number for this run.
     pub identity: Identity,
     /// The shard on which each partition of the node is placed.
     pub placements: Vec<(PartitionId, ShardId)>,

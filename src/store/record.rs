@@ -1,8 +1,8 @@
 //! The record framing shared by a database's write-ahead file and the Raft journal. This module does no I/O.
 //!
 //! A record begins at a block boundary with `[magic u32][crc u32][owner][round u64][number u64][length]`. The body
-//! follows, padded with zeros to the next block boundary. Numbers are little endian. The checksum is the CRC-32C from
-//! `owner` to the end of the body. The sizes of `owner` and `length` depend on the file.
+//! follows, padded with zeros to the next block boundary. Numbers are little endian. `crc` is the CRC-32C of the bytes
+//! from `owner` to the end of the body. The sizes of `owner` and `length` depend on the file.
 
 use crc_fast::{CrcAlgorithm, checksum};
 

@@ -30,7 +30,7 @@ const REOPEN_EVERY: Duration = Duration::from_secs(1);
 /// An event that the store's thread reports to the control core.
 #[derive(Debug)]
 pub enum StoreEvent {
-    /// The result of storing changes of the partition-to-shard mapping.
+    /// The result of a write to the partition-to-shard mapping.
     Input(Input),
     /// The identity that was given to [`Store::keep_cluster`] is durable.
     ClusterKept,
@@ -56,7 +56,7 @@ pub struct Found {
     config: StoreConfig,
     db: Db,
     opener: Opener,
-    /// The identity of the previous incarnation; `None` in a new store.
+    /// The identity that the node's previous run stored; `None` in a new store.
     pub identity: Option<Identity>,
 }
 

@@ -192,7 +192,8 @@ pub(super) fn seal(keys: &Keyring, own: Id, own_boot: u64, to: To, datagram: &mu
     datagram.extend_from_slice(&tag);
 }
 
-/// Replay window: a peer's highest sequence number, and which of the latest 128 numbers were received.
+/// A replay window. It tracks the highest sequence number received from a peer, and which of the latest 128 numbers
+/// have arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Window {
     highest: u64,

@@ -44,8 +44,8 @@ pub struct SwimConfig {
     /// Interval between notices to a member that was declared dead. If the member is alive, a notice lets it refute the
     /// claim.
     pub reconnect_interval: Duration,
-    /// Interval between join attempts through seeds that are not live members. While this member knows no other live
-    /// member, it retries every `ping_interval`.
+    /// Interval between join requests to the seeds. Seeds that are already live members are skipped. While this member
+    /// knows no other live member, it uses `ping_interval` instead.
     pub seed_interval: Duration,
     /// How long a member is remembered after it died or left.
     pub tombstone_age: Duration,
@@ -58,23 +58,24 @@ pub struct SwimConfig {
 /// Extensions of SWIM. All are on in production; experiments switch some of them off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extensions {
-    /// Lifeguard's local health: a member whose probes fail slows down, because the fault may be local.
+    /// Lifeguard's local health: when a member's probes fail, it lengthens its probe interval and timeout, because the
+    /// fault may be local.
     pub local_health: bool,
     /// Lifeguard's dynamic suspicion: a suspicion lasts long unless other members confirm it.
     pub dynamic_suspicion: bool,
-    /// Lifeguard's buddy system: the first update in a datagram to a suspect is the suspicion against it, so that the
-    /// suspect can refute it quickly.
+    /// Lifeguard's buddy system: a datagram to a suspect carries the suspicion as its first update, so that the suspect
+    /// can refute it quickly.
     pub buddy: bool,
     /// When a suspect is suspected again under a later incarnation, the timer of the suspicion restarts.
     pub fresh_timer: bool,
-    /// If a claim that a member is suspect or dead names an outdated incarnation, the receiver responds by gossiping
-    /// that member's current state.
+    /// When an update reports an outdated incarnation of a member as suspect or dead, the receiver gossips that
+    /// member's current state.
     pub reassert: bool,
     /// A datagram from a suspect shows that the suspect is alive, and so restarts its suspicion timer.
     pub evidence_veto: bool,
-    /// Keeps live members from slowing down when many others crash at once. A failed probe does not worsen the prober's
-    /// local health if most indirect probes return a nack. Otherwise, the penalty is reduced if other members also
-    /// suspect the target. Suspects are not chosen for indirect probes.
+    /// Keeps `local_health` from slowing the survivors' probes when many members crash at once. A failed probe does not
+    /// worsen the prober's local health if most indirect probes return a nack. Otherwise, the penalty is reduced if
+    /// other members also suspect the target. Suspects are not chosen for indirect probes.
     pub fair_health: bool,
     /// A few of the members that learn of a suspicion probe the suspect immediately. So a crash is confirmed sooner,
     /// and a live suspect learns of the suspicion sooner and refutes it.

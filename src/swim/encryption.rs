@@ -2,7 +2,7 @@
 //!
 //! This module runs on the control core and is pure. A member encodes its encryption setting in the upper 24 bits of
 //! its boot id (one id per process start); the other 40 bits are random. All releases, even those without encryption,
-//! pass on boot ids unchanged.
+//! forward other members' boot ids unchanged.
 //!
 //! A sender needs the receiver's boot id to compute the authentication tag, so it always knows the receiver's setting.
 //! Thus even the first datagram to a member is encrypted, and an attacker without the key cannot force a downgrade.

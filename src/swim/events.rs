@@ -1,4 +1,4 @@
-//! The inputs and outputs of a [`Membership`](super::Membership), its events and its statistics.
+//! The inputs, outputs, events and statistics of a [`Membership`](super::Membership).
 //!
 //! This module holds plain data for the control core.
 
@@ -95,7 +95,7 @@ pub enum Event {
         /// Whether the local suspicion timer expired; `false` if another member reported the death.
         by_us: bool,
     },
-    /// A live member changed what it publishes about itself.
+    /// A live member changed its metadata or its address.
     MetadataChanged {
         /// The member's name, unique in the cluster.
         name: Arc<str>,
@@ -142,7 +142,7 @@ pub struct SwimStats {
     pub relays: u64,
     /// Times that this member marked another as a suspect, after its own probe or through gossip.
     pub suspicions: u64,
-    /// Confirmations of an existing suspicion by a further accuser.
+    /// Times that an additional member confirmed an existing suspicion.
     pub confirmations: u64,
     /// Times that this member raised its incarnation to refute a claim about itself.
     pub refutations: u64,
@@ -154,7 +154,7 @@ pub struct SwimStats {
     pub deaths: u64,
     /// Anti-entropy comparisons of member tables that this member started.
     pub syncs: u64,
-    /// Challenges sent to peers that had yet to prove that their datagrams are not replays.
+    /// Handshake challenges sent. A peer echoes a challenge to prove that its datagrams are not replays.
     pub challenges: u64,
     /// New members that were refused because a limit was reached.
     pub members_refused: u64,

@@ -54,7 +54,7 @@ impl Status {
         }
     }
 
-    /// Whether a member with this status counts as live. A suspect does until it is declared dead.
+    /// Whether a member with this status counts as live. A suspect counts as live until it is declared dead.
     pub fn is_live(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }

@@ -81,8 +81,8 @@ impl Keyring {
         Ok(ring)
     }
 
-    /// Enables encryption for the member that starts with this keyring. Without this call,
-    /// datagrams are only authenticated.
+    /// Sets the encryption policy of the member that uses this keyring. Without this call, datagrams are only
+    /// authenticated.
     #[must_use]
     pub fn with_encryption(self, encryption: Encryption) -> Self {
         Self { encryption: Some(encryption), ..self }
@@ -117,7 +117,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Removes a key that is not in use.
+    /// Removes a key. The primary key cannot be removed.
     pub fn remove(&mut self, id: u8) -> Result<(), KeyError> {
         match self.find(id) {
             None => Err(KeyError::Unknown(id)),

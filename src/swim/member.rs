@@ -17,13 +17,14 @@ pub(super) struct Member {
     pub name: Arc<str>,
     pub addr: SocketAddr,
     pub metadata: Arc<[u8]>,
-    /// Random id of the member's latest start. It distinguishes datagrams of this start from those of earlier ones.
+    /// The member's boot id, chosen at random each time its process starts. It distinguishes the current run's
+    /// datagrams from those of earlier runs.
     pub boot: u64,
     pub incarnation: Incarnation,
     pub status: Status,
     /// When the member got its current status.
     pub since: Instant,
-    /// The suspicion against the member while it is a suspect.
+    /// The suspicion's timer and accusers; `None` unless the member is a suspect.
     pub suspicion: Option<Box<Suspicion>>,
     pub session: Session,
     /// When the member was last notified that it was declared dead. If it is alive, the notice lets it refute the
@@ -38,12 +39,12 @@ pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether the peer has sent a datagram, which shows that it knows this member. While this is `false`, datagrams to
-    /// the peer are padded to the length of a challenge. The peer may need to reply with a challenge, and its reply to
-    /// an unknown sender must not be longer than the request.
+    /// Whether a datagram has arrived from the peer. Until then, the peer may not know this member and may need to
+    /// reply with a handshake challenge. A reply to an unknown sender must not be longer than the request, so datagrams
+    /// to the peer are padded to the length of a challenge while this is `false`.
     pub heard: bool,
-    /// Whether this peer process was once removed from the member table, and so must prove that its
-    /// datagrams are not replays.
+    /// Whether the peer must pass a new challenge to prove that its datagrams are not replays. This is needed if the
+    /// peer was removed from the member table earlier, because its replay window was discarded then.
     pub doubted: bool,
 }
 

@@ -200,7 +200,8 @@ impl Members {
         self.retired.contains(&boot)
     }
 
-    /// Removes the members that died or left earlier than `before`, and calls `forgotten` with each table index.
+    /// Removes the members that died or left earlier than `before`, and calls `forgotten` with the table index of each
+    /// removed member.
     pub(super) fn forget_before(&mut self, before: Instant, mut forgotten: impl FnMut(Slot)) {
         while let Some((since, slot, id)) = self.tombstones.front().copied() {
             if since >= before {
@@ -214,8 +215,8 @@ impl Members {
         }
     }
 
-    /// Returns the time of the oldest tombstone (a member that died or left). The tombstone may be stale, because that
-    /// member may be live again.
+    /// Returns when the oldest tombstone was created. A tombstone records that a member died or left. It may be stale,
+    /// because the member may be live again.
     pub(super) fn oldest_tombstone(&self) -> Option<Instant> {
         self.tombstones.front().map(|(since, _, _)| *since)
     }

@@ -1,6 +1,5 @@
-//! Cluster membership and failure detection: SWIM (Das, Gupta, Motivala 2002)
-//! with Lifeguard (Dadgar, Phillips, Currey 2018), over authenticated datagrams.
-//! [`Keyring::with_encryption`] encrypts them as well.
+//! Cluster membership and failure detection: SWIM (Das, Gupta, Motivala 2002) with Lifeguard
+//! (Dadgar, Phillips, Currey 2018), over authenticated datagrams. [`Keyring::with_encryption`] adds encryption.
 //!
 //! This module runs on the control core and is pure: datagrams, time and entropy are arguments, and the caller drains
 //! the datagrams to send. [`Membership`] does not depend on the rest of the system, so it can be used on its own:
@@ -111,8 +110,9 @@ const RELAYS_PER_SECOND_MAX: u8 = 10;
 const SEEDS_MAX: usize = 16;
 /// Maximum number of peers that have echoed a challenge but are not members yet.
 const GREETED_MAX: usize = 256;
-/// Maximum number of datagrams that wait to be drained. Further ones are dropped, as a network may do.
+/// Maximum number of outgoing datagrams queued for the driver. Further datagrams are dropped, which the protocol treats
+/// as packet loss.
 const OUTBOX_DATAGRAMS_MAX: usize = 8192;
-/// Maximum number of boot ids (random, one per process start) that are remembered after their members were removed. A
+/// Maximum number of boot ids (random, one per process start) kept for members that were removed from the table. A
 /// sender with such an id must pass a new challenge, because its datagrams may be replays.
 const RETIRED_MAX: usize = 1024;

@@ -1,4 +1,4 @@
-//! Datagrams and events that wait to be drained.
+//! The queue of outgoing datagrams and events, which the driver drains.
 //!
 //! This module runs on the control core and is pure. The bytes of all datagrams are in one buffer, which is reused once
 //! it is drained.
@@ -24,7 +24,7 @@ pub(super) enum Notice {
 }
 
 impl Outbox {
-    /// Queues a datagram. Returns `false` if the queue is full: then the datagram is dropped, as a network may do.
+    /// Queues a datagram. If the queue is full, drops the datagram and returns `false`.
     pub(super) fn send(&mut self, to: SocketAddr, datagram: &[u8]) -> bool {
         if self.datagrams.len() >= OUTBOX_DATAGRAMS_MAX {
             return false;

@@ -53,7 +53,7 @@ impl Queue {
         self.put_back(Entry { sent: 0, newness: Reverse(self.age), slot });
     }
 
-    /// Puts an entry back that was taken with [`pop`](Self::pop). It keeps its age and the number of times it was sent.
+    /// Requeues an entry that was taken with [`pop`](Self::pop). The entry keeps its age and its send count.
     pub(super) fn put_back(&mut self, entry: Entry) {
         assert!(!self.contains(entry.slot), "a member has one entry");
         if self.places.len() <= entry.slot.index() {

@@ -1,5 +1,5 @@
-//! The suspicion timeout: long with a single accuser, short once others confirm the suspicion (Lifeguard's
-//! local health aware suspicion).
+//! The suspicion timeout: long with a single accuser, short once others confirm the suspicion ("Local Health Aware
+//! Suspicion" in the Lifeguard paper).
 //!
 //! This module runs on the control core and is pure. Logarithms are in fixed point, so that simulations give identical
 //! results on every platform.

@@ -312,7 +312,7 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-/// Replaces `out` by the encoding of the hashes for [`Message::Hashes`].
+/// Encodes `hashes` for [`Message::Hashes`], overwriting the contents of `out`.
 pub(super) fn hashes_bytes(hashes: impl Iterator<Item = u32>, out: &mut Vec<u8>) {
     out.clear();
     hashes.for_each(|hash| out.extend_from_slice(&hash.to_le_bytes()));

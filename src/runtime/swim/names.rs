@@ -80,12 +80,13 @@ impl Names {
         self.unresolved().next().is_none()
     }
 
-    /// Requests the addresses. [`Self::next`] then returns them. There is no DNS lookup if all names are IP literals.
+    /// Requests a lookup of all names; [`Self::next`] returns the resulting addresses. There is no DNS lookup if all
+    /// names are IP literals.
     pub(in crate::runtime) fn ask(&mut self) {
         self.is_asked = true;
     }
 
-    /// Waits for the requested addresses. Cancel-safe.
+    /// Waits for the addresses that `ask` requested. The future is cancel-safe.
     pub(in crate::runtime) async fn next(&mut self) -> Vec<SocketAddr> {
         loop {
             if let Some(lookup) = &mut self.lookup {
@@ -153,7 +154,7 @@ impl Drop for Names {
     }
 }
 
-/// Returns the addresses of each name. The list of a name that is not found is empty.
+/// Returns the addresses of each name. A name that does not resolve gets an empty list.
 async fn look_up(names: Vec<HostPort>) -> Vec<Vec<SocketAddr>> {
     let mut all = Vec::with_capacity(names.len());
     for name in names {

@@ -1,8 +1,7 @@
 //! A non-blocking UDP socket.
 //!
-//! This code runs on the control core. It always asks the kernel for datagrams, because tokio's cached readiness may be
-//! out of date after this process has stalled. Timers must not run before everything that arrived during the stall has
-//! been handled.
+//! This code runs on the control core. Reads bypass tokio's cached readiness, which may be out of date after this
+//! process has stalled. Datagrams that arrived during a stall must be handled before any timer fires.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};

@@ -174,8 +174,8 @@ struct Tap {
 }
 
 impl Tap {
-    /// Forwards all waiting datagrams. Every member advertises its proxy's address, so each datagram is sent from the
-    /// sender's proxy to get the expected source address.
+    /// Forwards all waiting datagrams. Each goes out through its sender's proxy, so that its source address is the one
+    /// that the sender advertises.
     fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<(SocketAddr, Vec<u8>)>) {
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {

@@ -46,8 +46,8 @@ fn unfinished(name: &str) -> String {
 /// Opens the database `name` in the folder, or creates it. No other process may have it open.
 ///
 /// Creation is atomic: a new database is built under a temporary name and then renamed. Leftovers of an interrupted
-/// creation are removed. The folder is synced before the first record is written, because the database file may be
-/// inconsistent if a crash loses the write-ahead file.
+/// creation are removed. The folder is synced before the first write-ahead record is written. Otherwise a crash could
+/// lose the write-ahead file and leave the database file inconsistent.
 ///
 /// # Errors
 /// When a file cannot be read or written, or the database is damaged.

@@ -1,5 +1,5 @@
-//! The handshake by which a newly started peer process (a "boot") proves that it is live: it echoes a challenge. This
-//! module also sends join requests to the seeds.
+//! The challenge-response handshake. A newly started peer process (a "boot") echoes a challenge to prove that its
+//! datagrams are not replays. This module also sends join requests to the seeds.
 //!
 //! This module runs on the control core and is pure. Like a SYN cookie, a challenge is computed from the sender's
 //! identity, a local secret and the time. So no state is kept for senders that never answer.
@@ -45,7 +45,7 @@ pub(crate) struct Hello {
     proven: Map<(Id, u64), (u64, u64)>,
 }
 
-/// A peer that has proven that it is live, but is not a member (yet).
+/// A peer that has passed a handshake challenge, but is not in the member table yet.
 #[derive(Debug)]
 struct Greeted {
     id: Id,
@@ -325,8 +325,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Sends this member's record to a peer that has passed its challenge. If the member table lists the peer under
-    /// another boot id, the peer also gets that record of itself.
+    /// Sends this member's record to a peer that has passed its challenge. If the member table still lists another run
+    /// of that peer (another boot id), that run's record is sent too.
     pub(crate) fn welcome(&mut self, peer: Peer) {
         auth::begin(&mut self.packet);
         Message::Records.write(&mut self.packet);
@@ -342,8 +342,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Looks up the peer again after its membership updates were applied. The updates may have added the peer to the
-    /// member table, or recorded that it restarted.
+    /// Looks up a datagram's sender again, after the datagram's membership updates have been applied. The updates may
+    /// have added the sender to the member table, or recorded that it restarted.
     pub(crate) fn settled(&self, peer: Peer, id: Id, boot: u64) -> Option<Peer> {
         match peer {
             Peer::Member(slot) => self.members.same(slot, id).then_some(peer),

@@ -338,8 +338,8 @@ impl Membership {
         }
     }
 
-    /// Postpones all timers by the time for which this process was stalled (stopped, starved or blocked).
-    /// It could not receive anything in that time, so missing answers do not show that anyone is dead.
+    /// Postpones all timers by the time for which this process was stalled (stopped, starved or blocked). The process
+    /// could not read datagrams during the stall, so a missing ack does not mean that a member is dead.
     fn notice_stall(&mut self, now: Instant) {
         if !self.config.extensions.stall_aware {
             return;

@@ -39,7 +39,7 @@ struct Probe {
     slot: Slot,
     id: Id,
     nonce: u32,
-    /// Whether this is the regular probe of an interval. Otherwise it is an extra probe of a new suspect.
+    /// Whether this is the regular probe, sent once per ping interval. Otherwise it is an extra probe of a new suspect.
     in_turn: bool,
     began: Instant,
     /// When to request indirect probes; `None` once they were requested.
@@ -48,7 +48,7 @@ struct Probe {
     relays: u32,
     /// Number of relays (the other members that were asked to probe) that have not sent a nack.
     nacks_missing: u32,
-    /// Whether this process was stalled during the probe, so that a missing answer means nothing.
+    /// Whether this process was stalled during the probe. If so, a missing ack does not count against the target.
     void: bool,
 }
 

@@ -1,10 +1,10 @@
 //! Applies membership updates ("news") from other members, and gossips them on.
 //!
 //! This module runs on the control core and is pure. An accusation (a claim that a member is suspect, dead or has left)
-//! applies only if it names that member's known incarnation. If it names an older incarnation, the local member replies
-//! with the known one. If it names a newer incarnation, the local member only requests the accused's record from the
-//! sender. Applying that accusation would be unsafe, because a forged, very high incarnation could override all future
-//! updates from the accused.
+//! applies only if it names that member's known incarnation. If the accusation names an older incarnation, the local
+//! member gossips the accused's current state. If it names a newer incarnation, the local member only asks the sender
+//! for the accused's record. Applying that accusation would be unsafe, because a forged, very high incarnation could
+//! override all future updates from the accused.
 
 use std::time::Duration;
 
@@ -68,7 +68,8 @@ struct Effects {
 }
 
 impl Membership {
-    /// Applies a peer's membership updates. `merge` marks updates from anti-entropy, which need not be gossiped on.
+    /// Applies a peer's membership updates. `merge` is true if they came from anti-entropy; such updates need no
+    /// further gossip.
     pub(crate) fn on_news(
         &mut self,
         now: Instant,
@@ -175,8 +176,8 @@ impl Membership {
         }
     }
 
-    /// Queues an update about a member for gossip. `merge` marks an update from anti-entropy, which spreads without
-    /// gossip. Such an update is queued only to replace an older queued update about the same member.
+    /// Queues an update about a member for gossip. `merge` is true if the update came from anti-entropy. Such an update
+    /// needs no gossip, so it is queued only if it replaces an older update about the same member.
     fn pass_on(&mut self, now: Instant, slot: Slot, merge: bool) {
         if merge {
             // Older news of the member may be queued, and has to be replaced.
@@ -408,8 +409,8 @@ impl Membership {
         }
     }
 
-    /// Notifies a member that it was declared dead, so that it can refute that if it is alive. Unless `again` is set,
-    /// sends at most one notice per `ping_interval`.
+    /// Notifies a member that it was declared dead, so that it can refute the claim if it is alive. Unless `again` is
+    /// set, sends at most one notice per `ping_interval`.
     pub(crate) fn tell_dead(&mut self, now: Instant, slot: Slot, again: bool) {
         let member = self.members.get(slot);
         if !again && member.told.is_some_and(|told| now.since(told) < self.config.ping_interval) {

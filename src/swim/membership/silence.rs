@@ -1,10 +1,10 @@
 //! Detects that this member receives no datagrams at all, which suggests a local fault.
 //!
-//! This module runs on the control core and is pure. A member may lose its network, or its reads may hang while its
-//! timers run. It would then suspect all other members and finally declare them dead. To prevent this, a member that
-//! receives nothing suspects nobody. This rule applies only for a limited time, because a cluster's last survivor must
-//! still find out that all others have crashed. The rule does not apply with only one other member, because silence
-//! then does not show which side has failed.
+//! This module runs on the control core and is pure. A member may lose its network connection, or its socket reads may
+//! hang while its timers keep running. It would then suspect all other members and finally declare them dead. To
+//! prevent this, a member that receives nothing suspects nobody. This rule applies only for a limited time, because a
+//! cluster's last survivor must still find out that all others have crashed. The rule does not apply with only one
+//! other member, because silence then does not show which side has failed.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ const USUAL_INTERVALS: u32 = 2;
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// Suspicion deadlines have already been postponed for any silence up to this time.
+    /// The end of the last stretch of silence that was added to the suspicion deadlines. It prevents counting the same
+    /// silence twice.
     waited: Instant,
 }
 
@@ -61,7 +62,7 @@ impl Membership {
         self.counts_silence() && heard < then && now < heard + self.usual_silence() + self.longest_silence()
     }
 
-    /// Postpones suspicions for as long as this member receives no datagrams.
+    /// Pauses the suspicion timers while this member receives no datagrams, for a limited time.
     pub(crate) fn notice_silence(&mut self, now: Instant) {
         if !self.counts_silence() {
             return;

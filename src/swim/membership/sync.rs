@@ -2,8 +2,9 @@
 //!
 //! This module runs on the control core and is pure. Every ping and ack carries one hash of the sender's table. If two
 //! tables differ, one member sends the hashes of 64 buckets, and the other lists its members in the buckets that
-//! differ. The initiator then requests the records that it lacks, and sends those that the other lacks. Deaths are not
-//! exchanged in this way: the dead member itself is notified, so that it can refute its death if it is alive.
+//! differ. The initiator then requests the records that it lacks, and sends those that the other lacks. Anti-entropy
+//! does not spread deaths. Instead, a member that is listed as dead is notified directly, so that it can refute the
+//! claim if it is alive.
 
 use std::time::Duration;
 

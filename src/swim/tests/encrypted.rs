@@ -1,4 +1,4 @@
-//! Tests of encrypted datagrams, also among members that cannot encrypt.
+//! Tests of datagram encryption, including clusters in which some members cannot encrypt.
 
 use super::Encryption::{Off, On, Required};
 use super::*;

@@ -173,7 +173,7 @@ impl Net {
         self.events.iter().filter(|(_, event)| matches!(event, Event::Died { .. })).count()
     }
 
-    /// Returns everything that a member knows, for comparisons.
+    /// Returns the member table of `node`, as `(name, status, incarnation, address, metadata)` rows.
     fn table(&mut self, node: usize) -> Vec<(String, Status, Incarnation, SocketAddr, Vec<u8>)> {
         let members = self.node(node).members();
         members.map(|m| (m.name.to_string(), m.status, m.incarnation, m.addr, m.metadata.to_vec())).collect()
