@@ -110,7 +110,7 @@ pub enum ChunkAnswer {
     HigherVote(Vote),
     /// The receiver is busy with another snapshot.
     Busy,
-    /// The chunk or the snapshot is damaged or cannot be stored, for this reason.
+    /// The chunk or the snapshot is damaged or cannot be stored. The field gives the reason.
     Failed(String),
     /// The receiver is still storing a chunk of this transfer or installing the snapshot. The sender should retry.
     Working,
@@ -125,10 +125,10 @@ pub struct Propose(pub Payload);
 pub enum ProposeAnswer {
     /// The proposal is in the log, and the leader has applied it.
     Applied,
-    /// The receiver does not lead, so this call did not add the proposal
-    /// to the log. The field names the leader that the receiver knows.
+    /// The receiver is not the leader, so this call did not add the proposal to the log. The field names the leader
+    /// that the receiver knows.
     NotLeader(Option<NodeId>),
-    /// This call did not add the proposal to the log, for this reason. The caller may try again later.
+    /// This call did not add the proposal to the log. The field gives the reason. The caller may try again later.
     NotTaken(String),
     /// It is unknown whether the proposal is in the log.
     Unknown,

@@ -56,7 +56,7 @@ pub struct Addresses {
     pub clients: Option<SocketAddr>,
     /// The address of each shard, if clients connect directly to the cores. Otherwise empty.
     pub shards: Vec<SocketAddr>,
-    /// The address for other nodes.
+    /// The address on which this node accepts connections from other nodes.
     pub peers: Option<SocketAddr>,
     /// The address of the admin HTTP endpoint, or `None` if it is switched off.
     pub admin: Option<SocketAddr>,

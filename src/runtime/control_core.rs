@@ -47,8 +47,8 @@ const STATS_DEADLINE: Duration = Duration::from_secs(2);
 const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
-/// Maximum number of group coordinator messages handled per loop iteration. A metadata change takes several iterations,
-/// and may wait behind this many offset commits in each. A low limit therefore keeps metadata changes fast.
+/// Maximum number of group coordinator messages handled per loop iteration. A low limit keeps metadata changes fast: a
+/// change takes several iterations, and each iteration may first handle this many offset commits.
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
@@ -114,7 +114,7 @@ pub(super) fn run(
     })
 }
 
-/// A request for a [`Snapshot`] that waits for the shards' counters.
+/// A [`Snapshot`] request that is still waiting for the shards' counters.
 struct PendingSnapshot {
     id: u64,
     deadline: Instant,
@@ -122,7 +122,7 @@ struct PendingSnapshot {
     reply: oneshot::Sender<Snapshot>,
 }
 
-/// Who waits for the result of a [`NodeOperation`].
+/// The requester of a [`NodeOperation`]: a client session, or a caller in this process.
 enum Operator {
     Session(ShardId, ConnId, Token),
     Local(oneshot::Sender<Reply>),
@@ -145,11 +145,11 @@ struct Loop {
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
     operations: JoinSet<(Operator, Reply)>,
-    /// `(late shards, registration epoch)`, set once the node has stopped. Late shards are those that missed the stop
-    /// deadline. The epoch is this node's, and is `Some` only after a clean stop.
+    /// The outcome of the stop, or `None` until the node has stopped. It holds the shards that missed the stop
+    /// deadline, and this node's registration epoch. The epoch is `Some` only after a clean stop.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
     watch: Watch,
-    /// When the wall-clock time was last passed to the control core.
+    /// When this loop last passed the wall-clock time to `Control`.
     wall_at: Option<Instant>,
 }
 

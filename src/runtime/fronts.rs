@@ -22,7 +22,7 @@ use crate::metadata::request::{Reply, Request};
 /// A protocol of the embedding program, and its listen address.
 #[derive(Clone)]
 pub struct Protocol {
-    /// `None` for an in-process protocol, whose only client is the embedding program.
+    /// The listen address, or `None` for an in-process protocol, whose only client is the embedding program.
     pub address: Option<SocketAddr>,
     make: Arc<dyn Fn(ShardId) -> Box<dyn Own> + Send + Sync>,
 }
@@ -145,7 +145,8 @@ where
 pub struct Fronts {
     kafka: Kafka,
     kafka_acts: Vec<Act<Kafka>>,
-    /// The number of Kafka listeners. They have the lowest indexes; the rest serve the embedding program's protocols.
+    /// The number of Kafka listeners. They have the lowest listener indexes. The other listeners serve the embedding
+    /// program's protocols.
     kafka_listeners: u8,
     /// The protocols of the embedding program. Those with an address come first.
     own: Vec<Box<dyn Own>>,

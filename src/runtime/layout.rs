@@ -30,7 +30,7 @@ pub struct Node {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Partition {
     pub topic: String,
-    /// The high and the low half of the topic's id, because JSON numbers do not have 128 bits.
+    /// The topic id as `[high half, low half]`. It is split because a JSON number cannot hold 128 bits.
     topic_id: [u64; 2],
     pub partition: u32,
     pub leader: Option<NodeId>,

@@ -60,8 +60,8 @@ pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound
     all
 }
 
-/// Returns the listeners to store in the metadata. Empty if PLAINTEXT is the only listener, because the node's
-/// registration already describes it.
+/// Returns the listeners to store in the metadata. The list is empty if PLAINTEXT is the only listener, because the
+/// node's registration already describes that listener.
 pub(super) fn named(bound: &[Bound]) -> Vec<Advertised> {
     match bound {
         [only] if only.advertised.name == DEFAULT_LISTENER => Vec::new(),

@@ -42,7 +42,7 @@ fn record(histogram: &mut Histogram<u64>, time: Duration) {
     histogram.saturating_record(u64::try_from(time.as_nanos()).unwrap_or(NANOS_MAX));
 }
 
-/// Commits that a shard has not applied yet, with the time of each.
+/// The revisions that a shard has not applied yet, each with the time when the control core received it.
 #[derive(Clone, Debug, Default)]
 struct Pending(VecDeque<(Revision, Instant)>);
 

@@ -137,7 +137,7 @@ pub struct Snapshot {
     pub shards: Vec<(ShardId, Option<ShardStats>)>,
 }
 
-/// Why a node did not start, or ended without a command to stop.
+/// Why a node failed to start, or ended without being told to stop.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
@@ -147,7 +147,7 @@ pub enum NodeError {
     /// The metadata store failed, or does not belong to this node or cluster.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The node's member of the metadata Raft group could not start or continue.
+    /// This node's Raft instance for the metadata log could not start or continue.
     #[error(transparent)]
     Raft(#[from] RaftError),
     /// The shards could not be started.
@@ -244,7 +244,7 @@ pub enum NodeError {
         /// The data directory.
         path: PathBuf,
     },
-    /// An earlier start found the data directory to be an outdated copy, and recorded this reason.
+    /// An earlier start found that the data directory is an outdated copy. The field is the message recorded then.
     #[error("{0}")]
     OlderCopy(String),
     /// The control core's thread panicked, which is a bug.

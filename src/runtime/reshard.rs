@@ -1,8 +1,8 @@
 //! Redistributes the partition logs when a node restarts with a different number of shards.
 //!
-//! This code runs on the node's startup thread, before the new shards start. It starts the old number of shards without
-//! listeners, and stops them cleanly. After that, all journaled records are in the segment files; each shard's
-//! checkpoint confirms this. The partition logs listed in the old checkpoints are then distributed over new
+//! This code runs on the node's startup thread, before the new shards start. It starts the shards with the old shard
+//! count and no listeners, then stops them cleanly. After that, all journaled records are in the segment files; each
+//! shard's checkpoint confirms this. The partition logs listed in the old checkpoints are then distributed over new
 //! checkpoints, in a separate folder:
 //!
 //! ```text

@@ -55,7 +55,8 @@ impl StopSignals {
     }
 }
 
-/// Whether the process ignores SIGHUP: signal 1 is the lowest bit of the mask `SigIgn` in /proc/self/status.
+/// Whether the process ignores SIGHUP. `status` is the text of /proc/self/status, where SIGHUP (signal 1) is the lowest
+/// bit of the `SigIgn` mask.
 fn ignores_hangup(status: &str) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)

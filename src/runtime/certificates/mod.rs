@@ -40,7 +40,7 @@ pub struct CertificateStats {
     pub is_stale: bool,
 }
 
-/// The contents of a listener's files.
+/// The contents of a listener's certificate, key and client CA files.
 struct Files {
     chain: Pem,
     key: Pem,
@@ -74,7 +74,7 @@ struct Loaded {
     /// The same certificate, prepared for connections between nodes. `None` if it is not meant for that use.
     #[cfg(feature = "tls")]
     for_peers: Option<Arc<crate::net::tls::Certificate>>,
-    /// The certificate's validity, in seconds since 1970.
+    /// The certificate's validity period, in seconds since 1970.
     valid_s: Range<i64>,
     /// Problems that do not prevent the certificate's use.
     warnings: Vec<String>,
@@ -99,7 +99,7 @@ struct Site {
     indexes: Vec<u8>,
     settings: Tls,
     loaded: Loaded,
-    /// The digest of the files in service.
+    /// The digest of the certificate files in use. A reload compares it to detect changes.
     digest: [u8; 32],
     /// Why the last reload failed.
     failure: Option<String>,

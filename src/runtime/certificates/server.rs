@@ -1,4 +1,4 @@
-//! Builds the rustls settings of a listener from the contents of its files.
+//! Builds the rustls settings of a listener from the contents of its certificate and key files.
 
 use std::sync::Arc;
 

@@ -32,7 +32,7 @@ const JOIN_TIME_MAX: Duration = Duration::from_secs(12);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Resolves `seed`, and requests the identity and cluster of the node at each address.
+    /// Resolves `seed`, and asks the node at each address for its identity and its cluster.
     pub(super) fn ask(&self, call: CallId, seed: Endpoint) {
         let (Some(peers), me, tell) = (self.peers.clone(), self.member.clone(), self.tell.clone()) else {
             return;

@@ -29,7 +29,7 @@ pub enum KafkaRoute {
     Stream(KafkaStream),
     /// The node's plaintext client port. This is the fallback if the node's release lacks internal Kafka connections.
     Port(Endpoint),
-    /// The node cannot be reached, for this reason.
+    /// The node cannot be reached. The field gives the reason.
     Failed(String),
 }
 

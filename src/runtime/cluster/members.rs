@@ -1,8 +1,8 @@
-//! On the metadata leader, manages the Raft membership: which members vote, which are removed, and which count as dead.
-//! On every node, keeps the peers' addresses up to date.
+//! Manages the Raft membership on the metadata leader: which members vote, which are removed, and which count as dead.
+//! It also keeps the peers' addresses up to date on every node.
 //!
-//! This code runs on the control core. [`crate::control::membership`] decides what to do.
-//! This file collects the input for that and carries out the resulting steps, one at a time.
+//! This code runs on the control core. [`crate::control::membership`] decides what to do. This file collects that
+//! module's input and carries out the resulting steps, one at a time.
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock")]
 
@@ -473,8 +473,9 @@ impl Silences {
 /// Estimates how long a peer has been silent if it has not responded in this term. For most peers the result is
 /// `leading`, the time since this node became the leader.
 ///
-/// If the peer is the previous leader, `led` is the age of its last message, and its silence before this term is added.
-/// At most `patience` is added, so that the peer still has time to respond after a long leaderless period.
+/// If the peer is the previous leader, `led` is the age of its last message. The result then also includes the peer's
+/// silence before this term. That extra time is capped at `patience`, so that the peer still has time to respond after
+/// a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

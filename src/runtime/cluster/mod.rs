@@ -1,5 +1,5 @@
-//! The node's part in its cluster: its connections to peers, joining, the metadata log, and, on the metadata leader,
-//! the Raft membership. A standalone node uses the same code without peers.
+//! Runs the node's peer connections and metadata log, and joins the node to its cluster. On the metadata leader, it
+//! also manages the Raft membership. A standalone node uses the same code without peers.
 //!
 //! This code runs on the control core, inside the `LocalSet` of its runtime. It never waits for a peer:
 //! requests to other nodes run in tasks of their own, and their results come back as [`TaskResult`].
@@ -96,9 +96,9 @@ pub(in crate::runtime) struct Cluster {
     kafka: Option<mpsc::Receiver<KafkaStream>>,
     /// The shard that got the last Kafka connection.
     kafka_shard: ShardId,
-    /// Counts each local shard's pending requests to connect to remote shards.
+    /// The number of pending connection attempts to remote shards, for each local shard.
     dials: Vec<Slots>,
-    /// The node registrations that were last passed to `peers`. They come from the cluster metadata.
+    /// The node registrations from the cluster metadata, as last passed to `peers`.
     registered: Vec<(NodeId, Registration)>,
     state: State,
     /// The reason why this node has not formed or joined a cluster yet.

@@ -17,7 +17,7 @@ use crate::net::{Class, Incoming, Network as _};
 pub(super) const CALL_TXN: u16 = 0x0350;
 const REQUEST: Schema = Schema { name: "request about a transaction", kind: CALL_TXN, schema: 1 };
 const RESULT: Schema = Schema { name: "answer about a transaction", kind: 0x0351, schema: 1 };
-/// Time limit of a call. The called node gives up a little earlier.
+/// Timeout of a transaction call to another node. The receiving node times out slightly earlier.
 const CALL_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// Maximum number of transaction calls in flight to one node, counted separately for markers and other requests. The

@@ -37,14 +37,14 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// Marks a request of a superuser, who may make changes from any host.
+/// Marks a request as coming from a superuser, who may make changes from any host.
 #[derive(Clone, Copy)]
 pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether the port is on loopback and requires a login by default. The default requires a login if the node has
-    /// ACLs, or has both SASL and a superuser. Such a port accepts passwords without TLS.
+    /// Whether this is a loopback port that requires a login under the default `admin.access`. That is the case if the
+    /// node has ACLs, or has both SASL and a superuser. Such a port accepts passwords without TLS.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,

@@ -105,8 +105,8 @@ pub(super) async fn serve(
     }
 }
 
-/// Answers the requests of one connection. `steps` lets `crowded_out` detect an idle connection. The counter is
-/// incremented when a request starts and again when it ends, so it is odd while the connection is busy.
+/// Answers the requests of one connection. The counter `steps` is incremented when a request starts and again when it
+/// ends, so it is odd while the connection is busy. `crowded_out` reads it to detect an idle connection.
 async fn converse(
     socket: TcpStream,
     client: SocketAddr,

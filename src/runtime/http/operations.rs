@@ -1,4 +1,4 @@
-//! The routes that the operator's commands call. Access rules and error format are the same as in `cluster`.
+//! The HTTP routes used by the operator's CLI commands. Access rules and error format are the same as in `cluster`.
 //!
 //! | route | body | effect |
 //! |---|---|---|

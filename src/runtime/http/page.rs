@@ -31,8 +31,8 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 
 type Refusal = (StatusCode, String);
 
-/// Whether [`answer`] handles this request. It handles `/` only if the client accepts HTML. For other clients, `/`
-/// returns the list of routes.
+/// Whether [`answer`] handles this request. The page is served at `/` only if the client accepts HTML. For other
+/// clients, `/` returns the list of routes.
 pub(super) fn is_for_page(path: &str, headers: &HeaderMap) -> bool {
     match path {
         "/" => text_of(headers, header::ACCEPT).contains("text/html"),

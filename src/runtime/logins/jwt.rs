@@ -1,4 +1,5 @@
-//! Verifies JSON Web Tokens (RFC 7519) that are signed with RS256 or ES256, against a key set (RFC 7517). Pure.
+//! Verifies JSON Web Tokens (RFC 7519) that are signed with RS256 or ES256, against a key set (RFC 7517). This code is
+//! pure.
 
 use std::time::Duration;
 
@@ -107,7 +108,8 @@ impl Keys {
     }
 }
 
-/// Checks verified claims at `now_ms` since the Unix epoch. Returns the user, and how long the token remains valid.
+/// Checks the claims of a token whose signature has been verified. `now_ms` is the current Unix time. Returns the user,
+/// and how long the token remains valid.
 pub(super) fn accept(claims: &Value, expected: &OAuth, now_ms: i64) -> Result<(String, Duration), Invalid> {
     let is = |claim: &Value, expected: &Option<String>| expected.as_ref().is_some_and(|text| claim == text);
     let audiences = claims["aud"].as_array().map_or(std::slice::from_ref(&claims["aud"]), Vec::as_slice);

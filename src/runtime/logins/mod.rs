@@ -38,7 +38,7 @@ use crate::metadata::security::users::{ITERATIONS, Scram, User};
 /// Maximum number of login checks in progress. Further clients are disconnected and have to retry.
 const CHECKS_MAX: usize = 1024;
 /// Minimum time between two read barriers. A barrier is a no-op metadata entry that brings this node's list of users up
-/// to date. The gap also slows down a client that repeats a wrong password.
+/// to date. This minimum also slows down a client that repeats a wrong password.
 const CATCH_UP_GAP: Duration = Duration::from_millis(250);
 /// Delay before retrying the proposal that creates the initial user.
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
@@ -48,7 +48,8 @@ const STOPPING: &str = "the node is stopping";
 pub(super) struct LoginSetup {
     is_alone: bool,
     first_user: Option<SecurityChange>,
-    /// A weak sender, because a strong one would keep the node running after all its handles are dropped.
+    /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
+    /// its handles are dropped.
     commands: mpsc::WeakSender<Command>,
     #[cfg(feature = "tls")]
     issuer: Option<jwks::Issuer>,

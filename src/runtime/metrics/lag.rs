@@ -41,8 +41,9 @@ pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
     replicas.filter(|r| is_in_sync(r.partition)).map(|r| (r.partition, r.high_watermark.0)).collect()
 }
 
-/// Returns the local high watermarks. For every other partition with a committed offset, also fetches the high
-/// watermark from its leader. A partition is omitted if its leader times out.
+/// Returns the high watermarks needed to compute consumer lag. Each one comes from a local in-sync replica if there is
+/// one. Otherwise, if the partition has a committed offset, its leader is asked. A partition is omitted if its leader
+/// times out.
 pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>) -> HighWatermarks {
     let (image, mut known) = (&*snapshot.image, local(snapshot));
     let mut missing: BTreeMap<NodeId, Partitions<'_>> = BTreeMap::new();

@@ -224,7 +224,7 @@ const GOSSIP: [Family<GossipView>; 21] = [
 const MEMBER_STATUSES: [swim::Status; 4] =
     [swim::Status::Alive, swim::Status::Suspect, swim::Status::Dead, swim::Status::Left];
 
-/// A family of latencies: its name, its help text and the histogram that it shows.
+/// A latency metric family, as `(name, help text, function that returns its histogram)`.
 type Latency<S> = (&'static str, &'static str, fn(&S) -> &Histogram<u64>);
 
 const RAFT_LATENCIES: [Latency<RaftStats>; 4] = [

@@ -30,12 +30,13 @@ const EXCERPTS_MAX: usize = 8;
 pub struct Local {
     data_dir: PathBuf,
     gates: Vec<Gate>,
-    /// A weak sender, because a strong one would keep the node running after all its handles are dropped.
+    /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
+    /// its handles are dropped.
     commands: mpsc::WeakSender<Command>,
     images: watch::Receiver<Arc<Image>>,
     sampler: Mutex<Sampler>,
     queries: Semaphore,
-    /// Held while messages are read, so that one batch at a time is decompressed.
+    /// A lock that is held while messages are read, so that only one batch at a time is decompressed.
     reading: Mutex<()>,
 }
 
@@ -99,7 +100,7 @@ impl Local {
         })
     }
 
-    /// Returns the size and the free bytes of the data directory's file system.
+    /// Returns `(total bytes, free bytes)` of the data directory's file system.
     pub async fn disk(&self) -> Option<(u64, u64)> {
         let data_dir = self.data_dir.clone();
         let disk = off_core(move || rustix::fs::statvfs(data_dir)).await.ok()?;

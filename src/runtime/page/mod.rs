@@ -1,9 +1,9 @@
 //! The data of the admin page: figures of the whole cluster, gathered on demand by the node that serves the page.
 //!
 //! Nothing runs unless someone has the page open. Queries are async tasks on the control core, but work that grows with
-//! the number of partitions runs on other threads. Read `query` first, then `sampler`, `messages` and `local`, which
-//! answer for one node. `overview`, `problems`, `topics`, `groups` and `cores` make the JSON of each view, and
-//! `assets/` draws it.
+//! the number of partitions runs on other threads. Read the `query` module first. Then read `sampler`, `messages` and
+//! `local`, which answer queries about a single node. `overview`, `problems`, `topics`, `groups` and `cores` make the
+//! JSON of each view, and `assets/` draws it.
 
 mod cores;
 mod groups;
@@ -55,7 +55,7 @@ pub(super) struct Page {
     addresses: problems::Addresses,
     pub local: Arc<Local>,
     calls: mpsc::Sender<Call>,
-    /// The last overview and its time. All viewers share it.
+    /// The cached overview JSON, with its timestamp. All viewers share this cache.
     overview: Mutex<Option<(Instant, String)>>,
 }
 
@@ -85,7 +85,7 @@ impl Replicas {
 struct Answers(Vec<(NodeId, Result<Bytes, CallError>)>);
 
 impl Answers {
-    /// Returns the answers by node, and the nodes without an answer.
+    /// Returns the decoded answers keyed by node, and a list of the nodes that gave no usable answer.
     fn decode<T: DeserializeOwned>(&self) -> (BTreeMap<NodeId, T>, Vec<NodeId>) {
         let (mut answers, mut missing) = (BTreeMap::new(), Vec::new());
         for (node, answer) in &self.0 {

@@ -1,4 +1,4 @@
-//! Describes a cluster's problems in sentences, each with the commands that fix it. Pure.
+//! Describes each of a cluster's problems in plain text, with the commands that fix it. This code is pure.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -13,18 +13,18 @@ pub const SCHEMA: Schema = Schema { name: "page query", kind: CALL_QUERY, schema
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Query {
-    /// Answered with [`NodeFigures`].
+    /// Requests the node's [`NodeFigures`].
     Node,
-    /// Answered with a [`CoreDetail`] for each shard.
+    /// Requests a [`CoreDetail`] for each shard.
     Cores,
-    /// Answered with a map of [`TopicFigures`] by topic id.
+    /// Requests a map of [`TopicFigures`] by topic id.
     Topics,
-    /// Answered with the [`ReplicaFigures`] of each listed partition that has a replica on the node.
+    /// Requests the [`ReplicaFigures`] of each listed partition that has a replica on the node.
     Replicas(Vec<PartitionId>),
-    /// Answered with the [`GroupFigures`] of all groups that the node coordinates, or only of the named one.
+    /// Requests the [`GroupFigures`] of all groups that the node coordinates, or only of the named group.
     Groups(Option<String>),
-    /// Answered with an [`Excerpt`] of `partition` if the node leads it. If `partition` is `None`, answered with
-    /// excerpts of the topic's busiest partitions that the node leads.
+    /// Requests an [`Excerpt`] of `partition`, if the node leads it. If `partition` is `None`, the node returns
+    /// excerpts of the busiest partitions that it leads in `topic`.
     Messages { topic: TopicId, partition: Option<PartitionIndex>, position: Position },
 }
 
@@ -46,7 +46,7 @@ pub struct CoreFigures {
     pub cpu: Option<u16>,
     /// Whether the shard did not answer in time. All figures are zero then.
     pub is_silent: bool,
-    /// The share of the time in which the shard worked, from 0 to 1.
+    /// The fraction of time that the shard was busy, from 0 to 1.
     pub busy: f32,
     pub connections: u64,
     pub leaders: usize,
@@ -59,7 +59,7 @@ pub struct CoreFigures {
     pub bytes_in: f32,
     /// Rate of bytes to consumers.
     pub bytes_out: f32,
-    /// Rate of bytes into the logs, as leader and as follower.
+    /// Rate of bytes appended to the logs of both leader and follower replicas.
     pub bytes_written: f32,
     /// Median latency of the sampled appends, from arrival until the high watermark covers them.
     pub ack_us: Option<u64>,

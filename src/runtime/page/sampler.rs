@@ -24,7 +24,7 @@ const HISTORY_MAX: usize = 4;
 const STALE: Duration = Duration::from_secs(10);
 /// A rate needs two observations. If there is no earlier one, the sampler takes two, this far apart.
 const FIRST_SPAN: Duration = Duration::from_millis(150);
-/// A shard that takes longer to answer is reported as silent.
+/// How long the sampler waits for a shard's answer before it reports the shard as silent.
 const SHARD_TIME_MAX: Duration = Duration::from_millis(600);
 /// Maximum length of a core's list of busiest replicas.
 const BUSIEST_MAX: usize = 24;
@@ -79,7 +79,7 @@ impl Sampler {
 }
 
 impl Watched {
-    /// Returns an earlier observation and a new one, or `None` if the shard does not answer.
+    /// Returns the `(earlier, new)` observations from which rates are computed, or `None` if the shard does not answer.
     async fn span(&mut self) -> Option<(Arc<Observation>, Arc<Observation>)> {
         self.observe().await?;
         if self.history.len() == 1 {

@@ -205,7 +205,7 @@ impl Swim {
         self.membership.live_count()
     }
 
-    /// Returns the local health of this member, from 0, which is healthy, to 8, which is the worst.
+    /// Returns this member's local health score, from 0 (healthy) to 8 (worst).
     pub fn local_health(&self) -> u32 {
         self.membership.local_health()
     }

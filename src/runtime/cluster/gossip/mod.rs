@@ -54,14 +54,14 @@ pub(super) struct Gossip {
     seeds: Vec<HostPort>,
     /// The gossip port of all nodes. `None` if each node uses the port number of its cluster address.
     port: Option<u16>,
-    /// The node endpoints from the cluster metadata that were last added to the gossip seeds.
+    /// The node endpoints most recently copied from the cluster metadata to the gossip seeds.
     nodes: Vec<Endpoint>,
     /// When this node last warned that other nodes use unknown keys.
     warned_of_keys: Option<Instant>,
 }
 
 enum State {
-    /// Resolving the host name that this node advertises. Gossip has not started yet.
+    /// This node is resolving its advertised host name. Gossip has not started yet.
     Finding {
         start: Box<Start>,
         names: Names,
@@ -141,7 +141,7 @@ pub struct GossipView {
     pub members: Vec<MemberInfo>,
     /// Counters of the SWIM protocol since gossip started.
     pub stats: SwimStats,
-    /// Local health of this node, from 0, which is healthy, to 8, which is the worst.
+    /// This node's local health score, from 0 (healthy) to 8 (worst).
     pub local_health: u32,
     /// Datagrams that the operating system refused to send.
     pub send_failures: u64,
