@@ -20,11 +20,11 @@ pub struct Delta {
     pub changed: BTreeSet<PartitionId>,
     /// Partitions that were deleted with their topics.
     pub removed: BTreeSet<PartitionId>,
-    /// Whether the controller or the feature level changed. Also set by any applied command on quotas, users, ACLs or
-    /// the key-value space, even if the command changed nothing.
+    /// Whether the controller or the feature level changed. The flag is also set when a command on quotas, users, ACLs
+    /// or the key-value space is applied, even if that command changed nothing.
     pub cluster: bool,
-    /// Whether the replica sets staged for a large topic changed. Clients see them only once they are part of the
-    /// topic.
+    /// Whether any staged replica sets changed. A replica assignment that is too large for one log entry is uploaded
+    /// (staged) in parts. Clients see it only once it is part of the topic.
     pub staged: bool,
     /// Whether consumer groups changed. Such changes matter only to group coordinators.
     pub groups: bool,

@@ -1,6 +1,6 @@
 //! The envelope around stored data. Its header lets a reader detect corruption, and data of the wrong kind or version.
 //!
-//! This module is pure. Bytes, little endian:
+//! This module is pure. The byte layout is as follows, with little-endian integers:
 //!
 //! | at | size | what |
 //! |---|---|---|
@@ -26,7 +26,7 @@ const HEADER_LEN: usize = 16;
 /// The kind of data in an envelope, and the current version of that kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Schema {
-    /// Name of the kind in error messages.
+    /// The name that error messages use for this kind of data.
     pub name: &'static str,
     /// The number that identifies the kind of data in the header.
     pub kind: u16,
@@ -101,7 +101,7 @@ pub fn seal<T: Serialize>(schema: Schema, body: &T) -> Vec<u8> {
     bytes
 }
 
-/// Decodes the body of an envelope, which must have this schema. Bytes that are left over are an error.
+/// Decodes the body of an envelope. Fails if the kind or version differs from `schema`, or if there are trailing bytes.
 pub fn open<T: DeserializeOwned>(schema: Schema, bytes: &[u8]) -> Result<T, EnvelopeError> {
     let what = schema.name;
     match check(schema, bytes)? {
@@ -125,7 +125,7 @@ pub fn open_or_upgrade<T: DeserializeOwned, Old: DeserializeOwned>(
     }
 }
 
-/// Checks that the envelope is intact and holds data of this kind. Returns the version of the data, and its bytes.
+/// Checks that the envelope is intact and that its kind is `schema.kind`. Returns `(schema version, body)`.
 fn check(schema: Schema, bytes: &[u8]) -> Result<(u16, &[u8]), EnvelopeError> {
     let what = schema.name;
     let Some((header, body)) = bytes.split_at_checked(HEADER_LEN) else {

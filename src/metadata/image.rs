@@ -1,6 +1,6 @@
 //! The immutable image of the cluster's committed metadata.
 //!
-//! This module is pure. The control core makes a new image for each change, which shares almost all memory with the old
+//! This module is pure. For each change, the control core makes a new image that shares almost all memory with the old
 //! one. Shards receive the image in a message and answer Metadata requests from it.
 
 use std::collections::BTreeMap;
@@ -166,8 +166,8 @@ pub struct NodeInfo {
     pub rack: Option<String>,
     /// Address at which Kafka clients reach the node.
     pub client: Endpoint,
-    /// The address of each shard for Kafka clients. Empty unless `routing: core` is set, which presents every shard to
-    /// clients as a separate broker.
+    /// The address of each shard for Kafka clients. The list is empty unless `routing: core` is set. That mode presents
+    /// every shard to clients as a separate broker.
     pub shard_clients: Vec<Endpoint>,
     /// The node's named listeners. If there are none, clients reach the node only at `client` and `shard_clients`.
     pub listeners: Vec<Advertised>,
@@ -250,12 +250,12 @@ pub struct PartitionState {
     pub partition_epoch: PartitionEpoch,
     /// The nodes that hold a replica, in the order of preference as leader.
     pub replicas: Vec<NodeId>,
-    /// In-sync replicas: a subset of `replicas`, with the leader if there is one.
+    /// The in-sync replicas: a subset of `replicas` that includes the leader, if there is one.
     pub isr: Vec<NodeId>,
     /// Eligible leader replicas (KIP-966), which can be elected when the ISR is empty. They are a subset of `replicas`,
     /// disjoint from `isr`.
     pub elr: Vec<NodeId>,
-    /// The leader at the time when the ISR became empty; `None` while there is a leader.
+    /// The node that was the leader when the ISR became empty; `None` while there is a leader.
     pub last_leader: Option<NodeId>,
     /// Whether the leader may lack acknowledged records. The flag is cleared when the leader first proposes an ISR.
     pub recovering: bool,
@@ -348,8 +348,8 @@ impl Image {
         })
     }
 
-    /// Whether `self` and `other` hold equal replicated metadata. `before` must hold an earlier version of `self` and
-    /// an earlier version of `other`, and those two must be equal. Topics that have not changed since then are skipped.
+    /// Whether `self` and `other` hold equal replicated metadata. `before` is `(earlier self, earlier other)`, two
+    /// images that must already be known to agree. The comparison skips topics that have not changed since `before`.
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),
@@ -412,13 +412,14 @@ impl Image {
         self.groups.iter()
     }
 
-    /// Changes a consumer group, or removes it. Returns false only if there was no group to remove.
+    /// Changes a consumer group, or removes it. Returns false only when asked to remove a group that does not exist.
     pub fn update_group(&mut self, name: &str, update: GroupUpdate) -> bool {
         let new = update.apply(self.groups.get(name).map(AsRef::as_ref));
         self.put_group(name, new)
     }
 
-    /// Sets the state of a consumer group, or removes the group. Returns false only if there was no group to remove.
+    /// Sets the state of a consumer group, or removes the group. Returns false only when asked to remove a group that
+    /// does not exist.
     pub fn put_group(&mut self, name: &str, new: Option<StoredGroup>) -> bool {
         match new {
             Some(new) => {
@@ -556,7 +557,7 @@ fn count_loads(loads: &mut BTreeMap<NodeId, NodeLoad>, partition: &PartitionStat
     }
 }
 
-/// Returns the name with '_' for each '.', or `None` if it has neither character.
+/// Returns `name` with each '.' replaced by '_', or `None` if `name` contains neither character.
 fn blur(name: &str) -> Option<String> {
     name.contains(['.', '_']).then(|| name.replace('.', "_"))
 }

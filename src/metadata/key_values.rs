@@ -1,8 +1,8 @@
 //! The key-value space that an embedding program keeps in the cluster's metadata.
 //!
-//! This module runs on the control core and is pure. [`StoreOp`] is a file format. Each node checks the size limits
-//! when it applies a write from the metadata log, so all nodes must have the same limits. Changing a limit requires a
-//! new feature level.
+//! This module runs on the control core and is pure. [`StoreOp`] is part of the on-disk format. Each node checks the
+//! size limits when it applies a write from the metadata log, so all nodes must have the same limits. Changing a limit
+//! requires a new feature level.
 
 use std::ops::Bound;
 
@@ -30,7 +30,7 @@ pub enum StoreRefusal {
     /// The new or the expected value has this many bytes, which exceeds [`VALUE_BYTES_MAX`].
     #[error("a value of {0} bytes is too long for the store: {VALUE_BYTES_MAX} at most")]
     ValueTooLong(usize),
-    /// The condition of the write does not hold.
+    /// A conditional write found that the key does not have the expected value.
     #[error("the key does not have the expected value")]
     Mismatch,
     /// The write would grow the space beyond [`STORE_BYTES_MAX`].

@@ -1,10 +1,10 @@
 //! The named listeners that a node advertises to Kafka clients.
 //!
-//! This module runs on the control core and is pure. [`Advertised`] is a file format.
+//! This module runs on the control core and is pure. [`Advertised`] is part of the on-disk format.
 
 use serde::{Deserialize, Serialize};
 
-/// The listener name of a node that has no named listeners.
+/// The listener name that is used when a node has no named listeners.
 pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
 
 /// The addresses at which clients reach one listener of a node.

@@ -1,6 +1,7 @@
 //! Client quotas (KIP-546): per-node rate limits for users, client ids and IP addresses.
 //!
-//! This module runs on the control core and is pure. These types are a file format: variants are only added at the end.
+//! This module runs on the control core and is pure. These types are part of the on-disk format, so new enum variants
+//! must be added at the end.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ pub const ENTITIES_MAX: usize = 50_000;
 /// Maximum length of a name in an entity, in bytes.
 pub const NAME_BYTES_MAX: usize = 1024;
 
-/// A property by which clients are told apart.
+/// The client property that a quota is keyed on.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum EntityType {
     /// The name with which the client logged in.
@@ -22,8 +23,8 @@ pub enum EntityType {
     Ip,
 }
 
-/// The clients that a quota applies to, as a name for each entity type. A name of `None` is Kafka's `<default>`: it
-/// matches every name, and the limit applies to each name separately.
+/// Selects the clients that a quota applies to, by mapping entity types to names. A name of `None` is Kafka's
+/// `<default>`: it matches every name, and the limit applies to each name separately.
 pub type Entity = BTreeMap<EntityType, Option<String>>;
 
 /// What a quota limits.

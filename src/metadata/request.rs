@@ -81,13 +81,13 @@ pub enum Request {
     ElectLeaders {
         /// Whether the elections are preferred or unclean.
         kind: ElectionKind,
-        /// `None` means all partitions that need an election.
+        /// The partitions to elect leaders for; `None` means all partitions that need an election.
         partitions: Option<Vec<PartitionRef>>,
         /// How long to wait before answering [`Why::TimedOut`]; capped at 5 minutes.
         timeout: Duration,
     },
     /// Raises the cluster's feature level to `level`, so that nodes
-    /// may write the formats of that level. It is never lowered again.
+    /// may write the formats of that level. The level can never be lowered.
     SetFeatureLevel {
         /// The new feature level, which every registered node must support.
         level: u16,
@@ -121,14 +121,14 @@ pub enum NodeChange {
     /// Removes the node from the cluster and drops its replicas; refused if it holds the only replica of a partition.
     RemoveByForce,
     /// Declares the node's disk lost, so that the node can rejoin with the same node id and a new disk. Its replicas
-    /// stay assigned to it in the meantime. Refused if the node is not fenced, or if it holds the only complete replica
-    /// of any partition.
+    /// stay assigned to it in the meantime. The action is refused if the node is not fenced, or if it holds the only
+    /// complete replica of any partition.
     ReplaceDisk,
-    /// Declares the node's disk lost. The node will not come back.
+    /// Declares the node's disk lost for good, so that the node cannot register again.
     GiveUpDisk,
     /// Moves leaderships off the node, and keeps new replicas and leaderships away from it.
     Drain,
-    /// Ends [`Self::Drain`].
+    /// Undoes [`Self::Drain`], so that the node can get new replicas and leaderships again.
     Undrain,
 }
 
@@ -173,8 +173,8 @@ pub enum Reply {
     ChangeNode(Result<(), Refusal>),
     /// One result per partition. Success does not mean that the new replicas have caught up.
     Reassign(Vec<Result<(), Refusal>>),
-    /// One result per requested partition. If the request lists no partitions (`None`), there is one result per
-    /// partition that needed an election. The outer `Err` occurs only for such a request.
+    /// One result per requested partition. If the request's `partitions` is `None`, there is one result per partition
+    /// that needed an election. Only in that case can the whole request fail with the outer `Err`.
     ElectLeaders(Result<Elections, Refusal>),
     /// Whether the cluster now has the requested feature level.
     SetFeatureLevel(Result<(), Refusal>),
@@ -186,7 +186,7 @@ pub enum Reply {
     Store(Result<(), Refusal>),
     /// One result per change, with the ACLs that it deleted.
     Security(Vec<Result<Vec<Acl>, Refusal>>),
-    /// The result of the check.
+    /// The result of the authentication check.
     Login(Verdict),
     /// The report that was asked for.
     Operation(Result<Report, Refusal>),
@@ -199,9 +199,10 @@ pub struct NewTopic {
     pub name: String,
     /// Number of partitions. `None` means the length of `assignment` or, if that is empty, the configured default.
     pub partitions: Option<u32>,
-    /// `None` means the configured default.
+    /// Number of replicas of each partition. `None` means the size of the replica sets in `assignment` or, if that is
+    /// empty, the configured default.
     pub replication_factor: Option<u16>,
-    /// Replicas of each partition, chosen by the client. When empty, this node places them.
+    /// Replicas of each partition, chosen by the client. If the list is empty, this node chooses the replicas.
     pub assignment: Vec<(PartitionIndex, Vec<NodeId>)>,
     /// The topic's own settings as (name, value) pairs. A `None` value (null on the wire) is refused.
     pub config: Vec<(String, Option<String>)>,
@@ -214,7 +215,7 @@ pub struct NewTopic {
 pub struct CreatedTopic {
     /// The topic's randomly drawn id.
     pub id: TopicId,
-    /// Number of partitions, with the default resolved.
+    /// The topic's actual partition count, even if the request asked for the default.
     pub partitions: u32,
     /// Number of replicas of the topic's first partition.
     pub replication_factor: u16,
@@ -247,7 +248,7 @@ pub struct MorePartitions {
     pub topic: String,
     /// Number of partitions that the topic has after the change.
     pub total: u32,
-    /// Replicas of each new partition. When empty, this node places them.
+    /// Replicas of each new partition. If the list is empty, this node chooses the replicas.
     pub assignment: Vec<Vec<NodeId>>,
 }
 
@@ -281,7 +282,7 @@ pub struct Refusal {
     pub message: String,
 }
 
-/// The kinds of refusal. The client protocol maps each to its own code, in one place.
+/// The kinds of refusal. The Kafka protocol layer maps each kind to a Kafka error code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Why {

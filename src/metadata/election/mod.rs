@@ -2,8 +2,9 @@
 //! nodes change. ELR members are outside the ISR but may still be elected. See KIP-455, and rules R1 and R25 to R28 in
 //! `shards/README.md`.
 //!
-//! This module runs on the control core and is pure: a function of the old state, the target and the committed image.
-//! Every change of leader, ISR or replicas goes through [`settle`], so these invariants hold for every partition:
+//! This module runs on the control core and is pure. Its inputs are the partition's old state, the requested state
+//! (`Target`) and the committed metadata image. Every change of leader, ISR or replicas goes through [`settle`], so
+//! these invariants hold for every partition:
 //!
 //! - `isr` and `elr` are disjoint subsets of the replicas, without duplicates, and the leader is in `isr`
 //! - while fewer than `isr_min` replicas are in sync, nothing is acknowledged; a replica that leaves the ISR then still
@@ -18,7 +19,7 @@ use imbl::OrdMap;
 
 use super::image::{NodeInfo, PartitionState};
 
-/// The state that a partition is to change to. [`settle`] derives the leader, the ELR and the epochs.
+/// The requested replicas and ISR of a partition. [`settle`] derives the leader, the ELR and the epochs from them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Target {
     /// All replicas, including `adding` and `removing`, in order of preference as leader.
@@ -51,7 +52,7 @@ impl Target {
         }
     }
 
-    /// Returns the target with the node removed from the ISR.
+    /// Removes `node` from the target's ISR, and returns the target.
     #[must_use]
     pub fn without(mut self, node: NodeId) -> Self {
         self.isr.retain(|member| *member != node);

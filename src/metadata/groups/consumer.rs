@@ -24,7 +24,7 @@ pub const AWAY: i32 = -2;
 pub struct ConsumerGroup {
     /// The group epoch, which grows when members, subscriptions or the subscribed topics' partitions change.
     pub epoch: i32,
-    /// The epoch for which the members' targets were computed: at most `epoch`.
+    /// The group epoch for which the target assignment was computed: at most `epoch`.
     pub target_epoch: i32,
     /// When the group became empty, in ms since the Unix epoch.
     pub since_ms: i64,
@@ -47,7 +47,7 @@ pub struct ConsumerMember {
     pub rebalance_timeout_ms: u32,
     /// The names of the topics to which the member is subscribed.
     pub topics: BTreeSet<String>,
-    /// A regular expression for further subscribed topics; empty if unset.
+    /// A regular expression that subscribes the member to matching topics, in addition to `topics`; empty if unset.
     pub pattern: String,
     /// The server-side assignor that the member requests; `None` means no preference.
     pub assignor: Option<Assignor>,
@@ -97,7 +97,7 @@ impl Assignor {
     }
 }
 
-/// Changes some members of a group with the consumer protocol.
+/// An update to the epochs and members of a consumer-protocol group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ConsumerUpdate {
     /// Whether `members` replaces the whole membership instead of being merged into it.

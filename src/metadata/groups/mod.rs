@@ -1,4 +1,5 @@
-//! The stored state of consumer groups, their mapping to coordinators, and group requests. Control core, pure.
+//! The stored state of consumer groups, their mapping to coordinators, and group requests. This module runs on the
+//! control core and is pure.
 //!
 //! Every group has a *slot*: a partition of `__consumer_offsets`, chosen by the group's name. The leader of that
 //! partition coordinates the group. The metadata log holds the members and assignments of each group, and the partition
@@ -36,9 +37,9 @@ pub struct ClassicGroup {
     pub generation: i32,
     /// The group's protocol type, such as `consumer` or `connect`.
     pub protocol_type: String,
-    /// The protocol that the members agreed on. Empty without members.
+    /// The protocol that the members agreed on; empty if the group has no members.
     pub protocol: String,
-    /// The id of the member that computes the assignments. Empty without members.
+    /// The id of the member that computes the assignments; empty if the group has no members.
     pub leader: String,
     /// When the group entered its current state, in ms since the Unix epoch.
     pub since_ms: i64,
@@ -96,7 +97,7 @@ pub struct GroupChange {
 pub enum GroupUpdate {
     /// Removes the group from the metadata, if it exists.
     Remove,
-    /// The whole state of a group with the classic protocol.
+    /// Replaces the group's whole state with this classic-protocol group.
     Classic(ClassicGroup),
     /// Updates a consumer-protocol group. A missing or classic group is first replaced by an empty consumer group.
     Consumer(ConsumerUpdate),

@@ -156,7 +156,8 @@ pub struct ConsumerHeartbeat {
     pub rebalance_timeout_ms: Option<u32>,
     /// Names of the subscribed topics; `None` if unchanged.
     pub topics: Option<BTreeSet<String>>,
-    /// A regular expression for further subscribed topics; empty to clear it, `None` if unchanged.
+    /// A regular expression that subscribes the member to matching topics, in addition to `topics`. An empty string
+    /// clears the pattern, and `None` leaves it unchanged.
     pub pattern: Option<String>,
     /// The server-side assignor that the member requests; `None` if unset or unchanged.
     pub assignor: Option<Assignor>,
@@ -237,7 +238,7 @@ pub enum GroupReply {
     ConsumerHeartbeat(Result<MemberState, GroupError>),
     /// One result per requested member, or an error for the whole request.
     Leave(Result<Vec<Result<(), GroupError>>, GroupError>),
-    /// One result for all partitions.
+    /// A single result that applies to every partition in the request.
     CommitOffsets(Result<(), GroupError>),
     /// The committed offsets, or an error for the whole group.
     FetchOffsets(Result<FetchedOffsets, GroupError>),
@@ -256,8 +257,8 @@ pub enum GroupReply {
 }
 
 impl GroupReply {
-    /// Turns the reply into a failure with `error`. Used when the reply depends on a group change that could not be
-    /// stored.
+    /// Turns the reply into a failure with `error`. The coordinator calls this when the reply depends on a group change
+    /// that could not be stored.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),
@@ -390,7 +391,7 @@ pub struct DescribedConsumers {
     pub members: Vec<(String, Arc<ConsumerMember>)>,
 }
 
-/// Why a coordinator refuses a request. The client protocol maps each reason to its own code, in one place.
+/// Why a coordinator refuses a request. The Kafka protocol layer maps each reason to a Kafka error code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GroupError {
     /// This node does not coordinate the group; the client must look up the coordinator again.
@@ -429,7 +430,7 @@ pub enum GroupError {
     /// The group's stored state would exceed [`GROUP_BYTES_MAX`](super::GROUP_BYTES_MAX).
     #[error("the group has too many members")]
     GroupFull,
-    /// The records of one commit would exceed the coordinator's limit.
+    /// The offset commit is larger than the coordinator's size limit.
     #[error("the commit is too large: commit fewer partitions at once")]
     CommitTooLarge,
     /// No group of the requested type has the given id.

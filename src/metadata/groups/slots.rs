@@ -8,7 +8,7 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex};
 use crate::image::{FeatureLevel, Image, Topic};
 use crate::request::NewTopic;
 
-/// The internal topic of committed offsets, in Kafka's format, so that tools can read it.
+/// The internal topic that stores committed offsets. It uses Kafka's record format, so that Kafka's tools can read it.
 pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The internal topic with the state of each transactional id, in Kafka's format.
 pub const TRANSACTIONS_TOPIC: &str = "__transaction_state";

@@ -67,15 +67,16 @@ pub const VIRTUAL_NODES_MAX: u32 = 4096;
 /// Maximum number of nodes that placement accepts as input.
 pub const NODES_MAX: usize = 4096;
 /// The number of replicas per node at which [`Strategy::ConsistentHash`] becomes evenly balanced. At or above this
-/// number, every node's load is within 15 % of the mean, if capacities and racks allow it. Below it, a single replica
-/// is a large fraction of the mean, so the bound may not hold.
+/// number, every node's load is within 15 % of the mean, if capacities and racks allow it. With fewer replicas per
+/// node, a single replica is a large fraction of the mean, so the bound may not hold.
 pub const EVEN_FROM_REPLICAS_PER_NODE: usize = 40;
 
 /// How the nodes of new replicas are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Strategy {
-    /// Spreads each topic evenly over all nodes, whatever else they hold, so that no single topic overloads a node.
+    /// Spreads each topic evenly over all nodes, regardless of their other replicas, so that no single topic overloads
+    /// a node.
     #[default]
     RoundRobin,
     /// Uses a hash ring with bounded load (Karger et al. 1997; Mirrokni, Thorup, Zadimoghaddam 2018): a partition stays
@@ -146,7 +147,7 @@ impl Load {
         }
     }
 
-    /// Sets the load of a node, in place of any that was counted before.
+    /// Sets the load of a node, overwriting its previous counts.
     pub fn put(&mut self, node: NodeId, load: NodeLoad) {
         self.nodes.insert(node, load);
     }
@@ -205,9 +206,9 @@ impl From<(PartitionId, Vec<NodeId>)> for Placed {
 pub enum Change {
     /// These nodes are new, and get their share of the replicas.
     Join(Vec<NodeId>),
-    /// The replicas of these nodes move to others, because the nodes are dead or will be removed.
+    /// These nodes are dead or will be removed, so their replicas move to other nodes.
     Leave(Vec<NodeId>),
-    /// `with` takes the place of `dead`.
+    /// The node `with` replaces the node `dead`.
     Replace {
         /// The node whose replicas move away.
         dead: NodeId,
@@ -378,7 +379,7 @@ impl Placement {
     }
 }
 
-/// A partition's tie-breaking order among otherwise equal nodes.
+/// The order that breaks ties between nodes that are equally good for a partition.
 enum Order {
     /// Assigns leaders round-robin. As in Kafka, the offset between a leader and its followers grows by one after each
     /// pass over the nodes. This keeps a leader from always having the same followers.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Change;
 
-/// Maximum number of partitions that [`MovePlan`]'s `Display` lists; the others are counted.
+/// Maximum number of partitions listed when a [`MovePlan`] is displayed. For the rest, only a count is shown.
 const SHOWN_MAX: usize = 20;
 
 /// The replicas to move and the leaders to change because nodes join, leave or are replaced.
@@ -23,9 +23,9 @@ pub struct MovePlan {
     /// Number of replicas that are dropped because their node leaves and no other node has room. Their partitions have
     /// fewer replicas afterwards.
     pub shortfall: u64,
-    /// Every node that can take replicas or held replicas before the change, sorted by id.
+    /// One entry for each node that can take replicas, or that held replicas before the change, sorted by node id.
     pub nodes: Vec<NodeChange>,
-    /// Partitions that change: those that move replicas first, then those that only change their leader.
+    /// The partitions that change. Partitions with replica moves are listed before those that only change their leader.
     pub partitions: Vec<PartitionChange>,
 }
 
@@ -78,8 +78,8 @@ impl MovePlan {
         self.partitions.is_empty()
     }
 
-    /// Splits the plan into steps of at most `moves_max` replica copies. A partition's change is never split; if it
-    /// exceeds `moves_max`, it gets a separate step.
+    /// Splits the plan into steps of at most `moves_max` replica copies. One partition's moves always stay in the same
+    /// step. A partition with more than `moves_max` moves gets a step of its own.
     pub fn batches(&self, moves_max: usize) -> impl Iterator<Item = &[PartitionChange]> {
         let mut rest = &self.partitions[..];
         std::iter::from_fn(move || {

@@ -378,8 +378,8 @@ struct Offers {
     /// Candidate replicas as `(rack cost, strategy rank, partition)`. Lower is better, and the best candidate is sorted
     /// last, for `pop`.
     ///
-    /// The rack cost is `after - before`. Both numbers count the partition's other replicas: `after` in the joining
-    /// node's rack, `before` in the existing node's rack. A negative cost means that the move improves rack diversity.
+    /// The rack cost is `after - before`. `after` counts the partition's other replicas in the joining node's rack, and
+    /// `before` counts those in the existing node's rack. A negative cost means that the move improves rack diversity.
     first: Vec<(i64, i64, usize)>,
     /// Partitions set aside because the joining node already has its fair share of their topic. They are used once
     /// `first` is empty.
