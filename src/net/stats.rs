@@ -1,6 +1,6 @@
 //! Counters of the connections between nodes, for each peer and in total.
 //!
-//! They belong to the control core's thread, so they are plain cells.
+//! Only the control core's thread uses the counters, so they are `Cell`s rather than atomics.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::{CallError, Class};
 /// Upper bound of the latency histograms, in microseconds. Longer latencies are clamped to it.
 const LATENCY_US_MAX: u64 = 60_000_000;
 
-/// The values of all counters of the connections between nodes, at one moment.
+/// A snapshot of all counters for inter-node connections.
 #[derive(Clone, Debug, Default)]
 pub struct NetStats {
     /// Statistics of each peer, ordered by node id.
@@ -43,9 +43,9 @@ pub struct PeerStats {
     pub frames_out: u64,
     /// Number of open connections between this node and the peer, whichever of them opened it.
     pub connections: u64,
-    /// Number of these connections that are not encrypted.
+    /// Number of open connections with the peer that are not encrypted.
     pub connections_unencrypted: u64,
-    /// Number of these connections that are QUIC streams.
+    /// Number of open connections with the peer that are QUIC streams.
     pub connections_quic: u64,
     /// Number of the peer's calls that arrived as 0-RTT data.
     pub early_calls: u64,

@@ -1,7 +1,7 @@
 //! The status of the Raft group, and changes of its membership.
 //!
-//! Runs on the control core. Only the leader can make changes;
-//! on other nodes they fail with an error that names the leader.
+//! This code runs on the control core. Only the leader can make changes; on other nodes, a change fails with an error
+//! that names the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -103,7 +103,8 @@ pub struct Status {
     pub silent: BTreeMap<NodeId, Duration>,
     /// The leader that this node last heard from, and the time since its last message. Never names this node itself.
     pub predecessor: Option<(NodeId, Duration)>,
-    /// Age of the newest message acknowledged by a quorum, measured from when it was sent. Set only on the leader.
+    /// Age of the newest message acknowledged by a quorum, measured from when it was sent. It is `None` unless this
+    /// node is the leader.
     pub quorum_age: Option<Duration>,
     /// Index of the last entry appended to this node's log; `None` before the first entry.
     pub last_log: Option<u64>,
@@ -248,8 +249,8 @@ impl Raft {
         }
     }
 
-    /// Like [`Self::status`], but omits a new voter until the entry that ends joint consensus is committed. Until then,
-    /// the group still needs a majority of the old voters.
+    /// Returns the same as [`Self::status`], but omits a new voter until the entry that ends joint consensus is
+    /// committed. Until then, the group still needs a majority of the old voters.
     pub fn settled_status(&self) -> Status {
         let mut status = self.status();
         for voters in self.0.shared.machine.borrow().membership.membership().get_joint_config() {

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 pub use super::log::LogWriter;
 pub use crate::store::folder::{Backend, File, Folder};
 
-/// Delay before the next attempt of a disk operation that found the disk full.
+/// Delay before retrying a disk operation that failed because the disk was full.
 const SPACE_EVERY: Duration = Duration::from_millis(500);
 
 /// A blocking disk operation.

@@ -1,5 +1,5 @@
-//! The replicated state besides the metadata image: how far the log is applied,
-//! the group's membership, and the last applied proposal of each node.
+//! The replicated state that is not part of the metadata image: how far the log is applied, the group's membership, and
+//! the last applied proposal of each node.
 //!
 //! This pure code runs on the control core. At the same log index, the state is the same on every node.
 

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-/// Shortest time that the histograms distinguish, in ns. The longest one is [`NANOS_MAX`].
+/// Lower bound of the latency histograms, in ns. The upper bound is [`NANOS_MAX`].
 const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 60_000_000_000;
-/// Largest batch that the histogram distinguishes, in entries.
+/// Upper bound of the batch size histogram, in entries.
 const BATCH_MAX: u64 = 1_000_000;
 
 /// Counters and histograms of the Raft group since it started on this node. Times are in ns.

@@ -83,8 +83,8 @@ pub const FOLDER: &str = "raft";
 
 /// Capacity of the control loop's event queue. No entries are applied while it is full.
 const EVENTS_MAX: usize = 1024;
-/// Maximum number of proposals that wait while another one is in flight.
-/// Further proposals fail. The control loop makes only one at a time.
+/// Maximum number of proposals queued behind the proposal in flight. Further proposals fail. The control loop itself
+/// makes only one proposal at a time.
 const PROPOSALS_MAX: usize = 64;
 /// Maximum size of a log entry in bytes. A larger entry would hold up votes and heartbeats.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
@@ -93,8 +93,8 @@ const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
 const SUCCESSION_TRIES: u32 = 10;
-/// After a leader's death, candidates start their elections in this many time slots, spread over one heartbeat
-/// interval.
+/// Number of time slots used to stagger the candidates' elections after a leader has died. Together, the slots span one
+/// heartbeat interval.
 const SUCCESSION_TURNS: u32 = 4;
 
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
@@ -211,8 +211,8 @@ pub enum RaftError {
 pub struct Opened {
     /// The recovered log and snapshot, to pass to [`Raft::start`].
     pub storage: Storage,
-    /// The metadata image, with all entries applied that are known to be committed. It does not include the assignment
-    /// of partitions to shards. Later entries arrive as events.
+    /// The metadata image as of the last entry known to be committed. It does not include the assignment of partitions
+    /// to shards. Later entries arrive as events.
     pub image: Image,
 }
 
@@ -340,8 +340,8 @@ impl Raft {
     /// Starts the Raft group on this node. Call this within a tokio `LocalSet`.
     ///
     /// # Errors
-    /// When the timeouts do not fit together, the log cannot be
-    /// read or written, or the data directory is an older copy.
+    /// When the configured timeouts are inconsistent, the log cannot be read or written, or the data directory is an
+    /// older copy, such as a restored backup.
     pub async fn start(
         config: RaftConfig,
         storage: Storage,
@@ -353,8 +353,8 @@ impl Raft {
     /// Starts the group like [`Raft::start`], but lets `workers` run the blocking disk operations.
     ///
     /// # Errors
-    /// When the timeouts do not fit together, the log cannot be
-    /// read or written, or the data directory is an older copy.
+    /// When the configured timeouts are inconsistent, the log cannot be read or written, or the data directory is an
+    /// older copy, such as a restored backup.
     pub async fn start_with(
         config: RaftConfig,
         storage: Storage,

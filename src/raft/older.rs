@@ -1,8 +1,8 @@
 //! Detects and refuses a node whose data directory is an older copy, for example a restored backup.
 //!
 //! This code runs on the control core. An older copy lacks everything that the node acknowledged after the copy was
-//! made: Raft log entries, votes, and partition records. The cluster relies on those acknowledgements and could lose
-//! data, so the node must not rejoin. Either of two signs reveals an older copy:
+//! made: Raft log entries, votes, and partition records. The cluster relies on those acknowledgements, so it could lose
+//! data if the node rejoined. Either of two signs reveals an older copy:
 //!
 //! - The node lacks a log entry that it has acknowledged to the leader.
 //! - The log has a proposal from another process with this node's id and the same or a higher incarnation. The
@@ -19,7 +19,7 @@ use super::RaftError;
 use super::machine::Machine;
 use super::types::{DiskId, LogId, Tag, Vote};
 
-/// Minimum interval at which the leader notifies a member that it has lost acknowledged entries. The leader logs a
+/// Minimum interval between the leader's notices to a member whose log lacks acknowledged entries. The leader logs a
 /// warning each time. The notice stops the member, unless the member's release is too old to understand it.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
@@ -73,8 +73,8 @@ impl Acknowledged {
 pub(super) struct OwnIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
-    /// Random base of the sequence numbers; proposals count up from `first + 1`. Another process with the same
-    /// incarnation therefore uses different numbers.
+    /// Random base of the sequence numbers; proposals count up from `first + 1`. The base is random so that another
+    /// process with the same incarnation uses different numbers.
     first: u64,
     last: Cell<u64>,
 }
@@ -113,7 +113,7 @@ impl OwnIncarnation {
         }
     }
 
-    /// Checks the last applied proposal of this node like [`Self::check`].
+    /// Runs [`Self::check`] on the last applied proposal that has this node's id.
     ///
     /// # Errors
     /// When another process made that proposal under this node's id, in the current or a later incarnation.

@@ -1,7 +1,7 @@
 //! Sends openraft's messages to other nodes, over [`Network`].
 //!
-//! Runs on the control core. openraft trusts all responses, so a response that violates the
-//! protocol becomes an error here.
+//! This code runs on the control core. openraft does not validate responses, so this module turns any response that
+//! violates the protocol into an error.
 
 use std::future::Future;
 use std::rc::Rc;

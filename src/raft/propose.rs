@@ -114,8 +114,8 @@ impl<N: Network> Proposer<N> {
         let _ = self.shared.owner.tell(failed).await;
     }
 
-    /// Waits until this node learns of a leader other than `leader`. Used to abandon a pending call to a deposed
-    /// leader, which may never respond.
+    /// Waits until this node learns of a leader other than `leader`. This lets the caller abandon a pending call to a
+    /// deposed leader, which may never respond.
     async fn another_leads(&self, leader: NodeId) {
         let mut metrics = self.group.server_metrics();
         loop {

@@ -30,8 +30,8 @@ use crate::net::Incoming;
 
 /// Maximum number of calls in progress. Further calls are refused, and their callers retry.
 const CALLS_MAX: usize = 1024;
-/// Number of consecutive log conflicts after which responses are delayed by [`CONFLICT_PAUSE`]. A correct leader finds
-/// the last common entry with fewer conflicts, even in the longest log.
+/// Number of consecutive log conflicts after which responses are delayed by [`CONFLICT_PAUSE`]. However long the log
+/// is, a correct leader needs fewer attempts to find the last common entry.
 const CONFLICTS_MAX: u32 = 100;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
 /// The leader refuses proposals from a node that lags by more than this many log entries. Such a node might catch up by
@@ -48,7 +48,7 @@ pub(super) struct Server {
     pub conflicts: Cell<u32>,
     pub heard: Rc<Cell<LeaderContact>>,
     pub receiving: Mutex<Slot>,
-    /// `(sender, transfer id)` of the snapshot chunk being handled. Valid only while `receiving` is locked.
+    /// `(sender, transfer id)` of the snapshot chunk being handled. It is valid only while `receiving` is locked.
     pub working: Cell<Option<(NodeId, u64)>>,
 }
 
@@ -177,7 +177,7 @@ impl Server {
     }
 
     /// Handles the leader's notice that this node has lost an acknowledged entry. Stops this node if the entry is
-    /// indeed missing. Ignores notices from a deposed leader, which may be wrong.
+    /// indeed missing. Ignores notices from a deposed leader, because they may be wrong.
     async fn on_older_copy(&self, told: OlderCopy) {
         let last = self.group.metrics().borrow_watched().last_log_index;
         if self.log.vote().is_some_and(|mine| mine > told.vote) || last >= Some(told.acknowledged.index) {

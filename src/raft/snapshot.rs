@@ -4,7 +4,7 @@
 //! snapshot becomes the current one only when it is complete and durable: it is written
 //! under another name, flushed and checked, then renamed, and the folder is flushed.
 //!
-//! A snapshot file has this layout:
+//! A snapshot file consists of two envelopes (values with a header that gives their kind, version and checksum):
 //!
 //! | offset | size | content |
 //! |---|---|---|
@@ -142,8 +142,8 @@ pub(super) fn build(folder: &dyn Folder, machine: &Machine, state: &State) -> io
     Ok(SnapshotFile { file, len: at, crc: sum.get(), content: None })
 }
 
-/// Durably makes a finished snapshot the current one. If `received` is true, this is the snapshot from the leader;
-/// otherwise it is the locally built snapshot.
+/// Durably makes a finished snapshot the current one. `received` selects the file: the snapshot received from the
+/// leader if true, the locally built snapshot if false.
 pub(super) fn put_in_place(folder: &dyn Folder, received: bool) -> io::Result<()> {
     folder.rename(if received { RECEIVING } else { BUILDING }, CURRENT)?;
     folder.sync()

@@ -49,7 +49,7 @@ pub(super) struct Shared {
     pub own_applied: Notify,
     /// Signals that a snapshot is due because of [`SNAPSHOT_BYTES`].
     pub snapshot_due: Notify,
-    /// Locked during a leadership transfer, to block new log entries.
+    /// A lock that is held during a leadership transfer, to block new log entries.
     pub transfer: Mutex<()>,
     /// The current snapshot. The lock is held while the snapshot is being replaced.
     current: Mutex<Option<WholeSnapshot>>,

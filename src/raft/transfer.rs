@@ -1,8 +1,9 @@
 //! Transfers the Raft leadership to another voter (Ongaro's dissertation, section 3.10).
 //!
-//! Runs on the control core. openraft's own transfer trigger must not be used: it stops the leader's heartbeats and
-//! writes for the rest of the term, even if the target never takes over. Instead, this module sends the transfer
-//! request itself and blocks new entries for a bounded time. The leader keeps leading until it sees a higher term.
+//! This code runs on the control core. openraft's own transfer trigger must not be used: it stops the leader's
+//! heartbeats and writes for the rest of the term, even if the target never takes over. Instead, this module sends the
+//! transfer request itself and blocks new entries for a bounded time. The leader keeps leading until it sees a higher
+//! term.
 
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
-//! Streams between shards. They are opened over the same port and with the same handshake as connections for calls, and
-//! are then handed to the shards as sockets. The shards run the TLS handshakes, because a thousand streams may open at
-//! once, too many for the control core.
+//! Streams between shards. A stream uses the same port and handshake as an RPC connection. Its socket is then handed to
+//! a shard. The shards run the TLS handshakes, because a thousand streams may open at once, too many for the control
+//! core.
 //!
-//! Runs on the control core's thread. Each end accepts a stream only if the committed metadata lists the other node's
-//! current incarnation. The shard gets the other node's registration epoch, which is also in the metadata. Once a shard
-//! has the stream, the control core keeps no state for it. So when the other node registers a new incarnation, the
-//! shard has to close the stale stream itself.
+//! This code runs on the control core's thread. Each end accepts a stream only if the committed metadata lists the
+//! other node's current incarnation. The shard gets the other node's registration epoch, which is also in the metadata.
+//! Once a shard has the stream, the control core keeps no state for it. So when the other node registers a new
+//! incarnation, the shard has to close the stale stream itself.
 //!
 //! Nothing that follows the handshake is lost. Handshake messages have fixed sizes, and exactly those bytes are read
 //! from the socket, without buffering. Any data that the peer sends right afterwards stays in the kernel until the
@@ -43,7 +43,7 @@ pub struct Registration {
     pub epoch: RegistrationEpoch,
 }
 
-/// An authenticated connection between a shard of this node and one of another node.
+/// An authenticated connection between a local shard and a shard on another node.
 #[derive(Debug)]
 pub struct Stream {
     /// The connected socket, which is non-blocking.
@@ -58,7 +58,8 @@ pub struct Stream {
     pub remote_shard: ShardId,
     /// Whether this node opened the stream.
     pub dialed: bool,
-    /// Set if the nodes agreed on TLS. A TLS handshake with these settings must precede all other traffic.
+    /// The TLS settings, if the nodes agreed on TLS. A TLS handshake with these settings must precede all other
+    /// traffic.
     pub tls: Option<Tls>,
 }
 
@@ -77,8 +78,8 @@ struct Taker {
 }
 
 impl Peers {
-    /// Begins to accept streams to this node's shards, which are
-    /// numbered from 0. Returns the receiver of these streams.
+    /// Starts accepting streams for this node's shards, numbered `0..shards`. Returns the channel on which the accepted
+    /// streams arrive.
     pub fn take_streams(&self, shards: u16) -> mpsc::Receiver<Stream> {
         let (accepted, streams) = mpsc::channel(ACCEPTED_MAX);
         self.inner.streams.borrow_mut().taker = Some(Taker { shards, accepted });

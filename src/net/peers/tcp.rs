@@ -15,11 +15,11 @@ use highwater_metadata::image::Endpoint;
 /// Maximum number of addresses that are tried for one host name.
 const ADDRESSES_MAX: usize = 8;
 const KEEPALIVE_PROBES: u32 = 3;
-/// The kernel counts keepalive times in whole seconds, up to about nine hours.
+/// Longest keepalive time that the kernel accepts, in whole seconds (about nine hours).
 const KEEPALIVE_SECONDS_MAX: u64 = 32_767;
 
-/// Connects to the first address of the endpoint that answers. The name is resolved
-/// anew each time. Resolving it takes at most `limit`, and so does connecting.
+/// Resolves the endpoint's host name, without caching, and tries its addresses in order until a connection succeeds.
+/// Resolving and connecting each take at most `limit`.
 pub(super) async fn connect(endpoint: &Endpoint, limit: Duration) -> io::Result<(TcpStream, SocketAddr)> {
     let Endpoint { host, port } = endpoint;
     let resolve = lookup_host((host.as_str(), *port));

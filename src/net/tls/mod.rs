@@ -1,8 +1,8 @@
 //! The TLS 1.3 settings between nodes.
 //!
-//! Both ends authenticate. By default they present the same Ed25519 key as a raw public key (RFC 7250). It is
-//! derived from the cluster's secret, so no CA, host name or clock is needed. With a private CA, each node
-//! presents its [`Certificate`].
+//! Both ends authenticate. By default they present the same Ed25519 key as a raw public key (RFC 7250). The key is
+//! derived from the cluster's secret, so no CA, host name or clock is needed. With a private CA, each node presents its
+//! [`Certificate`].
 
 mod certificate;
 mod verifier;
@@ -25,7 +25,7 @@ use crate::auth::{Secret, TLS_KEY};
 
 /// The bytes that precede the seed in the PKCS #8 encoding of an Ed25519 private key (RFC 8410).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-/// rustls wants a name for every server. This one is neither sent nor verified.
+/// A placeholder server name, which rustls requires. It is neither sent nor verified.
 pub(crate) const SERVER_NAME: &str = "highwater";
 
 pub(crate) fn server_name() -> ServerName<'static> {

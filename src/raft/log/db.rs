@@ -1,5 +1,7 @@
 //! The database of the Raft log. A batch of changes goes to the [`Journal`] first, which makes it durable. When the
-//! journal is full, and when the log is opened, the journal's changes are applied to the tables in one transaction.
+//! journal is full, and when the log is opened, the journal's changes are applied to the tables in one transaction. A
+//! *round* is one pass through the journal file. An *envelope* is a value with a header that gives its kind, version
+//! and checksum.
 //!
 //! | table | key | value |
 //! |---|---|---|
@@ -201,8 +203,8 @@ impl Db {
         Ok(())
     }
 
-    /// Closes the files, so that nothing can be written or read any more. Changes
-    /// that only the journal has are applied to the database at the next start.
+    /// Closes the files, so that nothing can be written or read any more. Changes that are still only in the journal
+    /// are applied to the database at the next start.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         *self.journal.lock().unwrap_or_else(PoisonError::into_inner) = None;

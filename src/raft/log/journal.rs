@@ -1,4 +1,4 @@
-//! The journal of the Raft log: a small file in front of the database, which makes each batch durable with one write.
+//! The journal of the Raft log: a small write-ahead file for the database. It makes each batch durable with one write.
 //!
 //! This driver code runs on the log's thread. A record is durable when its write has returned. One pass through the
 //! file is called a round. When the file is full, the round's changes are applied to the database in one transaction.
@@ -10,10 +10,10 @@
 //! Recovery stops at the first unreadable record, which a power failure may have torn. But if a higher-numbered record
 //! follows, the unreadable record must once have been complete. The journal is then damaged, and opening it fails.
 //!
-//! That check cannot cover the last record, so a separate file, the mark, records how far the journal is complete. Its
-//! layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where `number` is that of the next record. The
-//! mark is written after each record but not flushed, so it costs almost nothing. After a power failure it may be a few
-//! seconds old, and then covers fewer records.
+//! That check cannot cover the last record, so a separate *mark file* stores how far the journal is known to be
+//! durable. Its layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where `number` is the next record's
+//! sequence number. The mark is written after each record but not flushed, so it costs almost nothing. After a power
+//! failure it may be a few seconds old, and then covers fewer records.
 
 use std::io;
 
@@ -55,7 +55,8 @@ fn mark_of(disk: DiskId) -> Mark {
     Framing { magic: *b"HWRM", owner: disk.0.to_le_bytes() }
 }
 
-/// Reads the mark file and returns `(round, number)`. All records of that round below `number` are known to be durable.
+/// Reads the mark file and returns `(round, number)`. `round` identifies a pass through the journal file. The first
+/// `number` records of that pass are known to be durable.
 fn read_mark(mark: &Backend, disk: DiskId) -> io::Result<Option<(u64, u64)>> {
     let mut bytes = [0; MARK_BYTES];
     if mark.len()? < MARK_BYTES as u64 {

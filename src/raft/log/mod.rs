@@ -160,7 +160,7 @@ struct State {
 struct Kept {
     entry: LogEntry,
     bytes: usize,
-    /// Sequence number of the write that contains the entry. Used to tell whether the entry has reached the database.
+    /// Sequence number of the write that contains the entry. It tells whether the entry has reached the database.
     write: u64,
 }
 
@@ -261,7 +261,7 @@ impl LogReader {
         self.0.progress.waiting.load(Ordering::Acquire) > 0 && !waits_for_space
     }
 
-    /// Makes writes fail on a full disk instead of waiting for space. Call this when the node is ending.
+    /// Makes writes fail on a full disk instead of waiting for space. Call this when the node is shutting down.
     pub fn wait_no_more(&self) {
         self.0.progress.ends.store(true, Ordering::Relaxed);
     }
@@ -350,7 +350,7 @@ impl LogStore {
         self.queue.reserve().await.map_err(|_| io::Error::other("the thread of the metadata log has ended"))
     }
 
-    /// Increments the count of pending writes that a caller waits for. Does not block.
+    /// Increments the number of pending writes that have a waiter. Despite its name, this function does not block.
     fn wait(&self) {
         self.reader.0.progress.waiting.fetch_add(1, Ordering::Release);
     }

@@ -143,8 +143,8 @@ fn a_new_life_goes_on_where_the_last_one_ended() {
     });
 }
 
-/// Damages each block of the journal in turn after a kill. The log must either open complete or fail to open; it must
-/// never silently lose entries.
+/// Simulates a process kill, then corrupts each block of the journal in turn. The log must either open with all its
+/// entries or fail to open; it must never silently lose entries.
 #[test]
 fn what_was_promised_and_is_damaged_is_refused() {
     run(async {

@@ -22,11 +22,11 @@ use super::super::types::{LogEntry, LogId, TypeConfig, Vote};
 use super::db::{Db, In, Op};
 use crate::store::StoreError;
 
-/// A batch takes no further writes once it holds this many log entries.
+/// Number of log entries at which a batch stops accepting writes.
 const BATCH_ENTRIES_MAX: usize = 4096;
 /// Maximum number of deferred writes. At this limit they are written even without a waiter.
 const LAZY_MAX: usize = 256;
-/// Delay before the next attempt of a write that found the disk full.
+/// Delay before retrying a write that failed because the disk was full.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) enum Write {
@@ -68,7 +68,7 @@ pub(super) struct Progress {
     pub written: AtomicU64,
     /// Number of pending writes that have a waiter.
     pub waiting: AtomicU64,
-    /// Whether the last attempt to write found the disk full.
+    /// Whether the most recent write attempt failed because the disk was full.
     pub full: AtomicBool,
     /// Whether the node is shutting down, so that writes no longer wait for disk space.
     pub ends: AtomicBool,

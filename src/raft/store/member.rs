@@ -1,4 +1,5 @@
-//! The thread of a store's member: it batches proposals, applies committed entries, and serves the other members.
+//! The thread that runs one member of a Raft store. It batches proposals, applies committed entries, and serves the
+//! other members.
 
 use std::any::Any;
 use std::fmt::Display;
@@ -65,7 +66,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Returns the error for operations on a member that has ended.
+    /// Returns the error that operations fail with after the member has stopped.
     pub fn error(&self) -> Error {
         self.failure.clone().unwrap_or_else(|| Error::new(ErrorKind::Stopped, "the Raft store has stopped"))
     }

@@ -33,11 +33,11 @@ const COMMAND_BYTES_MAX: usize = ENTRY_BYTES_MAX - 1024;
 
 /// A deterministic state machine: the same commands lead to the same state on every member.
 ///
-/// Commands and snapshots of the state are stored in postcard's encoding, which has no field names. So a newer program
-/// may add variants at the end of an enum, and must leave everything else as it is. Serde's untagged enums, flattened
-/// fields and conditionally skipped fields cannot be stored.
+/// Commands and state snapshots are stored in postcard's encoding, which identifies fields and variants by position,
+/// not by name. The only compatible change to these types is therefore to add variants at the end of an enum. Serde's
+/// untagged enums, flattened fields and conditionally skipped fields cannot be stored.
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
-    /// A change of the state. Encoded, it may have up to 1,023 KiB.
+    /// A change of the state. Its encoded size is limited to 1,023 KiB.
     type Command: Serialize + DeserializeOwned;
     /// The result of a command, returned to its proposer.
     type Answer: Send + 'static;
@@ -55,8 +55,8 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// The listener for connections from other members.
     pub listener: TcpListener,
-    /// The initial members. The list must be the same on all of them. They form the group once they have all reached
-    /// each other. A member that is not listed waits for [`Store::add_member`].
+    /// The initial members. Each of them must be configured with the same list. They form the group once they have all
+    /// reached each other. A member that is not listed waits for [`Store::add_member`].
     pub founders: BTreeMap<NodeId, HostPort>,
     /// Authenticates the members to each other. Each group needs a secret of its own.
     pub secret: Secret,
@@ -186,8 +186,8 @@ impl<M: StateMachine> Store<M> {
         self.send(&self.proposals, take, |done| Proposal { command, done })
     }
 
-    /// Linearizable read: sees every command that completed on any member before this call. It costs one round of log
-    /// replication, shared with other reads and commands.
+    /// Performs a linearizable read, which sees every command that completed on any member before this call. It costs
+    /// one round of log replication, shared with other reads and commands.
     pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&M) -> T + Send + 'static) -> Pending<T> {
         self.send(&self.proposals, |state: &mut M| read(state), |done| Proposal { command: None, done })
     }

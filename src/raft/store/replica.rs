@@ -1,4 +1,4 @@
-//! The state machine of a store on its member's thread. Its type is erased, so the driver is compiled only once.
+//! A store's state machine, which runs on the member's thread. Its type is erased, so the driver is compiled only once.
 
 use std::any::Any;
 

@@ -103,8 +103,8 @@ pub(super) struct HubState {
     /// The node that is cut off from all others as soon as a leadership transfer is requested.
     pub lost_at_transfer: Option<NodeId>,
     pub delay_ms_max: u64,
-    /// Arrival time of the latest message for each `(sender, receiver, class)`. Used to keep the messages of one class
-    /// in order.
+    /// Arrival time of the latest message for each `(sender, receiver, class)`. It keeps the messages of one priority
+    /// class in order.
     pub arrives: BTreeMap<(NodeId, NodeId, Class), Instant>,
     pub random: Xoshiro256PlusPlus,
 }
@@ -360,7 +360,7 @@ impl World {
         Self { hub, nodes: BTreeMap::new(), root, config }
     }
 
-    /// Starts three nodes that found a cluster, and waits until they have a leader.
+    /// Starts three nodes as a new cluster, and waits until they have a leader.
     pub async fn of_three(seed: u64) -> Self {
         let mut world = Self::new(seed);
         for node in [A, B, C] {

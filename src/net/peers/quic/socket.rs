@@ -74,7 +74,7 @@ impl Queue {
         Poll::Pending
     }
 
-    /// Moves the next datagram into `buffer`, and truncates it if it is longer.
+    /// Moves the next datagram into `buffer`. A datagram that does not fit is truncated.
     fn pop(&mut self, buffer: &mut [u8]) -> Option<RecvMeta> {
         let (meta, datagram) = self.datagrams.pop_front()?;
         let len = datagram.len().min(buffer.len());
@@ -103,7 +103,7 @@ impl SharedSocket {
     }
 
     /// Moves the next gossip datagram into `buffer`, and returns its length and sender. If none is queued, reads from
-    /// the socket. After a stall, gossip can thus handle all waiting datagrams before its timeouts fire.
+    /// the socket. This lets gossip drain the kernel's receive buffer after a process stall, before its timeouts fire.
     pub fn receive_gossip(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         for _ in 0..QUEUED_MAX {
             if let Some(meta) = self.received().gossip.pop(buffer) {

@@ -1,8 +1,8 @@
 //! The dialer's initial QUIC connection id. The id proves that the dialer knows the cluster's secret.
 //!
-//! This module does no I/O. The id is 8 random bytes and a 12-byte MAC. The MAC covers the random bytes and the
-//! [`Credential`] number. An acceptor ignores ids without a valid MAC, so a dialer without the secret causes no
-//! public-key operations and never sees the acceptor's public key. The id also selects the key that the acceptor
+//! This module does no I/O. The id is 8 random bytes and a 12-byte MAC. The MAC covers the random bytes and the kind of
+//! TLS key to use ([`Credential`]). An acceptor ignores ids without a valid MAC, so a dialer without the secret causes
+//! no public-key operations and never sees the acceptor's public key. The id also selects the key that the acceptor
 //! presents. An eavesdropper can copy an id, but then fails in the TLS handshake.
 
 use hmac::{Hmac, Mac as _};

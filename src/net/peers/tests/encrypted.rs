@@ -41,7 +41,7 @@ impl Echo {
         answer.map(|(_, body)| assert_eq!(body, "hello")).map_err(|error| error.to_string())
     }
 
-    /// Makes a large call in each class, and returns the counters for the other node.
+    /// Makes a large call in each priority class, and returns this node's traffic counters for `other`.
     pub async fn call_in_all_classes(&self, other: &Self) -> crate::stats::PeerStats {
         let (to, body) = (other.peers.me().node, (0..=250).cycle().take(200_000).collect::<Bytes>());
         self.peers.set_peer(to, other.at.clone());
