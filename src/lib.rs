@@ -11,8 +11,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! Begin with [`api`]. A [`Resident`] keeps your own state on the cores, and a [`shards::front::Front`]
-//! serves your own protocol there.
+//! Begin with [`api`]. Implement [`Resident`] to keep your own state on the engine's cores, or [`shards::front::Front`]
+//! to serve your own network protocol from them.
 //!
 //! These parts work without a node, and each has an example:
 //!

@@ -1,8 +1,9 @@
 //! The brokers listed in Metadata responses: nodes that serve clients, and nodes that recently stopped serving.
 //!
 //! Since version 2.10, librdkafka drops a broker that Metadata no longer lists. If that broker was a group's
-//! coordinator, the client still waits minutes for it. If the broker stays listed instead, the client's connection
-//! attempt fails, and the client looks up the new coordinator. That is why a node stays listed while it restarts.
+//! coordinator, the client keeps waiting for it for minutes. If the broker stays listed instead, the client's
+//! connection attempt fails, and the client looks up the new coordinator. That is why a node stays listed while it
+//! restarts.
 //!
 //! This module is pure and runs on each shard core.
 

@@ -55,7 +55,8 @@ pub(super) fn describe(
     DescribeLogDirsResponse { results: vec![result], ..Default::default() }
 }
 
-/// Accepts moves to `dir`, which already holds all local replicas, and refuses moves to any other directory.
+/// Answers AlterReplicaLogDirs. A move to `dir` succeeds without any work, because all local replicas are already
+/// there. A move to any other directory is refused.
 pub(super) fn alter(
     image: &Image,
     request: AlterReplicaLogDirsRequest,

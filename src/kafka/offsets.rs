@@ -19,7 +19,7 @@ use super::route::check_epoch;
 use super::security::Operation;
 use highwater_metadata::topic_config::partition_config;
 
-/// Timestamps with a special meaning in ListOffsets, such as the ends of a log.
+/// Special timestamp values in ListOffsets. Each requests a position, such as the start or the end of the log.
 mod place {
     pub const LATEST: i64 = -1;
     pub const EARLIEST: i64 = -2;

@@ -57,7 +57,7 @@ pub(super) fn start(
     })
 }
 
-/// Returns the request for the control core, or `None` if there is nothing to do.
+/// Translates the client's request into a control core request. Returns `None` if there is nothing to do.
 fn request(
     kafka: &Kafka,
     image: &Image,

@@ -35,15 +35,16 @@ pub struct KafkaConfig {
     pub security: SecurityConfig,
     /// Whether a Metadata request creates the topics that it names if they do not exist.
     pub auto_create_topics: bool,
-    /// The number of partitions of a topic that a Metadata request creates.
+    /// The partition count for topics that are auto-created by a Metadata request.
     pub auto_create_partitions: u32,
-    /// The accounts of client quotas. Every shard of a node must get a clone of the same value.
+    /// The node-wide table that tracks each client's quota usage. Every shard of a node must get a clone of the same
+    /// value.
     pub quota_usage: QuotaUsage,
     /// Values for the settings that a topic does not set itself.
     pub topic_defaults: TopicDefaults,
     /// Maximum length of a request, in bytes. The driver that reads requests has the same limit.
     pub request_bytes_max: usize,
-    /// Maximum number of record bytes in one Fetch response, except for a single larger batch.
+    /// Maximum number of record bytes in one Fetch response. A response with only one batch may exceed this limit.
     pub fetch_bytes_max: u32,
     /// The largest `transaction.timeout.ms` that a producer may have.
     pub transaction_timeout_ms_max: u32,
@@ -163,7 +164,8 @@ pub(super) struct Header {
     pub arrived: Instant,
     /// The throttle time that the response announces, because the client is over its quota.
     pub throttle_ms: i32,
-    /// Whether the request's changes are refused, because the client was already over its mutation quota.
+    /// Whether the client was already over its partition mutation quota (KIP-599). If so, the request's changes are
+    /// refused.
     pub is_over_quota: bool,
 }
 

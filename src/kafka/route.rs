@@ -174,9 +174,9 @@ impl Brokers<'_> {
         }
     }
 
-    /// Returns the id of the broker to which clients send changes of metadata. This
-    /// is the controller if it can serve clients, and otherwise any node that can,
-    /// because every node forwards such changes. `None` if no node can serve clients.
+    /// Returns the id of the broker to which clients send changes of metadata. This is the controller if it can serve
+    /// clients. Otherwise it is any node that serves clients, because every node forwards such changes to the
+    /// controller. `None` if no node can serve clients.
     pub fn controller(&self) -> Option<i32> {
         let serving = |node: &NodeId| self.serves(*node);
         let controller = self.image.controller.filter(serving);

@@ -620,8 +620,8 @@ impl Session {
         }
     }
 
-    /// Group heartbeats are held back so that they reach the coordinator in batches. This sends a held heartbeat at
-    /// once if another request is queued behind it.
+    /// Forwards a delayed group heartbeat to the coordinator at once if another request is queued behind it. Heartbeats
+    /// are normally delayed so that they reach the coordinator in batches.
     fn release_heartbeat(&mut self, cx: &mut Cx<'_, Kafka>) {
         if let Some((header, Other::Group(request))) = &mut self.other
             && request.is_held()

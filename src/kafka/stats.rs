@@ -16,7 +16,7 @@ pub(super) struct Stats {
     errors: BTreeMap<(ApiKey, ErrorCode), u64>,
     /// Requests that could not be decoded, or whose API or version is not supported.
     pub malformed: u64,
-    /// How often a client was throttled.
+    /// Number of times that any client was throttled.
     pub pauses: u64,
 }
 

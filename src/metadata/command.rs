@@ -30,7 +30,7 @@ pub struct Entry {
 const ENTRY: Schema = Schema { name: "metadata log entry", kind: 1, schema: 2 };
 
 impl Entry {
-    /// Encodes the entry for storage, in an envelope.
+    /// Encodes the entry for storage, with a header that records its kind and schema version.
     pub fn encode(&self) -> Vec<u8> {
         envelope::seal(ENTRY, self)
     }
@@ -74,8 +74,8 @@ pub enum Command {
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Unfences a node that has applied its own registration. Partitions that had no leader may get one (rule R31 in
-    /// `shards/README.md`).
+    /// Unfences a node once it has applied the metadata log up to its own registration. Leaderless partitions may then
+    /// elect a leader (rule R31 in `shards/README.md`).
     UnfenceNode {
         /// The node to unfence, which must not be stopping.
         node: NodeId,
@@ -125,8 +125,8 @@ pub enum Command {
     /// one replica set (a list of nodes) per partition. The sets take effect only when the same node proposes
     /// [`Command::CreateStaged`] or [`Command::GrowStaged`].
     Stage(Stage),
-    /// Creates a topic whose first replica sets were uploaded with [`Command::Stage`]. `topic` holds the remaining
-    /// sets.
+    /// Creates a topic whose replica assignment was partly uploaded with [`Command::Stage`]. `topic` holds the replica
+    /// sets of the remaining partitions.
     CreateStaged {
         /// The node that staged the replica sets.
         by: NodeId,
@@ -135,7 +135,8 @@ pub enum Command {
         /// The topic to create, with only the replica sets that were not staged.
         topic: CreateTopic,
     },
-    /// Adds partitions whose first replica sets were uploaded with [`Command::Stage`]. `more` holds the remaining sets.
+    /// Adds partitions to a topic. Their replica assignment was partly uploaded with [`Command::Stage`], and `more`
+    /// holds the replica sets of the remaining partitions.
     GrowStaged {
         /// The node that staged the replica sets.
         by: NodeId,
@@ -203,7 +204,7 @@ pub struct RegisterNode {
     pub rack: Option<String>,
     /// Address at which Kafka clients reach the node.
     pub client: Endpoint,
-    /// Address at which Kafka clients reach each shard with `routing: core`; otherwise empty.
+    /// The address of each shard for Kafka clients. The list is empty unless `routing: core` is set.
     pub shard_clients: Vec<Endpoint>,
     /// Address at which other nodes reach the node's control core.
     pub cluster: Endpoint,

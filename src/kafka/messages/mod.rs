@@ -175,7 +175,7 @@ macro_rules! messages {
     )*};
 }
 
-/// Declares the API and response type of each request.
+/// Associates each request type with its API key and its response type.
 macro_rules! calls {
     ($($api:ident: $request:ident => $response:ident;)*) => {$(
         impl $crate::api::Call for $request {

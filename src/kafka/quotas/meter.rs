@@ -17,8 +17,8 @@ use crate::messages::admin::{CreatePartitionsRequest, CreateTopicsRequest, Delet
 use crate::request::{Header, KafkaConfig};
 use crate::wire::{DecodeError, Reader};
 
-/// The cost of one request against the request quota, in percent of a second. The cost is fixed because shards work in
-/// batches and do not time individual requests.
+/// The processing time charged to the request quota for each request, as a percentage of one second. The amount is
+/// fixed because shards work in batches and do not time individual requests.
 const REQUEST_PERCENT: f64 = 0.005;
 /// Maximum throttle time for the request and connection quotas. Responses do not report this delay, so clients cannot
 /// allow for it. It must stay below their timeouts.
@@ -46,7 +46,7 @@ pub(crate) struct Meter {
     quotas: OrdMap<Entity, Rates>,
     user: String,
     client_id: String,
-    /// Indexed by [`Quota`].
+    /// The connection's allowance for each kind of quota, indexed by [`Quota`]. `None` means unlimited.
     allowances: [Option<Allowance>; QUOTAS.len()],
     /// Whether the last Fetch was throttled. The Fetch after a throttled one is always served, so that other clients
     /// that share the quota cannot starve this connection.

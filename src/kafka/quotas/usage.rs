@@ -15,7 +15,7 @@ use highwater_shards::time::Instant;
 /// Number of hash buckets. If a bucket has more than [`WAYS`] active accounts, the extra accounts share a slot.
 const BUCKETS: usize = 8192;
 const WAYS: usize = 8;
-/// The burst allowance. After being idle, a client may use this much time's worth of its quota at once.
+/// The burst allowance. After being idle, a client may use its quota rate times this duration without being throttled.
 const BURST: Duration = Duration::from_secs(1);
 /// Maximum throttle time. Excess usage that would need a longer throttle time is forgiven.
 const THROTTLE_MAX: Duration = Duration::from_secs(300);
@@ -26,7 +26,8 @@ struct Slot {
     paid_at_nanos: AtomicU64,
 }
 
-/// The quota accounts of one node. Clones share them. The memory is allocated when the first client is charged.
+/// The quota usage of one node's clients. All clones share the same table of accounts. The memory is allocated when the
+/// first client is charged.
 #[derive(Clone, Default)]
 pub struct QuotaUsage(Arc<OnceLock<Box<[[Slot; WAYS]]>>>);
 

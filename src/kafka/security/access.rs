@@ -57,7 +57,7 @@ impl Kafka {
         self.subject(header).is_none_or(|subject| image.security.acls.allows(subject, operation, resource))
     }
 
-    /// Checks that the sender may do `operation`, and logs a refusal.
+    /// Checks that the sender may do `operation`. If it may not, the refusal is logged.
     #[inline]
     pub(crate) fn authorize(
         &self,
@@ -139,7 +139,7 @@ impl Kafka {
         if allowed & Operation::Describe.bit() == 0 { 0 } else { allowed.into() }
     }
 
-    /// Returns [`Self::operations`] if the request asks for them, and otherwise the value that stands for "omitted".
+    /// Returns the result of [`Self::operations`] if `is_asked` is true. Otherwise returns Kafka's value for "omitted".
     pub(crate) fn operations_if(
         &self,
         is_asked: bool,

@@ -1,4 +1,4 @@
-//! Requests that change users or ACLs, from their submission to the control core to their responses. Pure.
+//! Submits changes of users or ACLs to the control core, and builds the responses from its replies. Pure.
 
 use highwater_shards::front::Cx;
 

@@ -43,7 +43,7 @@ enum State {
     /// The client's proof does not match the credential in this node's metadata, which may be stale. The exchange waits
     /// for the metadata to catch up.
     WrongProof(ScramServer),
-    /// Waiting for the node to verify a password or a token.
+    /// The exchange is waiting for the node to verify a password or a token.
     Checking,
     /// The token was refused for this reason. The exchange fails once the client acknowledges the [`INVALID_TOKEN`]
     /// challenge.

@@ -44,7 +44,8 @@ pub(crate) struct Login {
     /// The mechanism of the first successful login.
     mechanism: Option<Mechanism>,
     attempt: Option<Box<Attempt>>,
-    /// Number of requests without a valid login, counted from when the connection opened or its login expired.
+    /// Number of requests received while the client was not logged in. The count starts when the connection opens or
+    /// its login expires.
     requests: u8,
     has_timer: bool,
     phase: Phase,
@@ -53,7 +54,7 @@ pub(crate) struct Login {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
     Ready,
-    /// Waiting for the control core to check the client's login.
+    /// The connection is waiting for the control core to check the client's login.
     Checking,
     /// The connection has to be closed.
     Failed,
@@ -325,7 +326,7 @@ fn nonce(kafka: &mut Kafka, cx: &Cx<'_, Kafka>) -> String {
     URL_SAFE_NO_PAD.encode(scram::mac(Scram::Sha256, &kafka.config.security.seed, unique.as_flattened()))
 }
 
-/// Sends a SASL message, as the response to `header` or as a bare frame.
+/// Sends a SASL message in a SaslAuthenticate response, or as a bare frame if `header` is `None`.
 fn send(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,

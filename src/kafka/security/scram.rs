@@ -17,7 +17,7 @@ use highwater_metadata::security::users::{Credential, ITERATIONS};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScramError {
-    /// A message breaks the syntax, or does not continue the exchange.
+    /// A message has invalid syntax, or does not match the earlier messages of the exchange.
     #[error("a SCRAM message is malformed")]
     Malformed,
     /// The client requested this unsupported feature.

@@ -54,7 +54,8 @@ impl World {
         self.client.request(self.version, 1, &request);
     }
 
-    /// Runs the submitted operations and delivers one message. Returns `false` if there was no message to deliver.
+    /// Runs the submitted operations and delivers one shard reply to the session. Returns `false` if no reply was
+    /// pending.
     fn step(&mut self) -> bool {
         for Submitted { partition, token, op, .. } in self.client.take_ops() {
             let Op::Read { offset, bytes_max, watch_below_bytes, .. } = op else {

@@ -203,7 +203,7 @@ impl Client {
         .collect()
     }
 
-    /// Takes the one answer that was sent.
+    /// Takes the only response that was sent, and returns its correlation id and its decoded body.
     pub fn response<C: Call>(&mut self, version: i16) -> (i32, C::Response) {
         let frames = self.frames();
         assert_eq!(frames.len(), 1, "one answer: {frames:?}");

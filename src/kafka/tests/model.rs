@@ -54,7 +54,7 @@ impl Model {
         }
     }
 
-    /// Lets the control core answer a request. Returns `false` if there is none.
+    /// Lets the control core answer one pending request. Returns `false` if no request is pending.
     pub fn reply(&mut self) -> bool {
         if self.client.asks.is_empty() {
             return false;
@@ -73,7 +73,7 @@ impl Model {
         }
     }
 
-    /// Delivers one reply of a random shard. Returns `false` if there is none.
+    /// Delivers the next reply from a randomly chosen shard. Returns `false` if no reply is pending.
     pub fn deliver(&mut self) -> bool {
         let busy: Vec<_> = self.mail.iter().filter(|(_, mail)| !mail.is_empty()).map(|(&s, _)| s).collect();
         if busy.is_empty() {

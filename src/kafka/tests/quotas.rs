@@ -16,7 +16,7 @@ fn limit(client: &mut Client, entity: &[(EntityType, Option<&str>)], quota: Quot
     Arc::make_mut(&mut client.view).quotas.insert(entity, [(quota, Rate::new(rate).unwrap())].into());
 }
 
-/// Produces with a request of 1,200 bytes, and returns the throttle time.
+/// Sends a 1,200-byte Produce request with the client id `id`, and returns the throttle time.
 fn produce(client: &mut Client, id: &str) -> i32 {
     let mut body = produce::request(7, 1, &[0]);
     body.topic_data[0].partition_data[0].records = Some(vec![0; 1158 - id.len()].into());

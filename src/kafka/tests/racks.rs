@@ -1,5 +1,5 @@
-//! Tests of Fetch requests that name the client's rack (KIP-392):
-//! who is sent to which replica, and what a follower answers.
+//! Tests of Fetch requests that name the client's rack (KIP-392): which replica each consumer is redirected to, and how
+//! a follower responds.
 
 use super::fetch::request;
 use super::*;

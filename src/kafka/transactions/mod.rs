@@ -237,7 +237,8 @@ fn end(sender: Sender<'_>, request: &EndTxnRequest) -> Result<Request, ErrorCode
     Ok(step(&request.transactional_id, end))
 }
 
-/// Handles the control core's reply to a request, or to the sub-request with index `part`.
+/// Handles a reply from the control core. If the client's request was split into several control core requests, `part`
+/// is the index of the one being answered.
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,

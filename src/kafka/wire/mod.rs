@@ -15,7 +15,8 @@ pub use types::{Nullable, Uuid, Wire};
 
 /// Maximum number of array elements in one request, including those in nested arrays.
 pub const ELEMENTS_MAX: usize = 1 << 18;
-/// Maximum number of times that a group request may list the same group or partition.
+/// Maximum number of times that a request may list the same group, partition or transactional id. Only the APIs that
+/// call `check_repeats` have this limit.
 const REPEATS_MAX: usize = 16;
 
 /// Maximum number of tagged fields in one structure. No schema defines more than four.
@@ -180,8 +181,8 @@ impl<'a> Reader<'a> {
         Err(self.error(DecodeKind::Varint))
     }
 
-    /// Reads the length of a string (16 bits before KIP-482), and checks
-    /// that at least that many bytes remain. `None` stands for null.
+    /// Reads the length of a string, and checks that at least that many bytes remain. The length is an `INT16`, or a
+    /// varint in flexible versions. `None` stands for null.
     fn string_len(&mut self, v: Version) -> Result<Option<usize>> {
         let declared = if v.flexible { self.compact_len()? } else { i64::from(self.i16()?) };
         // As in Kafka, a compact string is no longer than the others, so it can be written in any version.
@@ -191,8 +192,8 @@ impl<'a> Reader<'a> {
         self.bounded(declared, 1)
     }
 
-    /// Reads the length of a byte string or of an array (32 bits before KIP-482), and
-    /// checks that the remaining bytes can hold that many elements. `None` stands for null.
+    /// Reads the length of a byte string or of an array, and checks that the remaining bytes can hold that many
+    /// elements. The length is an `INT32`, or a varint in flexible versions. `None` stands for null.
     fn long_len(&mut self, v: Version, element_min: usize) -> Result<Option<usize>> {
         let declared = if v.flexible { self.compact_len()? } else { i64::from(self.i32()?) };
         self.bounded(declared, element_min)

@@ -26,7 +26,7 @@ pub trait Wire: Sized {
     fn encode(&self, w: &mut Writer, v: Version);
 }
 
-/// A type that can be null in messages, so that its `Option` is [`Wire`], too.
+/// A type that can be null in messages. If `T` implements this trait, `Option<T>` implements [`Wire`].
 pub trait Nullable: Wire {
     /// Decodes a value, or `None` for null.
     ///

@@ -58,7 +58,7 @@ pub enum Outcome {
     QuotasAltered(Vec<Result<(), Refusal>>),
     /// Result of [`Command::SetClusterConfig`].
     ClusterConfigSet(Result<(), Refusal>),
-    /// The first of the reserved producer ids.
+    /// Result of a producer id reservation: the first id of the reserved block.
     ProducerIds(Result<ProducerId, Refusal>),
     /// Result of [`Command::FenceNode`], [`Command::UnfenceNode`], [`Command::StopNode`] and [`Command::LoseDisk`].
     Fenced(Result<(), Refusal>),

@@ -183,7 +183,7 @@ impl Image {
         Ok(())
     }
 
-    /// Refuses new replicas on drained nodes.
+    /// Fails if any of `nodes` is drained, because a drained node accepts no new replicas.
     pub(super) fn check_undrained<'a>(
         &self,
         mut nodes: impl Iterator<Item = &'a NodeId>,

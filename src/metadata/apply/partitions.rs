@@ -77,7 +77,7 @@ impl Image {
 
     /// Updates the topic's partitions after its settings have changed from `before`.
     ///
-    /// - A new `min.insync.replicas` clears the ELR (rule R28 in `shards/README.md`). If the ISR is empty, the ELR
+    /// - Changing `min.insync.replicas` clears the ELR (rule R28 in `shards/README.md`). If the ISR is empty, the ELR
     ///   stays: nothing was acknowledged after the ISR became empty, and only members of the ELR can still lead.
     /// - If unclean elections become allowed, partitions without a leader elect one immediately.
     pub(super) fn on_settings_changed(&mut self, topic: TopicId, before: Settings, delta: &mut Delta) {

@@ -1,4 +1,4 @@
-//! Applies changes of client quotas. Control core, pure and deterministic.
+//! Applies changes of client quotas. This module runs on the control core, and is pure and deterministic.
 
 use crate::delta::Delta;
 use crate::image::{FeatureLevel, Image};

@@ -82,8 +82,8 @@ impl Image {
 }
 
 /// Returns the replicas with the most complete logs. These are the ISR, or the ELR if the ISR is empty, or the last
-/// leader if both are empty. Members of the ISR and the ELR have every acknowledged record. Elections use the same
-/// order (rule R25 in `shards/README.md`).
+/// leader if both are empty. Members of the ISR and the ELR have every acknowledged record. Leader elections use the
+/// same order of preference (rule R25 in `shards/README.md`).
 fn who_is_complete(state: &PartitionState) -> &[NodeId] {
     match (&state.isr[..], &state.elr[..]) {
         ([], []) => state.last_leader.as_slice(),

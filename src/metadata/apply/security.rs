@@ -1,4 +1,5 @@
-//! Validates and applies changes of users and ACLs. Control core, pure and deterministic.
+//! Validates and applies changes of users and ACLs. This module runs on the control core, and is pure and
+//! deterministic.
 
 use std::net::IpAddr;
 use std::sync::Arc;
