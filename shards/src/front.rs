@@ -143,6 +143,11 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_view(&mut self, now: Instant, view: &Self::View) {}
 
+    /// Handles each renewal of the node's leadership lease. After `until`, the node's partitions refuse clients and its
+    /// metadata may be stale. A standalone node needs no lease and never gets this call.
+    #[expect(unused_variables, reason = "named for those who implement it")]
+    fn on_lease(&mut self, now: Instant, until: Instant) {}
+
     /// Whether this metadata snapshot suffices to serve clients. Requests wait until this method returns `true` for the
     /// first time. Later snapshots are not checked. The default returns `true`.
     #[expect(unused_variables, reason = "named for those who implement it")]
@@ -308,7 +313,8 @@ pub enum CloseReason {
     TooMany,
     /// The shard is shutting down.
     Stopping,
-    /// A newer connection to the same peer replaced this connection, or replication no longer needs it.
+    /// A newer connection to the same peer replaced this connection, or replication no longer needs it. For a client: this
+    /// node has lost contact with the controller, and the client is to use another node.
     Superseded,
     /// The connection belongs to an earlier incarnation of the peer's node.
     StalePeer,

@@ -283,7 +283,8 @@ impl Engine {
         Events::new(&self.site)
     }
 
-    /// Returns recommended process settings, one sentence each. The `highwater` binary applies all of them.
+    /// Returns one recommendation for each process setting that slows or limits this node, such as a low limit on open
+    /// files.
     pub fn advice(&self) -> &[String] {
         &self.advice
     }

@@ -44,12 +44,13 @@ pub(super) enum Waiting {
     /// state to enter once that request is sent.
     Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
-    /// An OffsetCommit, with its partial response. Partitions that have no error yet get the coordinator's error code.
+    /// An OffsetCommit, with its partial response. The coordinator's error code is copied to each partition that has
+    /// not already failed.
     Commit(OffsetCommitResponse),
     /// The requested groups, each with the coordinator's reply once it has arrived.
     Fetch(Vec<(OffsetFetchRequestGroup, Option<Fetched>)>),
-    /// An OffsetDelete, with its partial response. Partitions that have no error yet get their results from the
-    /// coordinator.
+    /// An OffsetDelete, with its partial response. The coordinator's results are copied to the partitions that have
+    /// not already failed.
     DeleteOffsets(OffsetDeleteResponse),
     List,
     Describe(DescribeGroupsRequest),

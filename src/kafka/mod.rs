@@ -15,6 +15,7 @@ mod changes;
 mod configs;
 mod consumers;
 mod coordinator;
+mod cut_off;
 pub mod errors;
 mod features;
 mod fetch;

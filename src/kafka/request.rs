@@ -10,6 +10,7 @@ use highwater_shards::mail::Token;
 use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
+use super::cut_off::CutOff;
 use super::errors::{ErrorCode, refused};
 use super::fetch::state::Sessions;
 use super::heartbeats::Heartbeats;
@@ -95,6 +96,7 @@ pub struct Kafka {
     /// `UNSERVED_MAX` pairs get their own entry. Further pairs and malformed requests share the entry `None`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: Listed,
+    pub(super) cut_off: CutOff,
     pub(super) fetch_sessions: Sessions,
     pub(super) heartbeats: Heartbeats,
 }
@@ -120,6 +122,7 @@ impl Kafka {
             clients: Clients::default(),
             unserved: BTreeMap::new(),
             listed: Listed::default(),
+            cut_off: CutOff::default(),
             fetch_sessions: Sessions::default(),
             heartbeats: Heartbeats::default(),
         }

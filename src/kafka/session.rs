@@ -69,6 +69,8 @@ pub struct Session {
     paused_until: Option<Instant>,
     /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
     meter: Option<Box<Meter>>,
+    /// When the client last sent a Metadata or FindCoordinator request.
+    last_lookup: Instant,
     /// Whether a request could not be decoded. No request after it starts,
     /// and the connection is closed once all requests before it are answered.
     ends: bool,
@@ -157,6 +159,10 @@ impl Front for Kafka {
         self.listed.on_view(now, view);
     }
 
+    fn on_lease(&mut self, now: Instant, until: Instant) {
+        self.cut_off.on_lease(now, until);
+    }
+
     /// Whether any node can serve clients. While none can, requests are held: a response would list no brokers, and
     /// some clients take minutes to retry after such a response. Also true if the metadata has no nodes, since there is
     /// no cluster to wait for.
@@ -181,6 +187,7 @@ impl Front for Kafka {
             waiting_bytes: 0,
             paused_until: None,
             meter: None,
+            last_lookup: Instant::ZERO,
             ends: false,
             closed: false,
         }
@@ -467,6 +474,10 @@ impl Kafka {
             session.is_silent = produce.is_silent();
             session.produces.push_back(produce);
             session.count();
+            return Ok(());
+        }
+        if self.cut_off.sends_away(cx.now, session.peer, api, &mut session.last_lookup) {
+            session.close(cx, CloseReason::Superseded);
             return Ok(());
         }
         if let Some(refusal) = policy::refusal(self, cx.view, &header) {

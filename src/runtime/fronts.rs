@@ -55,6 +55,7 @@ trait Own {
         certificate: &ClientCertificate,
     );
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
+    fn on_lease(&mut self, now: Instant, until: Instant);
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any>;
     fn on_frame(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes);
     fn on_answer(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, answer: Answer);
@@ -95,6 +96,10 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
 
     fn on_view(&mut self, now: Instant, view: &Arc<Image>) {
         self.front.on_view(now, view);
+    }
+
+    fn on_lease(&mut self, now: Instant, until: Instant) {
+        self.front.on_lease(now, until);
     }
 
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any> {
@@ -300,6 +305,13 @@ impl Front for Fronts {
         self.kafka.on_view(now, view);
         for own in &mut self.own {
             own.on_view(now, view);
+        }
+    }
+
+    fn on_lease(&mut self, now: Instant, until: Instant) {
+        self.kafka.on_lease(now, until);
+        for own in &mut self.own {
+            own.on_lease(now, until);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Tests that drive sessions without sockets. Each test plays three roles: the client, the shards and the control core.
 
 mod changes;
+mod cut_off;
 mod deletions;
 mod fetch;
 mod fetch_sessions;

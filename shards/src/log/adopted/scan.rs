@@ -10,7 +10,7 @@ use crate::ids::Offset;
 use crate::log::disk::{SECTOR, SegmentName};
 use crate::log::journal::chunk::{Body, ChunkHeader, read_entries};
 
-/// A cursor over the chunks of a journal file that serves as a segment.
+/// A cursor over the chunks of an adopted segment, which is a journal file hard-linked into a partition's folder.
 #[derive(Clone, Copy, Debug)]
 pub struct ChunkScan {
     name: SegmentName,

@@ -240,8 +240,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether the files created so far have room for `need` more bytes plus a reserve of `kept` bytes. `fits` is true
-    /// if the entry goes into the open chunk, and false if it starts a new chunk.
+    /// Whether an entry of `need` bytes can be written to the files created so far, with `kept` bytes left free. The
+    /// caller passes `fits = true` if the entry goes into the open chunk, and `false` if it starts a new chunk.
     fn has_place(&self, fits: bool, need: usize, kept: u64) -> bool {
         let (at, len) = match &self.open {
             Some(open) if fits => (open.at, open.len + need),

@@ -176,12 +176,11 @@ impl Checkpoints {
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Returns the files of replaced segments that lie wholly outside the offsets `start..end`, and stops tracking
-    /// them. The caller removes them at once. Normally, a segment that compaction has replaced stays until no
-    /// checkpoint references it. The returned files need not wait: a truncation or deletion
-    /// ([`Note`](crate::log::Note)) in the journal has made them obsolete, and recovery would replay that entry.
+    /// Returns the files of the segments that compaction has replaced and that lie wholly outside `start..end`, and
+    /// stops tracking them. The caller must remove them at once.
     ///
-    /// They must be removed now for two reasons:
+    /// Replaced files normally stay until no checkpoint references them. Removing these early is safe, because recovery
+    /// would replay the journal entry (a [`Note`](crate::log::Note)) that made them obsolete. It is necessary because:
     ///
     /// - A new segment may reuse the name of a replaced segment that lies past the log's end.
     /// - Files below the log start offset, and their replacements, must be durably deleted before the journal releases

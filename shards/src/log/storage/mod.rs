@@ -21,7 +21,8 @@
 //! ```text
 //! checkpointed <= moved <= flushed <= appended      for each log, as positions in the journal
 //! replay point <= the first entry of any log that is not checkpointed
-//! segment and folder synced -> log encoded -> journal flushed that far -> checkpoint replaced -> journal files released
+//! segment and folder synced -> log encoded -> journal flushed that far -> checkpoint replaced
+//!   -> journal files released
 //! note flushed -> files truncated or removed -> later batches written
 //! ```
 
