@@ -146,7 +146,7 @@ pub trait Front: Sized + 'static {
     /// Handles each renewal of the node's leadership lease. After `until`, the node's partitions refuse clients and its
     /// metadata may be stale. A standalone node needs no lease and never gets this call.
     #[expect(unused_variables, reason = "named for those who implement it")]
-    fn on_lease(&mut self, now: Instant, until: Instant) {}
+    fn on_lease(&mut self, until: Instant) {}
 
     /// Whether this metadata snapshot suffices to serve clients. Requests wait until this method returns `true` for the
     /// first time. Later snapshots are not checked. The default returns `true`.

@@ -69,8 +69,8 @@ pub struct Session {
     paused_until: Option<Instant>,
     /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
     meter: Option<Box<Meter>>,
-    /// When the client last sent a Metadata or FindCoordinator request.
-    last_lookup: Instant,
+    /// When the client first asked for metadata or a coordinator while this node was cut off (see `cut_off.rs`).
+    first_lookup: Instant,
     /// Whether a request could not be decoded. No request after it starts,
     /// and the connection is closed once all requests before it are answered.
     ends: bool,
@@ -159,8 +159,8 @@ impl Front for Kafka {
         self.listed.on_view(now, view);
     }
 
-    fn on_lease(&mut self, now: Instant, until: Instant) {
-        self.cut_off.on_lease(now, until);
+    fn on_lease(&mut self, until: Instant) {
+        self.cut_off.on_lease(until);
     }
 
     /// Whether any node can serve clients. While none can, requests are held: a response would list no brokers, and
@@ -187,7 +187,7 @@ impl Front for Kafka {
             waiting_bytes: 0,
             paused_until: None,
             meter: None,
-            last_lookup: Instant::ZERO,
+            first_lookup: Instant::ZERO,
             ends: false,
             closed: false,
         }
@@ -476,7 +476,7 @@ impl Kafka {
             session.count();
             return Ok(());
         }
-        if self.cut_off.sends_away(cx.now, session.peer, api, &mut session.last_lookup) {
+        if self.cut_off.sends_away(cx.now, session.peer, api, &mut session.first_lookup) {
             session.close(cx, CloseReason::Superseded);
             return Ok(());
         }

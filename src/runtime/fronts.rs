@@ -55,7 +55,7 @@ trait Own {
         certificate: &ClientCertificate,
     );
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
-    fn on_lease(&mut self, now: Instant, until: Instant);
+    fn on_lease(&mut self, until: Instant);
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any>;
     fn on_frame(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, frame: Bytes);
     fn on_answer(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, token: Token, answer: Answer);
@@ -98,8 +98,8 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
         self.front.on_view(now, view);
     }
 
-    fn on_lease(&mut self, now: Instant, until: Instant) {
-        self.front.on_lease(now, until);
+    fn on_lease(&mut self, until: Instant) {
+        self.front.on_lease(until);
     }
 
     fn open(&mut self, cx: &mut Cx<'_, Fronts>, peer: SocketAddr) -> Box<dyn Any> {
@@ -308,10 +308,10 @@ impl Front for Fronts {
         }
     }
 
-    fn on_lease(&mut self, now: Instant, until: Instant) {
-        self.kafka.on_lease(now, until);
+    fn on_lease(&mut self, until: Instant) {
+        self.kafka.on_lease(until);
         for own in &mut self.own {
-            own.on_lease(now, until);
+            own.on_lease(until);
         }
     }
 

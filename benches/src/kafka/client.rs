@@ -274,10 +274,11 @@ impl Directory {
     /// Creates the topic unless it exists, and waits until every partition has a leader. Returns the leaders, and
     /// whether the topic was created.
     pub fn ensure_topic(&self, spec: &TopicSpec) -> Result<(BTreeMap<i32, SocketAddr>, bool)> {
-        let mut client = self.connect()?;
         let mut is_created = false;
         let deadline = Instant::now() + TOPIC_READY_TIMEOUT;
         loop {
+            // A node without a leadership lease closes a connection that keeps asking.
+            let mut client = self.connect()?;
             let may_create = !client.offers(CreateTopicsRequest::KEY);
             match client.topic(&spec.name, may_create)? {
                 None if is_created || may_create => {}

@@ -252,7 +252,7 @@ impl<F: Front> Shard<F> {
                 }
             }
             FromControl::Lease { until } => {
-                self.front.on_lease(self.replicas.now, until);
+                self.front.on_lease(until);
                 self.replicas.on_lease(until);
             }
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),

@@ -34,6 +34,8 @@ pub(super) struct Router<'a> {
     /// Maps each selected partition to its leader's id, or to -1 if the partition has no leader.
     pub partitions: BTreeMap<i32, i32>,
     connections: BTreeMap<i32, Connection>,
+    /// The address of the leader that got the latest request.
+    called: Option<String>,
 }
 
 impl<'a> Router<'a> {
@@ -58,6 +60,7 @@ impl<'a> Router<'a> {
             brokers: leaders(answer).collect(),
             partitions,
             connections: BTreeMap::new(),
+            called: None,
         })
     }
 
@@ -98,6 +101,7 @@ impl<'a> Router<'a> {
             return Err(Failure::new(ExitStatus::Unreachable, why));
         };
         let (id, name) = (leader.id, format!("{}:{partition}", self.target.topic));
+        self.called = Some(leader.address.clone());
         let (open, node, to) = (self.connections.remove(&id), self.node.clone(), leader.clone());
         let call = move || {
             let mut client = open.map_or_else(|| to.connect(&node), Ok)?;
@@ -145,7 +149,9 @@ impl<'a> Router<'a> {
             }
             progress.wait(&format!("retrying: {failure}"));
             self.connections.clear();
-            if let Some(new) = self.refreshed(None) {
+            // The other nodes are asked first, because a leader that is cut off from them still names itself.
+            let of_others = self.called.as_deref().and_then(|at| self.refreshed(Some(at)));
+            if let Some(new) = of_others.or_else(|| self.refreshed(None)) {
                 *self = new;
             }
         }

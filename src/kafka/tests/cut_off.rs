@@ -1,7 +1,7 @@
 //! Tests of how a node that has lost contact with the controller sends clients away.
 
 use super::*;
-use crate::cut_off::GRACE;
+use crate::cut_off::{BURST, GRACE};
 use crate::messages::coordinator::FindCoordinatorRequest;
 use crate::messages::metadata::MetadataRequest;
 
@@ -13,13 +13,16 @@ fn is_metadata_answered(client: &mut Client) -> bool {
 }
 
 #[test]
-fn a_node_that_is_cut_off_answers_one_lookup_and_closes_at_the_next() {
+fn a_node_that_is_cut_off_answers_one_burst_of_lookups_and_closes_at_the_next() {
     for finds_coordinator in [false, true] {
         let mut client = Client::new();
-        client.kafka.on_lease(client.now, client.now + LEASE);
+        client.kafka.on_lease(client.now + LEASE);
         assert!(is_metadata_answered(&mut client));
         client.advance(LEASE + GRACE);
-        assert!(is_metadata_answered(&mut client));
+        for _ in 0..2 {
+            assert!(is_metadata_answered(&mut client));
+            client.advance(BURST / 2);
+        }
         if finds_coordinator {
             client.request(1, 2, &FindCoordinatorRequest { key: "g".into(), ..Default::default() });
         } else {
@@ -31,16 +34,22 @@ fn a_node_that_is_cut_off_answers_one_lookup_and_closes_at_the_next() {
 
 #[test]
 fn clients_stay_without_leases_during_a_short_lapse_and_after_a_renewal() {
+    let is_served = |client: &mut Client| {
+        (0..3).all(|_| {
+            client.advance(BURST);
+            is_metadata_answered(client)
+        })
+    };
     let mut client = Client::new();
     client.advance(10 * LEASE);
-    assert!((0..3).all(|_| is_metadata_answered(&mut client)), "a standalone node has no lease");
+    assert!(is_served(&mut client), "a standalone node has no lease");
 
-    client.kafka.on_lease(client.now, Instant::ZERO);
-    client.advance(GRACE / 2);
-    assert!((0..3).all(|_| is_metadata_answered(&mut client)), "the first lease may be on its way");
+    client.kafka.on_lease(client.now + LEASE);
+    client.advance(LEASE);
+    assert!(is_served(&mut client), "an election may be going on");
 
     client.advance(GRACE);
     assert!(is_metadata_answered(&mut client));
-    client.kafka.on_lease(client.now, client.now + LEASE);
-    assert!((0..3).all(|_| is_metadata_answered(&mut client)));
+    client.kafka.on_lease(client.now + LEASE);
+    assert!(is_served(&mut client));
 }

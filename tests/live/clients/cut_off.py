@@ -2,8 +2,8 @@
 """Cuts a node off from the other nodes while its clients still reach it. Without root, it says so and passes:
 tests/live/clients/cut_off.py BINARY
 
-The node keeps its old metadata, in which it leads a partition and coordinates a group. Fails when a producer or a group's member
-does not find the node's successor while the cut lasts.
+The node keeps its old metadata, in which it leads a partition and coordinates a group. Fails when a client does not find
+the node's successor while the cut lasts.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ from takeover import coordinator_of
 GROUP = "readers"
 
 
-def cut(nodes, network):
+def cut(binary, nodes, network):
     for node in nodes:
         wait_for("a node to be ready", node.is_ready)
     servers = {"bootstrap.servers": ",".join(f"{node.host}:{node.client}" for node in nodes), "log_level": 0}
@@ -48,7 +48,11 @@ def cut(nodes, network):
         with contextlib.suppress(KafkaException):
             return message is not None and not message.error() and consumer.commit(message, asynchronous=False)
 
-    checks = {"a producer": is_written, "a group's member": is_committed}
+    def is_written_by_command():
+        command = [binary, "topic", "produce", "led", "-b", f"{victim.host}:{victim.port}", "--timeout", f"{PATIENCE_S}s"]
+        return subprocess.run(command, input=b"record\n", capture_output=True, check=False).returncode == 0
+
+    checks = {"a producer": is_written, "a group's member": is_committed, "highwater topic produce": is_written_by_command}
     for who, works in checks.items():
         wait_for(who, works)
     network.cut_off(victim.host, True)
@@ -62,13 +66,13 @@ def main():
     binary = os.path.abspath(sys.argv[1])
     try:
         network = Network(3)
-    except (SystemExit, OSError, subprocess.CalledProcessError):
-        return print("left out: cutting a node off needs network namespaces, and root to make them")
+    except (SystemExit, OSError) as why:
+        return print(f"left out: cutting a node off needs network namespaces, and root to make them ({why})")
     with tempfile.TemporaryDirectory(dir=os.path.dirname(binary)) as home:
         peers = [f"{network.host(number)}:9093" for number in (1, 2, 3)]
         nodes = [Node(binary, pathlib.Path(home), n, peers, (), network.host(n), network.launcher(n)) for n in (1, 2, 3)]
         try:
-            cut(nodes, network)
+            cut(binary, nodes, network)
         finally:
             for node in nodes:
                 node.process.kill()
