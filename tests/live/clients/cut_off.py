@@ -49,8 +49,8 @@ def cut(binary, nodes, network):
             return message is not None and not message.error() and consumer.commit(message, asynchronous=False)
 
     def is_written_by_command():
-        command = [binary, "topic", "produce", "led", "-b", f"{victim.host}:{victim.port}", "--timeout", f"{PATIENCE_S}s"]
-        return subprocess.run(command, input=b"record\n", capture_output=True, check=False).returncode == 0
+        command = [binary, "topic", "produce", "led", "-b", f"{victim.host}:{victim.port}", "--timeout", str(PATIENCE_S)]
+        return subprocess.run(command, input=b"record\n", stdout=subprocess.DEVNULL, check=False).returncode == 0
 
     checks = {"a producer": is_written, "a group's member": is_committed, "highwater topic produce": is_written_by_command}
     for who, works in checks.items():
