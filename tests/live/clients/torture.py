@@ -10,8 +10,9 @@ A member owns a partition from its assign callback to the end of its revoke call
 alone can come too late: librdkafka cannot call it while the process is paused or blocked in a commit. So a member reports when it
 sent each commit that succeeded, and its ownership ends one session timeout after the last of these.
 
-With `group.protocol=consumer` only heartbeats renew a session, and the client does not report them. Two commits that succeed 1 to 3 s
-apart have a heartbeat between them, so the session counts from the first of the two. A lone commit proves only its own moment.
+With `group.protocol=consumer` only heartbeats renew a session, and the client does not report them. If a successful commit is sent 1 to 3 s
+after another one has succeeded, a heartbeat lies between them, so the session counts from that success. A lone commit proves only its
+own moment.
 """
 
 import argparse
@@ -159,13 +160,14 @@ class Member:
 
     def times(self):
         """When the member had a partition, as (partition, from, until). The time is empty if no session is known to cover it."""
-        has, session_end, confirmed = {}, 0, collections.deque(maxlen=100)
+        has, session_end, successes = {}, 0, collections.deque(maxlen=100)
         for at, what, partition, _ in self.words():
             if what == "confirmed":
-                in_touch = [before for before in confirmed if 1 <= at - before <= SESSION_S / 2]
-                renewed = at if self.commits_renew or not confirmed else max(in_touch, default=0)
+                in_touch = [before for before in successes if 1 <= at - before <= SESSION_S / 2]
+                renewed = at if self.commits_renew or not session_end else max(in_touch, default=0)
                 session_end = max(session_end, at, renewed + SESSION_S)
-                confirmed.append(at)
+            elif what == "committed":
+                successes.append(at)
             elif what == "has":
                 has[partition] = at
             elif what == "gives" and partition in has:
