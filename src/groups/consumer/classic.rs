@@ -5,7 +5,7 @@
 
 use highwater_shards::time::Instant;
 
-use super::{Group, Member, plain, rebalance_timeout, session_of};
+use super::{Group, Member, Reports, plain, rebalance_timeout, session_of};
 use crate::convert::{encode, partitions_of};
 use crate::subscription::Subscription;
 use crate::{AskId, Cx, classic};
@@ -52,7 +52,10 @@ impl Group {
             _ if self.members.contains_key(&id) => {}
             _ => self.add(&id, join.instance.as_ref()).map_err(refused)?,
         }
-        let mut new = ConsumerMember::clone(&self.members[&id].kept);
+        let member = self.members.get_mut(&id).expect("it was found or added");
+        // A JoinGroup request always lists the member's current partitions, so no later report is awaited.
+        member.reports = Reports::default();
+        let mut new = ConsumerMember::clone(&member.kept);
         new.client_id.clone_from(&join.client_id);
         new.client_host.clone_from(&join.client_host);
         new.rebalance_timeout_ms = u32::try_from(join.rebalance_timeout_ms).unwrap_or(0);

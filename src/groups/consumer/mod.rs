@@ -7,13 +7,15 @@
 //! once they are free. So a partition never has two owners, and members with unchanged assignments keep consuming.
 //! State is stored in the metadata log before it is sent to a member.
 //!
-//! `assign.rs` computes targets, `topics.rs` looks up subscriptions, and `classic.rs` supports members that use the
-//! classic protocol.
+//! `assign.rs` computes targets, and `topics.rs` looks up subscriptions. `reports.rs` tracks the partitions that members
+//! report as owned. `classic.rs` supports members that use the classic protocol.
 
 mod assign;
 mod classic;
+mod reports;
 mod topics;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +24,7 @@ use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
 
 use self::assign::{Candidate, assign};
+use self::reports::{Reports, each};
 use self::topics::{Rights, Topics};
 pub use self::topics::{compile, is_pattern};
 use super::{AskId, Cx};
@@ -69,6 +72,7 @@ struct Member {
     /// send JoinGroup or SyncGroup.
     act_until: Option<Instant>,
     rights: Rights,
+    reports: Reports,
 }
 
 /// For each partition, the number of members that own it or are revoking it. The count can exceed 1 only in a group
@@ -99,8 +103,8 @@ impl Holders {
 }
 
 fn held(member: &ConsumerMember) -> impl Iterator<Item = (TopicId, u32)> + '_ {
-    let assigned = member.assigned.iter().flat_map(|(&topic, all)| all.keys().map(move |&p| (topic, p)));
-    assigned.chain(member.revoking.iter().flat_map(|(&topic, all)| all.iter().map(move |&p| (topic, p))))
+    let revoking = member.revoking.iter().flat_map(|(&topic, all)| all.iter().map(move |&p| (topic, p)));
+    each(&member.assigned).chain(revoking)
 }
 
 /// Changes not yet stored in the metadata log.
@@ -157,6 +161,7 @@ impl Group {
                 expires: from + session_of(kept, session),
                 act_until,
                 rights: Rights::Unknown,
+                reports: Reports::default(),
             };
             group.members.insert(id.clone(), member);
         }
@@ -273,6 +278,11 @@ impl Group {
             self.topics.invalidate();
         }
         member.rights = rights;
+        if beat.epoch == 0 {
+            member.reports = Reports::default();
+        } else if let Some(owned) = &beat.owned {
+            member.reports.on_report(&before.assigned, owned);
+        }
         let mut new = ConsumerMember::clone(&before);
         new.client_id.clone_from(&beat.client_id);
         new.client_host.clone_from(&beat.client_host);
@@ -392,7 +402,7 @@ impl Group {
         if self.epoch > self.target_epoch {
             self.set_targets(cx.image);
         }
-        self.reconcile(cx.now, id, owned);
+        self.reconcile(cx, id, owned);
     }
 
     fn begin_epoch(&mut self) {
@@ -422,7 +432,7 @@ impl Group {
     }
 
     /// Revokes the member's partitions that are outside its target, or assigns it the target partitions that are free.
-    fn reconcile(&mut self, now: Instant, id: &str, owned: Option<&Partitions>) {
+    fn reconcile(&mut self, cx: &Cx<'_>, id: &str, owned: Option<&Partitions>) {
         let member = self.members.get_mut(id).expect("the caller found it");
         let kept = &member.kept;
         let has_given_up = |partitions: &Partitions| owned.is_some_and(|owned| !overlap(owned, partitions));
@@ -448,7 +458,11 @@ impl Group {
             });
             !all.is_empty()
         });
-        if revoking.is_empty() || has_given_up(&revoking) {
+        let deadline = cx.now + rebalance_timeout(kept);
+        let topics = LazyCell::new(|| self.topics.of(cx.image, id, kept));
+        if member.reports.must_wait(cx.now, deadline, &revoking, |topic| topics.contains(&topic)) {
+            (assigned, revoking) = (kept.assigned.clone(), Partitions::new());
+        } else if revoking.is_empty() || has_given_up(&revoking) {
             revoking.clear();
             epoch = self.target_epoch;
             for (&topic, all) in &kept.target {
@@ -463,13 +477,13 @@ impl Group {
         }
         let is_classic = kept.classic.is_some();
         if (epoch, &assigned, &revoking) != (kept.epoch, &kept.assigned, &kept.revoking) {
+            member.reports.on_assignment(&kept.assigned, &assigned);
             let kept = Arc::make_mut(&mut member.kept);
             kept.previous_epoch = kept.epoch;
             (kept.epoch, kept.assigned, kept.revoking) = (epoch, assigned, revoking);
             self.unsaved.add(id);
             if !is_classic {
-                let gives_up = !kept.revoking.is_empty();
-                member.act_until = gives_up.then(|| now + rebalance_timeout(kept));
+                member.act_until = (!kept.revoking.is_empty()).then_some(deadline);
             }
         }
         self.holders.add(&member.kept);

@@ -153,6 +153,90 @@ fn g13_a_partition_is_given_up_before_another_member_gets_it() {
     assert_eq!(world.beat(silent(&second, None)).unwrap().assigned, None);
 }
 
+/// A heartbeat with all fields, as clients send it after an error.
+fn full(client: &Client, owned: &[u32]) -> ConsumerHeartbeat {
+    ConsumerHeartbeat { epoch: client.epoch, owned: Some(orders(owned)), ..joining(client.id) }
+}
+
+#[test]
+fn g13_a_report_from_before_an_assignment_releases_nothing() {
+    for has_takeover in [false, true] {
+        let mut world = World::new();
+        let (mut first, mut second) = (world.enter("a"), world.enter("b"));
+        if has_takeover {
+            world.elect(OTHER, 2);
+            world.elect(ME, 3);
+        }
+        // The first member is still applying its assignment.
+        for _ in 0..3 {
+            let state = world.beat(full(&first, &[])).unwrap();
+            assert_eq!((state.epoch, state.assigned), (1, Some(orders(&[0, 1, 2, 3]))));
+            assert_eq!(world.beat(silent(&first, None)).unwrap().assigned, None);
+            world.follow(&mut second);
+            assert_eq!(second.owned, orders(&[]));
+        }
+        world.follow(&mut first);
+        assert_eq!(first.owned, orders(&[0, 1]));
+        world.beat(full(&first, &[0, 1])).unwrap();
+        world.follow(&mut second);
+        assert_eq!(second.owned, orders(&[2, 3]));
+    }
+}
+
+#[test]
+fn g13_a_later_assignment_is_not_revoked_before_it_is_reported() {
+    let mut world = World::new();
+    let (mut first, second) = (world.enter("a"), world.enter("b"));
+    world.follow(&mut first);
+    world.follow(&mut first);
+    world.beat(ConsumerHeartbeat { epoch: LEAVE, ..silent(&second, None) }).unwrap();
+    world.follow(&mut first);
+    assert_eq!(first.owned, orders(&[0, 1, 2, 3]));
+    // The application is busy, so its client has not applied the assignment yet.
+    let mut third = world.enter("c");
+    assert_eq!(world.beat(silent(&first, None)).unwrap().assigned, None);
+    assert_eq!(world.beat(full(&first, &[0, 1])).unwrap().assigned, Some(orders(&[0, 1, 2, 3])));
+    world.follow(&mut third);
+    assert_eq!(third.owned, orders(&[]));
+    world.follow(&mut first);
+    world.follow(&mut first);
+    world.follow(&mut third);
+    assert_eq!((first.owned, third.owned), (orders(&[0, 1]), orders(&[2, 3])));
+}
+
+#[test]
+fn g13_the_wait_for_a_report_ends_with_the_rebalance_timeout() {
+    let mut world = World::new();
+    let (first, mut second) = (world.enter("a"), world.enter("b"));
+    for _ in 0..3 {
+        assert_eq!(world.beat(full(&first, &[])).unwrap().epoch, 1);
+        world.follow(&mut second);
+        world.pass(20);
+    }
+    assert_eq!(world.beat(full(&first, &[])).unwrap().assigned, Some(orders(&[0, 1])));
+    world.follow(&mut second);
+    assert_eq!(second.owned, orders(&[2, 3]));
+}
+
+#[test]
+fn g13_no_report_is_awaited_from_a_member_that_will_send_none() {
+    // This member has never reported its partitions.
+    let mut world = World::new();
+    let (first, _) = (world.enter("a"), world.enter("b"));
+    assert_eq!(world.beat(silent(&first, None)).unwrap().assigned, Some(orders(&[0, 1])));
+    // This member has lost its state and joins again.
+    let mut world = World::new();
+    let (first, _) = (world.enter("a"), world.enter("b"));
+    world.beat(full(&first, &[])).unwrap();
+    assert_eq!(world.enter("a").owned, orders(&[0, 1]));
+    // This member has unsubscribed, so its client no longer looks up the topic.
+    let mut world = World::new();
+    let (first, mut second) = (world.enter("a"), world.enter("b"));
+    world.beat(ConsumerHeartbeat { topics: Some(BTreeSet::new()), ..full(&first, &[]) }).unwrap();
+    world.follow(&mut second);
+    assert_eq!(second.owned, orders(&[0, 1, 2, 3]));
+}
+
 #[test]
 fn g13_changes_of_subscriptions_and_topics_begin_an_epoch() {
     let mut world = World::new();

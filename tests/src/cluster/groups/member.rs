@@ -57,6 +57,8 @@ pub struct Member {
     pub owned: BTreeMap<i32, i64>,
     /// The partitions that the coordinator wants back. The member still works on them.
     pub giving_up: BTreeSet<i32>,
+    /// The new partitions that the member's heartbeats do not list yet, because the application is still taking them.
+    pub taking: BTreeSet<i32>,
     /// The end of the member's session by its own account: from then on it owns nothing.
     pub owns_until: Instant,
     pub stands_still_until: Instant,
@@ -98,6 +100,7 @@ impl Member {
     pub fn release(&mut self) {
         self.owned.clear();
         self.giving_up.clear();
+        self.taking.clear();
         self.phase = Phase::Join;
     }
 
@@ -157,9 +160,9 @@ impl Member {
     }
 
     fn heartbeat(&self, epoch: i32) -> GroupRequest {
-        let owned = self.owned.keys().filter_map(|&partition| u32::try_from(partition).ok()).collect();
-        let owned =
-            if self.owned.is_empty() { Partitions::new() } else { Partitions::from([(TOPIC_ID, owned)]) };
+        let taken = self.owned.keys().filter(|partition| !self.taking.contains(partition));
+        let owned: BTreeSet<u32> = taken.filter_map(|&partition| u32::try_from(partition).ok()).collect();
+        let owned = if owned.is_empty() { Partitions::new() } else { Partitions::from([(TOPIC_ID, owned)]) };
         GroupRequest::ConsumerHeartbeat(Box::new(ConsumerHeartbeat {
             group: name_of(self.group),
             member: self.id.clone(),

@@ -1,6 +1,7 @@
 //! Members of consumer groups in a simulated cluster. They join, share partitions, commit and come back, as clients of
 //! both protocols do, in groups of one protocol and in mixed ones. Now and then a member dies, leaves, or stands still for
-//! longer than its session lasts, and answers are lost. Classic members are eager or cooperative.
+//! longer than its session lasts, and answers are lost. Classic members are eager or cooperative. Members of the
+//! consumer protocol may report a new partition late, as clients do while the application is busy.
 //!
 //! Checked are: a partition never has two owners (by what each of them was told, and when it asked); no committed offset
 //! goes back; no generation goes back; and when the faults are over, every group gets its work done again.
@@ -52,7 +53,7 @@ pub struct Groups {
     steadiness: u64,
     /// Chance in each turn that a member leaves, in thousandths.
     leaving: u32,
-    /// Chance in each turn that a member gives up what it was told to, in thousandths.
+    /// Chance in each turn that a member takes or gives up what it was told to, in thousandths.
     yielding: u32,
     pub witness: Witness,
     last: u64,
@@ -175,7 +176,11 @@ impl Groups {
         if cx.now >= member.owns_until && !member.owned.is_empty() {
             member.release();
         }
-        if !member.giving_up.is_empty() && (!is_unsteady || cx.rng.chance(self.yielding)) {
+        if !member.taking.is_empty() {
+            if !is_unsteady || cx.rng.chance(self.yielding) {
+                member.taking.clear();
+            }
+        } else if !member.giving_up.is_empty() && (!is_unsteady || cx.rng.chance(self.yielding)) {
             let given_up = std::mem::take(&mut member.giving_up);
             member.owned.retain(|partition, _| !given_up.contains(partition));
         }
@@ -250,7 +255,7 @@ impl Groups {
             commits,
         };
         if matches!(request, GroupRequest::ConsumerHeartbeat(_)) {
-            // From now on, the coordinator may count how long the member takes to give something up.
+            // From now on, the coordinator may count how long the member takes to report or give up a partition.
             member.owns_until = member.owns_until.min(cx.now + REBALANCE);
         }
         let ask = Event::Ask { node, life: open.node_life, id: open.id, request };
@@ -391,10 +396,14 @@ impl Groups {
                 .collect();
             member.giving_up = member.owned.keys().filter(|p| !assigned.contains(p)).copied().collect();
             let new: Vec<i32> = assigned.into_iter().filter(|p| !member.owned.contains_key(p)).collect();
-            let is_told_to_give_up = !member.giving_up.is_empty();
             self.check_free(at, &new, now)?;
             let member = &mut self.members[at];
-            member.owns_until = if is_told_to_give_up { member.owns_until } else { until };
+            member.taking.extend(&new);
+            if matches!(member.phase, Phase::Join) {
+                member.owns_until = open.sent + REBALANCE;
+            } else if member.giving_up.is_empty() && member.taking.is_empty() {
+                member.owns_until = until;
+            }
             member.owned.extend(new.iter().map(|&partition| (partition, 0)));
             if !new.is_empty() {
                 member.phase = Phase::Fetch;
