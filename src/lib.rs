@@ -14,7 +14,7 @@
 //! Begin with [`api`]. Implement [`Resident`] to keep your own state on the engine's cores, or [`shards::front::Front`]
 //! to serve your own network protocol from them.
 //!
-//! These parts work without a node, and each has an example:
+//! These parts can be used on their own, without starting an engine. Each has an example:
 //!
 //! | part | what it does | feature |
 //! |---|---|---|
@@ -24,10 +24,12 @@
 //! | [`isr`] | in-sync replicas and the high watermark of a partition | |
 //! | [`placement`] | places replicas on nodes and racks | |
 //!
+//! The main modules are:
+//!
 //! | module | content |
 //! |---|---|
 //! | [`config`] | all settings of a node, and where they come from |
-//! | [`metadata`] | what the nodes of a cluster agree on, and the requests that change it |
+//! | [`metadata`] | the replicated cluster metadata, and the requests that change it |
 //! | [`control`] | the state machine of the control core: proposals, elections, forming a cluster |
 //! | [`groups`] | the coordinator of consumer groups |
 //! | [`kafka`] | the Kafka protocol |
@@ -35,8 +37,8 @@
 //! | [`raft`], [`store`], [`runtime`] | drivers: metadata log, databases, threads, HTTP |
 //! | [`cli`] | the commands of the `highwater` program |
 //!
-//! `metadata`, `control`, `groups`, `swim` and `kafka` are pure: they touch no socket, file, thread or clock. They and `config`
-//! are compiled without any feature.
+//! `metadata`, `control`, `groups`, `swim` and `kafka` are pure: they touch no socket, file, thread or clock. These
+//! modules and `config` are always compiled. Cargo features add the rest:
 //!
 //! | feature | adds |
 //! |---|---|

@@ -95,8 +95,8 @@ fn filter_of(level: &str) -> Result<Targets, Failure> {
     Ok(quiet_openraft(level.parse().map_err(unusable)?, level))
 }
 
-/// Limits openraft's logging to errors, unless `level` mentions openraft. Otherwise it would warn about every message
-/// to a dead node. Highwater already logs an unresponsive peer once.
+/// Limits openraft's logging to errors, unless `level` mentions openraft. The reason is that openraft warns about every
+/// message sent to a dead node, while Highwater already reports an unresponsive peer once.
 fn quiet_openraft(filter: Targets, level: &str) -> Targets {
     match filter.default_level() {
         Some(default) if default > LevelFilter::ERROR && !level.contains("openraft") => {

@@ -16,9 +16,9 @@ use highwater::runtime::boot::Addresses;
 use highwater::runtime::signals::StopSignals;
 use serde_json::json;
 
-/// The global allocator is mimalloc, because a shard takes 50% more time with glibc's allocator. A shard allocates all
-/// responses to a batch of pipelined requests before it frees any, and glibc's per-thread cache is too small for so
-/// many buffers.
+/// The global allocator. A shard takes 50% more time with glibc's allocator than with mimalloc. The cause is request
+/// pipelining: a shard allocates the responses to a whole batch of requests before it frees any, and so many buffers
+/// overflow glibc's per-thread cache.
 #[cfg(feature = "mimalloc")]
 #[global_allocator]
 static ALLOCATOR: Wiping<mimalloc::MiMalloc> = Wiping(mimalloc::MiMalloc);
@@ -143,7 +143,7 @@ fn json_greeting(addresses: &Addresses) -> String {
     logging::json_line("INFO", fields)
 }
 
-/// Returns what is printed when the node is ready: a line for each listener, and a first command to try.
+/// Returns the banner printed when the node is ready: one line per listener, and an example command to try.
 fn greeting(config: &Config, addresses: &Addresses) -> String {
     let mut text = String::new();
     let mut listeners = addresses.clients.map(|_| config.listeners()).unwrap_or_default();

@@ -19,8 +19,8 @@ pub enum PartitionError {
     /// The offset lies outside the log, or a request to delete records names an offset above the high watermark.
     #[error("the offset lies outside the log")]
     OffsetOutOfRange,
-    /// A new leader's high watermark is still below the start of its epoch, or a follower has not
-    /// replicated the offset yet.
+    /// The offset cannot be served yet. On a new leader, the high watermark has not reached the first offset of the
+    /// leader epoch. On a follower, the requested offset has not been replicated.
     #[error("the high watermark of this epoch is not known yet")]
     OffsetNotAvailable,
     /// A batch has a wrong length or CRC.

@@ -1,16 +1,16 @@
 //! Splits a byte stream into frames. Each frame is preceded by its length as 4
 //! bytes, big-endian. Clients and peers both use this framing.
 //!
-//! This module is pure: it never touches a socket. A frame that arrives in a single slice of input is copied once.
-//! Consecutive small frames share one allocation, because a slice may hold hundreds of pipelined requests and one
-//! allocation per request would dominate the I/O driver's cost.
+//! This module is pure: it never touches a socket. A frame that arrives whole in one socket read is copied once.
+//! Consecutive small frames share one allocation. One read may hold hundreds of pipelined requests, and allocating for
+//! each request would dominate the I/O driver's cost.
 //!
 //! If much of a large frame is still missing, the driver takes the frame's buffer ([`FrameAssembler::take_body`]),
 //! reads from the socket directly into that buffer, and hands it back. This avoids a second copy.
 //!
-//! The memory that a frame takes depends on the bytes received, never on the announced
-//! length: a body's capacity is at most 64 KiB or four times the bytes in it, whichever
-//! is more. So a client that announces 100 MiB and sends little takes up little memory.
+//! A frame's buffer grows with the bytes received, not with the length that the sender announced. Its capacity is at
+//! most 64 KiB or four times the bytes received, whichever is more. So a client that announces 100 MiB and sends little
+//! takes up little memory.
 
 use bytes::Bytes;
 
@@ -31,8 +31,8 @@ const SMALL: usize = 1024;
 /// frames is in use, the whole allocation stays in memory.
 const RUN: usize = 4096;
 
-/// Detects a client that connected to the wrong port. If the supposed length field `announced` is really the first four
-/// bytes of another known protocol, returns that protocol's name.
+/// Detects a client that connected to the wrong port. `announced` holds the four bytes that were read as a frame's
+/// length. If they look like the start of TLS or HTTP, returns that protocol's name.
 pub fn foreign_protocol(announced: u32) -> Option<&'static str> {
     match &announced.to_be_bytes() {
         // A handshake record (22) of any version from SSL 3.0 to TLS 1.3.
@@ -66,7 +66,7 @@ pub enum FrameError {
 /// The body of a frame whose length is known, but whose end has not arrived yet.
 #[derive(Debug)]
 pub struct Body {
-    /// The bytes received so far. The driver receives the next ones into the spare capacity.
+    /// The bytes received so far. The I/O driver reads further bytes directly into this vector's spare capacity.
     pub bytes: Vec<u8>,
     len: usize,
 }
@@ -107,7 +107,7 @@ enum State {
         len: usize,
     },
     Body(Body),
-    /// The driver has taken out the body of the unfinished frame, to receive into it.
+    /// The I/O driver holds the unfinished frame's buffer, and reads from the socket directly into it.
     Taken,
     /// Framing is disabled: bytes are passed through as they arrive.
     Raw,
@@ -123,8 +123,8 @@ fn frame_len(announced: i32, max: u32) -> Result<usize, FrameError> {
     Ok(len as usize)
 }
 
-/// Copies the small, complete frames at the front of `input` into one allocation, and calls `each` with every
-/// frame as a slice of it. Returns the rest of `input`. Does nothing if there are fewer than two such frames.
+/// Copies the small, complete frames at the front of `input` into one shared buffer. Calls `each` with every frame's
+/// slice of that buffer, and returns the rest of `input`. Does nothing if there are fewer than two such frames.
 fn cut_run<'a>(input: &'a [u8], frame_bytes_max: u32, each: &mut impl FnMut(Bytes)) -> &'a [u8] {
     let small = SMALL.min(frame_bytes_max as usize);
     let frame_end = |start: usize| {
@@ -248,7 +248,7 @@ impl FrameAssembler {
         Some(body)
     }
 
-    /// Puts back the body into which the driver has received bytes. Returns the frame if it is complete.
+    /// Puts the body back after the I/O driver has read more bytes into it. Returns the frame if it is now complete.
     pub fn put_body(&mut self, body: Body) -> Option<Bytes> {
         assert!(matches!(self.state, State::Taken), "a body is put back where it was taken");
         assert!(body.bytes.len() <= body.len, "a body is not filled past the end of its frame");

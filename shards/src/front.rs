@@ -44,7 +44,7 @@ pub trait Front: Sized + 'static {
     type Session;
     /// The immutable snapshot of the cluster's metadata. It is cheap to clone and always replaced as a whole.
     type View: Clone + Debug + Send + 'static;
-    /// A session's request to the control core.
+    /// A session's request to the control core, which runs the node's control plane.
     type Request: Debug + Send + 'static;
     /// The control core's reply to a [`Self::Request`].
     type Reply: Debug + Send + 'static;
@@ -85,8 +85,8 @@ pub trait Front: Sized + 'static {
     /// Handles the expiry of a timer that the session set with [`Act::SetTimer`].
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, token: Token);
 
-    /// Handles a disconnect by the client, before [`Self::on_closed`] is called. `frames` were received but not yet
-    /// handled. No response can be sent. The default drops the frames.
+    /// Handles a disconnect by the client, before [`Self::on_closed`] is called. `frames` holds the frames that arrived
+    /// but have not been handled. The session can no longer respond to them. The default drops the frames.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, frames: Vec<Bytes>) {}
 
@@ -98,8 +98,8 @@ pub trait Front: Sized + 'static {
     /// while this number is at the shard's limit.
     fn in_flight(&self, session: &Self::Session) -> usize;
 
-    /// Returns the local shard that owns the replica of `partition`. A follower that tries to replicate from the wrong
-    /// shard is redirected to the owner. The default returns `None`, which is enough for a node with one shard.
+    /// Returns the shard that owns this node's replica of `partition`. If a follower tries to replicate from another
+    /// shard, it is redirected to the owner. The default returns `None`, which is enough for a node with one shard.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         None
@@ -118,9 +118,9 @@ pub trait Front: Sized + 'static {
         Throttles::new()
     }
 
-    /// Whether this listener carries a raw byte stream instead of frames with a 4-byte length prefix.
-    /// If so, [`Self::on_frame`] gets the bytes as they arrive, in pieces of any size.
-    /// Listeners are numbered in the order in which the shard was given their addresses.
+    /// Whether this listener carries a raw byte stream instead of length-prefixed frames. If so, [`Self::on_frame`]
+    /// gets the bytes as they arrive, in pieces of any size. `listener` is an index into the shard's list of listen
+    /// addresses.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn is_raw(&self, listener: u8) -> bool {
         false
@@ -132,9 +132,10 @@ pub trait Front: Sized + 'static {
         false
     }
 
-    /// Whether the shard opens an in-process session, which lets the embedding program act as a client. The session's
-    /// connection id is [`ConnId::INSIDE`]. The session gets an empty frame after each metadata change and each call of
-    /// `Gate::knock`. Bytes that it sends are discarded.
+    /// Whether the shard opens an in-process session, through which the embedding program acts as a client.
+    ///
+    /// This session has the connection id [`ConnId::INSIDE`] and no socket, so any bytes that it sends are discarded.
+    /// The shard wakes it with an empty frame whenever the metadata changes or the program calls `Gate::knock`.
     fn has_inside(&self) -> bool {
         false
     }
@@ -143,8 +144,9 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_view(&mut self, now: Instant, view: &Self::View) {}
 
-    /// Handles each renewal of the node's leadership lease. After `until`, the node's partitions refuse clients and its
-    /// metadata may be stale. A standalone node needs no lease and never gets this call.
+    /// Handles each renewal of the node's leadership lease, which expires at `until`. After that, the node's partitions
+    /// refuse client requests, and the node's metadata may be stale. A standalone node has no lease and never gets this
+    /// call.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_lease(&mut self, until: Instant) {}
 
@@ -179,7 +181,7 @@ pub struct ClientCertificate {
     pub subject: String,
 }
 
-/// The context of one call to a session: the state that the session can read, and the actions that it requests.
+/// The context passed to each session callback. It holds read-only state and collects the session's actions.
 #[derive(Debug)]
 pub struct Cx<'a, F: Front> {
     /// The monotonic time of this call.
@@ -313,8 +315,10 @@ pub enum CloseReason {
     TooMany,
     /// The shard is shutting down.
     Stopping,
-    /// A newer connection to the same peer replaced this connection, or replication no longer needs it. For a client: this
-    /// node has lost contact with the controller, and the client is to use another node.
+    /// The connection is obsolete for one of these reasons:
+    /// - a newer connection to the same peer has replaced it
+    /// - replication no longer needs it
+    /// - this node has lost contact with the controller, so the client should use another node
     Superseded,
     /// The connection belongs to an earlier incarnation of the peer's node.
     StalePeer,

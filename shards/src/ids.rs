@@ -4,8 +4,8 @@
 
 use std::fmt;
 
-/// A hash map with an unseeded hash function. The order of iteration depends only on earlier insertions and
-/// removals, so that a simulation can be repeated. Keys must not be chosen by clients, who could make them collide.
+/// A hash map with an unseeded hash function, which makes simulations reproducible: the iteration order depends only on
+/// earlier insertions and removals. Never use keys that clients choose, because a client could force collisions.
 pub type Map<K, V> = hashbrown::HashMap<K, V, rustc_hash::FxBuildHasher>;
 
 macro_rules! number {
@@ -54,8 +54,8 @@ number! {
     Revision(u64)
 }
 number! {
-    /// The metadata revision at which a node registered. It increases with every registration in the cluster, so
-    /// messages for an earlier incarnation of a node can be recognised and refused.
+    /// The metadata revision at which a node registered. A node gets a higher value each time it registers. This lets a
+    /// receiver recognise and refuse messages for an earlier incarnation of the node.
     RegistrationEpoch(u64)
 }
 number! {
@@ -78,8 +78,8 @@ number! {
 impl ConnId {
     /// The connection id of the in-process session, which has no socket. See [`crate::front::Front::has_inside`].
     pub const INSIDE: Self = Self(u64::MAX - 1);
-    /// The listener index reserved for connections on which another node acts as a client. The control core has already
-    /// authenticated these connections.
+    /// The listener index reserved for client connections that come from other nodes of the cluster. The node's control
+    /// plane has already authenticated these connections.
     pub const NODES: u8 = u8::MAX - 1;
     /// The bit position of the listener index within a connection id.
     pub const LISTENER_SHIFT: u32 = 56;

@@ -49,25 +49,24 @@ pub enum Acks {
 pub enum Op {
     /// Appends one or more record batches.
     ///
-    /// All batches are validated before the first is appended. If the journal then runs out of room, the operation
-    /// fails, but the batches already appended stay in the log. To the producer this looks like a lost response. An
-    /// idempotent producer sends one batch at a time, so its retry creates no duplicates.
+    /// All batches are validated before the first is appended. If the journal runs out of room partway, the operation
+    /// fails, but the batches already appended stay in the log. As after a lost response, a retry may then create
+    /// duplicates. An idempotent producer is not affected, because it sends only one batch per append.
     Append {
         /// How far the records must be replicated before the client is answered.
         acks: Acks,
-        /// If the append is still waiting for other replicas at this deadline, it fails with
-        /// [`PartitionError::TimedOut`].
+        /// Time at which the append fails with [`PartitionError::TimedOut`] if it is still waiting for other replicas.
         deadline: Instant,
         /// The encoded record batches, as the producer sent them.
         records: Bytes,
     },
     /// Reads complete batches below the high watermark, beginning with the batch that holds `offset`.
     Read {
-        /// Whether a follower may serve the read, up to the follower's high watermark
-        /// (KIP-392). Otherwise only the leader may.
+        /// Whether a follower may serve the read (KIP-392). A follower returns records only up to its own high
+        /// watermark.
         from_follower: bool,
-        /// Followers that are nearer to the client than the leader (KIP-392). If one of them is known to hold `offset`,
-        /// the leader returns no records and names that follower in [`ReadOut::nearer`].
+        /// The followers that are closer to the client than the leader is (KIP-392). If one of them is known to hold
+        /// `offset`, the leader returns no records and redirects the client to it with [`ReadOut::nearer`].
         nearer: Vec<NodeId>,
         /// The leader epoch that the client believes to be current, used for fencing (rule R4 in `shards/README.md`).
         current_epoch: Option<LeaderEpoch>,
@@ -77,8 +76,8 @@ pub enum Op {
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
-        /// If fewer bytes than this are available, the shard answers the read and also registers a long poll (watch).
-        /// With 0, no watch is registered. The watch fires once, when more records are available or this replica stops
+        /// Threshold for long polling; 0 disables it. If fewer bytes are available, the shard still answers the read,
+        /// but also registers a *watch*. The watch fires once, when more records are available or this replica stops
         /// serving the partition. The session then gets an [`Answer::Readable`] with this read's token.
         watch_below_bytes: u32,
     },
@@ -104,8 +103,8 @@ pub enum Op {
         /// The new log start offset, or `None` for the high watermark. An offset above the high watermark is refused
         /// with [`PartitionError::OffsetOutOfRange`]. An offset below the log start is accepted and changes nothing.
         before: Option<Offset>,
-        /// If the deletion is not known to be durable by this time, the operation fails with
-        /// [`PartitionError::TimedOut`].
+        /// Time at which the operation fails with [`PartitionError::TimedOut`] if the deletion is not yet confirmed as
+        /// durable.
         deadline: Instant,
     },
     /// Runs a [`Self::Read`] or [`Self::Locate`] with `read_committed` isolation: the last stable offset takes the
@@ -113,11 +112,12 @@ pub enum Op {
     Committed(Box<Op>),
     /// Runs an [`Self::Append`] of a transactional batch once the coordinator has verified the transaction (KIP-890).
     InTransaction(Claim, Box<Op>),
-    /// Appends batches on behalf of transactional producers, and is answered like an [`Self::Append`] with
-    /// [`Acks::All`]. Duplicate transaction markers are skipped. If a batch is refused, the ones before it stay in the
-    /// log.
+    /// Appends transaction markers or transactional batches that come from the control plane, not from a produce
+    /// request. The answer is the same as for an [`Self::Append`] with [`Acks::All`]. Duplicate markers are skipped. If
+    /// a batch is refused, the batches before it stay in the log.
     WriteTransactional {
-        /// The leader epoch that the sender knew when it made the request. The batches are refused in any other epoch.
+        /// The leader epoch that the sender believes to be current. The batches are refused if the actual epoch
+        /// differs.
         current_epoch: LeaderEpoch,
         /// Time at which the operation is answered with [`PartitionError::TimedOut`].
         deadline: Instant,
@@ -210,7 +210,7 @@ pub struct ReadOut {
     pub aborted: Vec<Aborted>,
 }
 
-/// Why a read was refused, with the log's readable range to help the client find a valid offset.
+/// A refused read. It may include the log's readable range, to help the client find a valid offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadError {
     /// Why the read was refused.
@@ -265,7 +265,7 @@ pub enum Durability {
     Replicated,
 }
 
-/// The committed metadata of one partition, for the shard that owns its local replica.
+/// The committed metadata of one partition. It is sent to the shard that hosts the partition on this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Assignment {
     /// The partition that is assigned.
@@ -324,7 +324,8 @@ pub struct LogConfig {
     pub compact: bool,
     /// A segment is deleted once its newest record reaches this age. `None` sets no limit.
     pub retention_ms: Option<i64>,
-    /// The oldest segment is deleted if the remaining segments still total at least this size. `None` sets no limit.
+    /// Size limit of the log, or `None` for no limit. The oldest segment is deleted if the log would still have at
+    /// least this size without it.
     pub retention_bytes: Option<u64>,
     /// Age that records must have before they are compacted.
     pub compaction_lag_ms: i64,
@@ -379,9 +380,11 @@ pub struct IsrChange {
     pub isr: Vec<(NodeId, RegistrationEpoch)>,
 }
 
-/// Why an [`IsrChange`] was refused (rules R9 and R10 in `shards/README.md`). Only definite refusals are reported. If
-/// the outcome is uncertain, the high watermark keeps waiting for the members of the proposed ISR until an
-/// [`Assignment`] arrives.
+/// Why an [`IsrChange`] was refused (rules R9 and R10 in `shards/README.md`).
+///
+/// A refusal is reported only if the change is certain not to take effect. If the outcome is uncertain, the leader
+/// keeps its proposal until an [`Assignment`] arrives. Meanwhile, a record is committed only once the proposed members
+/// have it too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IsrRefusal {
     /// A proposed member is fenced or stopping, or the proposal has an outdated registration epoch for it.
@@ -390,7 +393,7 @@ pub enum IsrRefusal {
     NotAttempted,
 }
 
-/// Messages from the control core to a shard, in the order of metadata revisions. `V` is the immutable metadata
+/// Messages from the control core to a shard. They arrive in metadata revision order. `V` is the immutable metadata
 /// snapshot that sessions read, and `R` is the reply to a session's request.
 #[derive(Clone, Debug)]
 pub enum FromControl<V, R> {
@@ -416,10 +419,10 @@ pub enum FromControl<V, R> {
         /// The outcome of the request.
         reply: R,
     },
-    /// All nodes of the cluster. This message is sent whenever a node changes. It precedes any delta
-    /// that refers to the changed node.
+    /// The full list of the cluster's nodes, sent whenever a node's state changes. It arrives before any delta that
+    /// refers to the changed node.
     Nodes(Arc<[PeerNode]>),
-    /// Reports that a proposal of [`ToControl::AlterIsr`] was definitely refused.
+    /// Reports that an ISR change proposed with [`ToControl::AlterIsr`] was refused and will not take effect.
     IsrRefused {
         /// The partition whose ISR was to change.
         partition: PartitionId,
@@ -438,7 +441,7 @@ pub enum FromControl<V, R> {
         /// The operation to execute.
         op: Op,
     },
-    /// The coordinator's answer to one or more requests from a [`ToControl::Verify`].
+    /// The transaction coordinator's answer to one or more of the verifications requested with [`ToControl::Verify`].
     Verified {
         /// The [`Verification::number`] of each request.
         numbers: Vec<u64>,
@@ -505,10 +508,10 @@ pub enum ToControl<Q> {
         /// The proposals, each for one partition.
         changes: Vec<IsrChange>,
     },
-    /// Requests a connection to `shard` of `node`. The control core's I/O driver opens and authenticates the
-    /// connection, and hands it to the requesting shard's I/O driver. The requesting shard then receives exactly one
-    /// [`crate::shard::PeerInput::Opened`] or [`crate::shard::PeerInput::DialFailed`]. After a failure, it retries with
-    /// backoff.
+    /// Requests a connection to a shard on another node. The control core opens and authenticates the connection, and
+    /// hands it to the I/O driver of the requesting shard. That shard then receives exactly one result:
+    /// [`crate::shard::PeerInput::Opened`] or [`crate::shard::PeerInput::DialFailed`]. After a failure, the shard
+    /// retries with backoff.
     Dial {
         /// The node to connect to.
         node: NodeId,

@@ -1,7 +1,8 @@
-//! A detailed view of one shard for operators: every replica, every outgoing stream, and a sample of timed appends.
+//! A detailed snapshot of one shard for operators: its replicas, its outgoing replication streams, and latency traces
+//! of sampled appends.
 //!
-//! This module has only data types. Unlike [`crate::stats`], an observation grows with the number of partitions, so a
-//! shard makes one only while an operator is watching.
+//! This module has only data types. Unlike [`crate::stats`], the snapshot grows with the number of partitions, so a
+//! shard takes one only while an operator is watching.
 
 use std::time::Duration;
 
@@ -77,10 +78,10 @@ pub struct Stream {
     pub credit_bytes: u64,
     /// The flow-control window: the value of `credit_bytes` when nothing is in flight.
     pub window_bytes: u64,
-    /// Records that the follower lacks, summed over its partitions.
+    /// The follower's lag in records, summed over its partitions.
     pub lag_records: u64,
-    /// Time since the follower was last caught up, on its most delayed partition. Partitions for which the follower is
-    /// outside the ISR are ignored.
+    /// The follower's largest time lag among the partitions for which it is in the ISR. The time lag is the time since
+    /// it was last caught up.
     pub lag_us: u64,
 }
 
@@ -95,7 +96,7 @@ pub struct Trace {
     pub bytes: u64,
     /// When the records were appended to the log. This is zero unless they had to wait for room in the journal.
     pub appended_us: u64,
-    /// When the leader had flushed the records, or `None` if the topic's durability does not wait for that.
+    /// When the leader's flush of the records completed, or `None` if the topic commits without waiting for a flush.
     pub flushed_us: Option<u64>,
     /// The in-sync followers to which the records were sent.
     pub followers: Vec<FollowerTrace>,

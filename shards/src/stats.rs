@@ -32,8 +32,8 @@ pub struct ShardStats {
     pub batches_appended: u64,
     /// Appends that were refused at once. Failures while waiting for replicas do not count.
     pub appends_refused: u64,
-    /// The part of `appends_refused` that was due to overload. The usual cause is a disk that cannot keep up. Overload
-    /// can also mean too much decompression work, or too many bytes waiting for transaction verification.
+    /// The appends in `appends_refused` that were refused because of overload. Usually the disk could not keep up.
+    /// Other causes are too much decompression work, and too many bytes waiting for transaction verification.
     pub appends_overloaded: u64,
     /// Appends whose response throttled the producer.
     pub appends_throttled: u64,
@@ -49,7 +49,7 @@ pub struct ShardStats {
     pub mail_sent: u64,
     /// Counters of replication, as leader and as follower.
     pub replication: ReplicationStats,
-    /// The lag of each node that has replicas of partitions led by this shard, sorted by node id.
+    /// The lag of each node that follows a partition led by this shard, sorted by node id.
     pub followers: Vec<FollowerStats>,
     /// Counters of the shard's journal (write-ahead log).
     pub journal: JournalStats,
@@ -77,8 +77,8 @@ pub struct ShardStats {
 /// Largest number of partitions in [`ShardStats::partitions`].
 pub const PARTITIONS_MAX: usize = 1000;
 
-/// A shard's replication metrics, as leader and as follower. The fields up to `streams_in` are
-/// gauges; the others are counters since the start.
+/// A shard's replication metrics, as leader and as follower. The fields from `leading` through `streams_in` are gauges.
+/// The rest are cumulative counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplicationStats {
     /// Partitions that this shard leads.
@@ -118,7 +118,7 @@ pub struct ReplicationStats {
     pub bytes_in: u64,
     /// Subscription requests received from followers, each for one partition.
     pub subscriptions: u64,
-    /// Subscriptions that this shard refused, or ended later by sending the follower a refusal.
+    /// Subscriptions that this shard refused as leader, either at once or after first accepting them.
     pub subscriptions_refused: u64,
 
     /// Proposals of this shard to shrink an ISR, whether committed or not.
@@ -136,7 +136,7 @@ pub struct ReplicationStats {
     pub misfits: u64,
 }
 
-/// The lag of another node's replicas, over all partitions that this shard leads.
+/// The lag of one follower node, aggregated over the partitions that this shard leads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FollowerStats {
     /// The node that holds the follower replicas.
@@ -158,8 +158,8 @@ pub struct FollowerStats {
 pub struct Latencies {
     /// Number of recorded durations.
     pub count: u64,
-    /// Number of durations per bucket. Bucket `i` counts those of at least 2^(i-1) and less than
-    /// 2^i microseconds. The first bucket has no lower bound, and the last one no upper bound.
+    /// Number of durations per bucket. Bucket `i` covers `2^(i-1)..2^i` microseconds. The first bucket has no lower
+    /// bound, and the last has no upper bound.
     pub buckets: [u64; LATENCY_BUCKETS],
     /// Sum of all recorded durations.
     pub sum: Duration,
@@ -202,11 +202,12 @@ pub struct StorageStats {
     pub segments: u64,
     /// Current size of all segments of the shard.
     pub segment_bytes: u64,
-    /// Bytes of the batches that are not yet written to a segment.
+    /// Bytes of batches that have been appended to the journal but not yet moved to a segment.
     pub unmoved_bytes: u64,
     /// Checkpoints completed since the start.
     pub checkpoints: u64,
-    /// Bytes of batches that were never copied, because their journal file was hard-linked as a segment.
+    /// Bytes of batches that became part of a segment without being copied: their journal file was hard-linked as the
+    /// segment.
     pub adopted_bytes: u64,
     /// Segments deleted by retention, or because a client deleted all their records.
     pub segments_deleted: u64,
@@ -216,7 +217,7 @@ pub struct StorageStats {
     pub compaction_bytes_in: u64,
     /// Size of the segments that compactions have written to replace old ones, in bytes.
     pub compaction_bytes_out: u64,
-    /// How many segment reads were served from bytes that had been read ahead.
+    /// How many segment reads were served from the read-ahead buffer.
     pub read_ahead_hits: u64,
     /// How many segment reads were urgent, and so were issued at once instead of yielding to disk writes.
     pub urgent_reads: u64,

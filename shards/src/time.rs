@@ -1,4 +1,5 @@
-//! The [`Instant`] type and a table of timers. Drivers read instants from the clock; pure code only compares them.
+//! The [`Instant`] type and a table of timers. The I/O drivers read the clock, and pass instants to the code that does
+//! no I/O.
 //!
 //! Nothing here reads a clock.
 
@@ -76,9 +77,10 @@ impl LogLimit {
     }
 }
 
-/// Deadlines by key, with at most one per key. The table is tickless, so it uses no CPU until a deadline is due.
+/// A table of timers, with at most one deadline per key. It has no periodic tick, so it uses no CPU until a deadline is
+/// due.
 ///
-/// Keys that are due at the same instant fire in the order of the keys, so that a simulation can be repeated.
+/// Timers with the same deadline fire in key order, which keeps simulations deterministic.
 #[derive(Debug)]
 pub struct TimerTable<K> {
     by_key: Map<K, Instant>,

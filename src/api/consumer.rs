@@ -25,7 +25,8 @@ const RETRY: Duration = Duration::from_millis(20);
 pub enum Start {
     /// The oldest retained record.
     Earliest,
-    /// Reads only records written from now on. For a remote leader, "now" is when it receives the consumer's request.
+    /// The current end of the log, so that only new records are read. If the leader is on another node, the end is
+    /// determined when that node receives the consumer's request.
     Latest,
     /// The record with this offset.
     Offset(u64),
@@ -48,7 +49,7 @@ impl ConsumerBuilder {
         Self { site: Arc::clone(site), topic: topic.to_owned(), start: Start::Latest, ahead_bytes: 32 << 20 }
     }
 
-    /// Sets where to begin. The default is [`Start::Latest`].
+    /// Sets the position at which reading starts. The default is [`Start::Latest`].
     pub fn from(mut self, start: Start) -> Self {
         self.start = start;
         self
@@ -131,8 +132,8 @@ impl Owner for Signal {
 enum State {
     /// The start offset is not resolved yet.
     Starting(Start),
-    /// The consumer is looking up the offset for `timestamp_ms`. If no record matches, reading starts at `end`, which
-    /// was the end of the log before the lookup.
+    /// The consumer is looking up the offset for `timestamp_ms`. `end` is where the log ended before the lookup;
+    /// reading starts there if no record matches.
     Searching { timestamp_ms: i64, end: Offset },
     /// The next offset to read.
     At(Offset),
@@ -217,8 +218,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Picks up partitions that were added to the topic. A plain consumer reads them from their first record; a group
-    /// member's consumer adds them as paused.
+    /// Picks up partitions that were added to the topic. A standalone consumer reads them from the beginning. In a
+    /// consumer group, they stay paused until they are assigned to this member.
     fn grow(&mut self) {
         for index in self.lanes.len()..self.site.partitions(&self.topic) {
             self.lanes.push(Lane { state: self.state_of_new, changes: 0 });
@@ -290,7 +291,7 @@ impl Consumer {
         }
     }
 
-    /// Schedules a retry of a partition: after a backoff, a synthetic `Answer::Readable` arrives in the inbox.
+    /// Schedules a retry of a partition's request, by posting an `Answer::Readable` to the inbox after a backoff.
     fn later(&self, token: Token) {
         let inbox = Arc::clone(&self.inbox);
         self.site.alarm().after(RETRY, move || {

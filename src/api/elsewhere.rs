@@ -20,7 +20,7 @@ use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, 
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use crate::runtime::NodeClient;
 
-/// The last version of Produce and Fetch that identifies topics by name instead of id.
+/// The newest version of Produce and Fetch that identifies topics by name. Later versions use topic ids.
 const BY_NAME: i16 = 12;
 /// Timeout for a request to another node.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -236,15 +236,15 @@ fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
     Ok(ReadOut { high_watermark, log_start, watching: true, ..super::record::fetched(told) })
 }
 
-/// Maps the Kafka error code of a read to a partition error. `StorageFull` and `StorageFailed` share one code, which
-/// for a read always means `StorageFailed`.
+/// Converts the Kafka error code of a read to a partition error. Kafka has one code for both `StorageFull` and
+/// `StorageFailed`. A read cannot fail for lack of space, so here that code means `StorageFailed`.
 fn check_read(code: i16) -> Result<(), PartitionError> {
     check(code).map_err(|error| {
         if error == PartitionError::StorageFull { PartitionError::StorageFailed } else { error }
     })
 }
 
-/// Maps a Kafka error code back to the partition error that produces it.
+/// Converts a Kafka error code to the corresponding partition error.
 fn check(code: i16) -> Result<(), PartitionError> {
     use PartitionError as E;
     const ERRORS: [PartitionError; 15] = [

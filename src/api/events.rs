@@ -33,8 +33,8 @@ pub enum Event {
     NodeCame { node: NodeId },
 }
 
-/// A stream of cluster changes, starting when the stream is created. Events do not pile up: a slow reader gets only the
-/// net difference and misses transient changes.
+/// A stream of the cluster changes that occur after its creation. Events do not pile up: a slow reader sees only the
+/// net change since its last read, and misses intermediate states.
 pub struct Events {
     images: watch::Receiver<Arc<Image>>,
     seen: Arc<Image>,

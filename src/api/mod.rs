@@ -20,7 +20,7 @@
 //!
 //! Every asynchronous operation can be awaited in any async runtime, or blocked on by a plain thread.
 //!
-//! A broker with a protocol of its own implements [`highwater_shards::front::Front`], and adds it with
+//! To serve a custom protocol, implement [`highwater_shards::front::Front`] and register the implementation with
 //! [`Config::serve`](crate::Config::serve).
 
 mod advice;
@@ -72,7 +72,7 @@ use crate::runtime::{Command, NodeError, Snapshot, ask};
 /// How long the creation of a topic may take.
 const CREATE_MAX: Duration = Duration::from_secs(30);
 
-/// Builds a node's configuration by overriding individual keys of the defaults.
+/// Builds a node's configuration. It starts from the defaults and overrides individual keys.
 #[derive(Debug, Default)]
 pub struct EngineBuilder {
     settings: Vec<Setting>,
@@ -115,7 +115,7 @@ impl EngineBuilder {
     }
 }
 
-/// A configuration to start an engine with: a [`Config`] built by the program, or the result of [`load`].
+/// An engine's configuration: either a [`Config`] built by the program, or the result of [`load`].
 pub trait Settings {
     /// Checks the configuration as a whole.
     ///
@@ -123,7 +123,7 @@ pub trait Settings {
     /// When a value is not valid, or values contradict each other.
     fn checked(self) -> Result<Loaded, Failure>;
 
-    /// Returns what the program adds to the node's cores: custom protocols, per-core state and executors.
+    /// Returns the program's extensions that run on the node's cores: custom protocols, per-core state and executors.
     fn on_cores(&self) -> OnCores {
         OnCores::default()
     }
@@ -215,7 +215,7 @@ impl Engine {
         async move { ready.wait_for(|ready| *ready).await.is_ok() }
     }
 
-    /// Returns where the node listens.
+    /// Returns the addresses on which the node listens.
     pub fn addresses(&self) -> &Addresses {
         &self.addresses
     }

@@ -15,7 +15,7 @@ use crate::kafka::messages::fetch::PartitionData;
 /// Maximum size of the decompressed records of one batch, in bytes.
 const BATCH_BYTES_MAX: usize = 1 << 30;
 
-/// A record to publish. It borrows its bytes, which are copied once, into the batch that is sent.
+/// A record to publish. It borrows its key, value and headers. The producer copies them once, into the outgoing batch.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Record<'a> {
     pub(super) key: Option<&'a [u8]>,
@@ -131,7 +131,7 @@ pub(crate) fn fetched(data: &PartitionData) -> ReadOut {
 #[derive(Clone)]
 pub struct Records {
     partition: u32,
-    /// Each batch with its decompressed records.
+    /// The header and the decompressed records of each batch.
     batches: Vec<(BatchHeader, Bytes)>,
     /// The requested start offset; the first batch may also hold earlier records.
     from: Offset,
@@ -173,7 +173,7 @@ impl Records {
         Ok(Self { partition, batches, from, next })
     }
 
-    /// Whether the read returned only transaction markers and aborted transactions.
+    /// Whether there is nothing to deliver: the read returned at most transaction markers and aborted transactions.
     pub(super) fn is_void(&self) -> bool {
         self.batches.is_empty()
     }

@@ -1,5 +1,5 @@
-//! Routes the operations of a producer or consumer to the partition leaders. Local shards are reached without a socket,
-//! and other nodes over their cluster port.
+//! Routes the operations of a producer or consumer to the partition leaders. A leader on this node is reached without a
+//! socket. A leader on another node is reached through that node's cluster port.
 
 #![expect(clippy::disallowed_types, reason = "driver: several threads may open a way to the same node")]
 
@@ -19,7 +19,7 @@ use crate::metadata::image::Topic;
 /// Routes the operations of one producer or consumer for a single topic.
 pub(super) struct Roads {
     topic: Arc<str>,
-    /// Distinguishes the topic from a recreated topic of the same name, which has different offsets.
+    /// The topic's id. A recreated topic of the same name has another id, and its offsets are unrelated.
     id: TopicId,
     site: Arc<Site>,
     inbox: Arc<Inbox>,

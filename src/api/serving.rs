@@ -26,7 +26,7 @@ pub struct Serving {
     on_cores: OnCores,
 }
 
-/// What the program adds to a node's cores: custom protocols, per-core state and executors.
+/// The embedding program's extensions to a node: custom protocols, per-core state and executors.
 #[derive(Clone, Default)]
 pub struct OnCores {
     protocols: Vec<Protocol>,
@@ -40,8 +40,8 @@ impl fmt::Debug for Serving {
     }
 }
 
-/// Type-erased call queues of the application's per-core state. [`Engine::resident`](super::Engine::resident) downcasts
-/// them.
+/// The queues that carry calls to the application's per-core state, with their type erased.
+/// [`Engine::resident`](super::Engine::resident) downcasts them.
 pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
 
 /// Prepares the application's per-core state for the given number of shards.
@@ -64,12 +64,14 @@ impl Config {
         Serving { config: self, on_cores: OnCores::default() }.resident(make)
     }
 
-    /// Runs the shards on the program's own glommio executors. At startup, `host` is called with each shard. `host`
-    /// must pass the shard to an executor, which awaits [`HostedShard::run`].
+    /// Runs the shards on the program's own glommio executors. At startup, `host` is called once per shard. It must
+    /// pass the shard to an executor, and that executor must await [`HostedShard::run`].
     ///
-    /// Nothing on such an executor may block on the engine, because that would also block the shard that has to
-    /// respond. So start the engine on another thread, await handles through a [`Relay`](crate::glommio::Relay), and
-    /// stop the engine with [`Engine::shutdown`](super::Engine::shutdown).
+    /// Code on these executors must never block waiting for the engine: the shard that has to respond runs on the same
+    /// thread. Instead:
+    /// - Start the engine on another thread.
+    /// - Await the engine's futures through a [`Relay`](crate::glommio::Relay).
+    /// - Stop the engine with [`Engine::shutdown`](super::Engine::shutdown).
     ///
     /// ```
     /// use highwater::glommio::runtime::{LocalExecutorBuilder, spawn_local};

@@ -49,7 +49,7 @@ impl Site {
         partition_config(topic, image, &self.defaults).batch_bytes_max as usize
     }
 
-    /// Whether the node of this engine has ended.
+    /// Whether this engine's node has stopped.
     pub fn has_stopped(&self) -> bool {
         self.images.has_changed().is_err()
     }

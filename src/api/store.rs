@@ -15,8 +15,10 @@ use crate::metadata::request::{Reply, Request, Why};
 /// voters. If a write fails, [`Error::outcome`] says whether it may still take effect.
 ///
 /// The size limits are 1 KiB per key, 16 KiB per value and 8 MiB in total. Each pair counts an extra 128 bytes toward
-/// the total. Operations fail while any node runs a release that predates the store. Once the store has been used, such
-/// nodes can no longer join.
+/// the total.
+///
+/// Operations fail while any node runs an older release that lacks this store. Once the store has been used, a node
+/// with such a release can no longer join the cluster.
 #[derive(Clone, Debug)]
 pub struct Store(pub(super) Arc<Site>);
 
@@ -48,7 +50,8 @@ impl Store {
         self.run(StoreOp::Write { key: owned(key), value: None, expected: None }, |_, _| ())
     }
 
-    /// Sets `key` to `new` if its value is `expected`. Returns whether the value matched. `None` means an absent key.
+    /// Sets `key` to `new` if its current value is `expected`, and returns whether the value matched. If `expected` is
+    /// `None`, the key must be absent. If `new` is `None`, the key is deleted.
     pub fn compare_and_set(
         &self,
         key: impl AsRef<[u8]>,
@@ -75,7 +78,7 @@ impl Store {
     }
 }
 
-/// Waits until this node has applied `op`. Returns `false` if the key did not have the expected value.
+/// Commits `op`, and waits until this node has applied it. Returns `false` if a compare-and-set did not match.
 async fn commit(site: &Site, op: StoreOp) -> Result<bool> {
     let Some(Reply::Store(result)) = site.client.ask(Request::Store(op)).await else {
         return Err(Error::stopped().unknown());

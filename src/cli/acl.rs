@@ -36,7 +36,7 @@ pub enum AclCommand {
     #[command(mut_arg("principal", |arg| arg.required(true)), mut_arg("operation", |arg| arg.required(true)))]
     #[command(group(ArgGroup::new("resource").args(["topic", "group", "transactional_id", "cluster"]).multiple(true).required(true)))]
     Create(AclArgs),
-    /// List the ACLs that match the flags, including prefixed and wildcard ACLs that cover a named resource
+    /// List the ACLs that match the flags. A resource name also matches the prefixed and wildcard ACLs that cover it
     List(AclArgs),
     /// Show the ACLs that match the flags exactly, and delete them with --execute
     Delete {
@@ -211,8 +211,8 @@ impl AclArgs {
         Ok(response.resources.iter().flat_map(described).filter(matches).collect())
     }
 
-    /// Prints the ACLs that were changed, and returns the first failure. `errors` has the node's error code and message
-    /// for each ACL, in order.
+    /// Prints the ACLs that were created or deleted, and returns the first failure. `errors` yields the node's error
+    /// code and message for each entry of `acls`, in order.
     fn report(
         &self,
         done: &str,

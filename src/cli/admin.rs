@@ -22,14 +22,14 @@ use crate::error::{ExitStatus, Failure};
 
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// The response of a node. A body that is not JSON becomes a JSON string.
+/// A node's HTTP response. A body that is not valid JSON is stored as a JSON string.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Answer {
     pub status: u16,
     pub body: Value,
 }
 
-/// Delay before a request to change the cluster is retried, or its progress is polled.
+/// Interval between retries of a cluster change, and between polls of its progress.
 pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
 /// Sends the commands' HTTP requests to a node. Tests substitute a fake node with scripted responses.
@@ -81,7 +81,8 @@ impl Answer {
     }
 }
 
-/// Posts `body` to `path`. Retries until the node applies the request or rejects it permanently, or until the timeout.
+/// Posts `body` to `path`, and returns the node's success message. Retries for as long as the node answers `try_again`,
+/// up to the command's timeout.
 pub(super) fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Failure> {
     Ok(insist(node, path, body)?.read::<Value>()?["done"].as_str().unwrap_or("done").to_owned())
 }
@@ -236,8 +237,8 @@ mod tests {
 
     use super::*;
 
-    /// Starts a server that sends `answer` to its first client. Returns the server's address and its thread, which
-    /// yields the client's request.
+    /// Starts a server that sends `answer` to its first client. Returns the server's address and thread. Joining the
+    /// thread returns the request that the client sent.
     fn server(answer: &'static str) -> (String, std::thread::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap().to_string();

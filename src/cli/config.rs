@@ -1,4 +1,5 @@
-//! `highwater config`: checks a configuration, or diffs, reloads or changes the configuration of running nodes.
+//! `highwater config`: checks a configuration. For running nodes, it also shows pending changes, reloads the
+//! configuration, or sets keys.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -69,7 +70,7 @@ pub struct CheckArgs {
 }
 
 impl ConfigCommand {
-    /// Carries out the command, and returns what is to be printed to standard output.
+    /// Runs the command, and returns the text for standard output.
     pub fn run(&self) -> Result<String, Failure> {
         let mut out = Vec::new();
         self.run_to(&mut out)?;
@@ -91,8 +92,8 @@ impl ConfigCommand {
 }
 
 impl NodesArgs {
-    /// Sends `order` to the nodes, and prints the configuration differences that they return. The `live` argument is
-    /// the label for differences that take effect without a restart.
+    /// Sends the request `order` to the selected nodes, and prints the changed keys that each node reports. Each key is
+    /// labeled "needs a restart", or with the text `live` if it needs none.
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {

@@ -1,4 +1,4 @@
-//! The flags that select a command's target node and credentials, and the connections opened with them.
+//! The flags that select a command's target node and credentials, and the code that connects to that node.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -54,9 +54,9 @@ pub struct AdminArgs {
 /// The flags for TLS, login and the context file (a file of saved connection settings).
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
-    /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. If neither
-    /// this flag nor HIGHWATER_CONTEXT is set, they come from variables such as HIGHWATER_BOOTSTRAP and
-    /// HIGHWATER_ADMIN, then from default.yaml
+    /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. Without this flag
+    /// or HIGHWATER_CONTEXT, each setting is read from its environment variable (such as HIGHWATER_BOOTSTRAP or
+    /// HIGHWATER_ADMIN), or else from default.yaml
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
     /// Use TLS; --tls-ca and --tls-cert imply it

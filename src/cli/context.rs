@@ -1,8 +1,8 @@
 //! Fills in the address and credential flags that are missing from a command line. Values come first from `HIGHWATER_*`
 //! variables, then from a context file (a YAML file of saved connection settings).
 //!
-//! If the user names a context, the variables are ignored, because they may be meant for another cluster. Commands see
-//! only the resulting flags, so the same precedence applies to every command.
+//! If the user selects a context file by name, the variables are ignored, because they may be meant for another
+//! cluster. The values are inserted into the command line as flags, so all commands follow the same precedence.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -59,7 +59,7 @@ pub(super) fn complete(
     Ok(line)
 }
 
-/// Returns the file of the named context. Without a name, returns the file of the `default` context if it exists.
+/// Returns the path of the context file that `name` selects. Without a name, returns `default.yaml` if it exists.
 fn locate(name: Option<OsString>, variable: Variable<'_>) -> Option<PathBuf> {
     let home = || variable("HOME").map(|home| Path::new(&home).join(".config"));
     let folder = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home).map(|at| at.join("highwater"));

@@ -1,8 +1,14 @@
 //! The command line of the `highwater` program. README.md in this folder is its manual.
 //!
-//! Runs on the main thread before any core starts. `main` parses with [`Cli::parse`] and carries out the [`Command`]; a
-//! bare `highwater` is `highwater serve`. Each command is in a file or folder with the same name. The commands share
-//! `connect` and `context` (addresses and credentials), `admin` (HTTP), `values` and `output`.
+//! This code runs on the main thread, before the node's cores start. `main` calls [`Cli::parse`] and executes the
+//! resulting [`Command`]. Without a subcommand, `highwater` runs `serve`.
+//!
+//! Each command is implemented in the file or folder of the same name. The commands share these modules:
+//!
+//! - `connect` and `context`: addresses and credentials
+//! - `admin`: HTTP requests to the admin port
+//! - `values`: argument parsers
+//! - `output`: tables, JSON and error messages
 
 pub mod acl;
 mod admin;
@@ -97,7 +103,7 @@ pub enum Command {
     /// Show the nodes of the cluster; drain, rebalance, replace and upgrade them
     #[command(subcommand, after_help = CLUSTER_HELP)]
     Cluster(ClusterCommand),
-    /// Show which nodes are alive as one node sees it, or change its gossip keys
+    /// Show one node's view of which nodes are alive, or change its gossip keys
     #[command(args_conflicts_with_subcommands = true, after_help = MEMBERS_HELP)]
     Members(MembersArgs),
     /// Show a live view of the cluster's problems, nodes, topics and groups
@@ -141,8 +147,8 @@ fn help_end() -> String {
 }
 
 impl Cli {
-    /// Reads the arguments of the process. On `--help`, `--version` and usage errors it prints and ends the process,
-    /// with [`ExitStatus::Ok`] or [`ExitStatus::Usage`].
+    /// Parses the process's arguments. For `--help` and `--version`, prints the text and exits with [`ExitStatus::Ok`].
+    /// For a usage error, prints the error and exits with [`ExitStatus::Usage`].
     pub fn parse() -> Command {
         let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         let line = context::complete(Self::command(), std::env::args_os().collect(), &variable);

@@ -68,8 +68,8 @@ pub(super) fn to_json(moves: &[Move<'_>]) -> Value {
         .collect()
 }
 
-/// Posts the partitions to `/partitions/{route}`. Each item is a partition and its new replicas. The replicas are
-/// `None` for routes that do not take a replica list.
+/// Posts `(partition, new replicas)` pairs to the admin endpoint `/partitions/{route}`. Pass `None` as the replicas if
+/// the endpoint takes no replica list.
 pub(super) fn post<'a>(
     admin: &AdminArgs,
     route: &str,

@@ -21,15 +21,16 @@ use crate::error::{ExitStatus, Failure};
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Order {
-    /// Loads the configuration again without applying it, and answers with the differences from the running
-    /// configuration.
+    /// Re-reads the configuration without applying it. Answers with how it differs from the running configuration.
     Diff,
-    /// Applies the configuration changes that need no restart, and answers with all differences.
+    /// Re-reads the configuration, and applies the changes that need no restart. Answers with all changes, applied or
+    /// not.
     Reload,
     /// Overrides configuration keys with these `(key, value)` pairs until the next reload or restart. Answers with the
     /// differences from the running configuration.
     Set(Vec<(String, String)>),
-    /// Checks that the node could restart into the installed binary, and answers with a description of that binary.
+    /// Checks that the node could restart with the binary that is now installed on disk. Answers with a description of
+    /// that binary.
     CheckProgram,
     /// Runs the check of `CheckProgram`, then stops the node cleanly and executes the installed binary.
     Restart,
@@ -39,14 +40,14 @@ pub(super) enum Order {
     Rotate(Step),
 }
 
-/// How far a follower lags behind one leader node, aggregated over all partitions that the follower replicates from
-/// that leader.
+/// The replication lag of one follower node behind one leader node, aggregated over all partitions that it replicates
+/// from that leader.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Follower {
     pub out_of_sync: u64,
     pub lag_records: u64,
     pub lag_ms: u64,
-    /// Number of acknowledgements whose latencies are summed in `acks_us`, counted since the leader started.
+    /// Number of acknowledgements from the follower since the leader started. `acks_us / acks` is their mean latency.
     pub acks: u64,
     /// Sum of the follower's acknowledgement latencies, in microseconds, as measured by the leader.
     pub acks_us: u64,

@@ -70,7 +70,7 @@ pub fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// The results of a command, topic by topic.
+/// Collects a command's successes and failures, one per topic or partition.
 pub struct Outcome {
     json: bool,
     lines: Vec<String>,

@@ -14,8 +14,8 @@ use crate::error::{ExitStatus, Failure};
 
 /// How long to wait for a node's response before also trying the next address.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// The wait that replaces `PATIENCE` for a node that has answered an earlier request. The wait is longer because
-/// switching nodes is risky: another node may not have seen this command's changes yet.
+/// Like `PATIENCE`, but for a node that has already answered this command. The wait is longer because switching nodes
+/// is risky: another node may not have seen the command's earlier changes yet.
 const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
 
 /// The addresses from which this process has received a response, most recent first.
@@ -68,8 +68,8 @@ pub(super) fn first_to_answer<T: Send + 'static>(
     Err(failures)
 }
 
-/// Runs `request`, and shows the text `waiting` until it completes. Calls `check` every second, and
-/// gives up if the check fails.
+/// Runs `request`, and shows `waiting` as the progress message in the meantime. Calls `check` every second, and
+/// abandons the request if `check` fails.
 pub(super) fn watch<T: Send + 'static>(
     waiting: &str,
     request: impl FnOnce() -> Result<T, Failure> + Send + 'static,

@@ -1,5 +1,5 @@
-//! The node's side of `highwater cluster rotate-secret`: it changes the two files that hold the current and the next
-//! secret.
+//! The node's side of `highwater cluster rotate-secret`. It updates two files: one holds the current cluster secret,
+//! and the other holds the next.
 //!
 //! Each step is atomic, durable and idempotent. A node may therefore restart at any point, and several nodes may share
 //! the same files.
@@ -18,8 +18,8 @@ use crate::config::{Encryption, Secret, Security};
 /// A truncated hash that identifies a secret.
 pub(super) type Fingerprint = [u8; 8];
 
-/// One step of a secret rotation. All nodes complete a step before any starts the next, so every node always accepts
-/// the secrets that the others use.
+/// One step of a secret rotation. Every node must complete a step before any node starts the next step. This ensures
+/// that no node uses a secret that another node would reject.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Step {

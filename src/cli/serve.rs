@@ -64,8 +64,8 @@ Later layers win: built-in defaults, the profile, the file, HIGHWATER_* variable
 ";
 
 impl ServeArgs {
-    /// Returns the arguments that run `config check` on this configuration. They use only syntax that every release
-    /// accepts, because the installed binary may be a different release.
+    /// Returns the command-line arguments for running `config check` on this configuration. The check runs in the
+    /// installed binary, which may be a different release, so the arguments use only syntax that every release accepts.
     pub(super) fn check_line(&self) -> Vec<OsString> {
         let settings =
             self.overrides.settings().into_iter().map(|it| format!("--set={}={}", it.path, it.value).into());

@@ -29,7 +29,7 @@ use crate::runtime::{Command, ask};
 
 /// Maximum number of queued operator requests. Further requests are refused.
 const ORDERS_MAX: usize = 16;
-/// Time limit for one trial run of the installed binary. Such runs check the binary before a restart.
+/// Time limit for each trial run that checks the installed binary before a restart.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(8);
 /// Delay between answering a restart request and stopping the node, so that the response can be sent.
 const ANSWER_TIME: Duration = Duration::from_millis(100);
@@ -93,7 +93,7 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Replaces the process by the installed program, with the same arguments and process id. Returns only if that fails.
+    /// Calls `exec` on the installed binary, keeping the arguments and the process id. Returns only if `exec` fails.
     pub fn restart() -> Failure {
         let error = std::process::Command::new(program()).args(std::env::args_os().skip(1)).exec();
         Failure::new(ExitStatus::Environment, format!("cannot restart {}: {error}", program().display()))
@@ -137,9 +137,11 @@ impl<'a> Supervisor<'a> {
         Ok(differences)
     }
 
-    /// Reads the cluster secrets that `config` specifies, and returns their fingerprints. The first secret is the one
-    /// to use. Fails unless the running node already accepts that secret, because switching to an unknown secret would
-    /// cut the node off from the cluster.
+    /// Reads the cluster secrets that `config` specifies, and returns their fingerprints. The first belongs to the
+    /// secret that the node would use.
+    ///
+    /// Fails if the running node does not already accept that secret: switching to it would cut the node off from the
+    /// cluster.
     fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
         let found = secrets_of(config)?;
         if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {
@@ -256,8 +258,8 @@ async fn unreported_level() -> Result<FeatureLevel, String> {
     Ok(if has_groups { FeatureLevel::STORE } else { FeatureLevel::FIRST })
 }
 
-/// Returns the name by which the program was started. Unlike /proc/self/exe, this name resolves to the new binary after
-/// the file or link is replaced.
+/// Returns `argv[0]`. After an upgrade replaces the binary or its symlink, `argv[0]` resolves to the new binary,
+/// whereas /proc/self/exe still refers to the old one.
 fn program() -> OsString {
     std::env::args_os().next().unwrap_or_default()
 }

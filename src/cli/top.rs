@@ -56,8 +56,8 @@ impl TopArgs {
     }
 }
 
-/// Returns `text` with escape codes that draw it over the previous screen, without scrolling or wrapping. The returned
-/// string ends by turning line wrapping back on, so Ctrl-C needs no cleanup.
+/// Adds terminal escape codes to `text`, so that it overwrites the previous screen without scrolling or line wrapping.
+/// The last code turns wrapping back on, so the terminal needs no cleanup after Ctrl-C.
 fn screen(text: &str) -> String {
     let lines: String = text.lines().map(|line| format!("\x1b[K{line}\r\x1b[B")).collect();
     format!("\x1b[H\x1b[?7l{lines}\x1b[J\x1b[?7h")
@@ -113,7 +113,7 @@ fn render(sample: &Value, rows: usize) -> String {
     [text, nodes.render(""), topics.render(""), groups.render("")].join("\n")
 }
 
-/// Prints the disk use of each node, and of each topic from the largest down.
+/// Prints disk usage per node and per topic. The largest topic comes first.
 pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (overview, all): (Value, Value) = (admin.get("/api/overview")?, admin.get("/api/topics")?);
     let (mut nodes, mut node_values) = (Table::figures(&["NODE", "LOGS", "FREE", "DISK"]), Vec::new());

@@ -1,6 +1,7 @@
 //! A blocking connection to a node. Short-lived CLI commands and the engine's own threads use it.
 //!
-//! Each step has a timeout and each response a size limit. Every failure becomes a message that says what to do.
+//! Connecting, reading and writing all have a timeout. Responses have a size limit. Every error message tells the
+//! user what to do.
 
 mod access;
 mod login;
@@ -25,7 +26,7 @@ const CLIENT_ID: &str = "highwater-cli";
 #[derive(Debug)]
 pub struct Client<S> {
     stream: S,
-    /// The address of the node, for messages.
+    /// The node's address, as shown in error messages.
     address: String,
     /// A hint about missing flags, such as `--tls`. It is added to the error if the node closes the connection.
     advice: &'static str,
@@ -36,7 +37,7 @@ pub struct Client<S> {
 }
 
 impl Client<Box<dyn Transport>> {
-    /// Connects with the TLS settings and the login of `access`. `timeout` applies to the connect
+    /// Connects to `address`, using the TLS settings and credentials in `access`. `timeout` applies to the connect
     /// and to each read or write.
     pub fn connect_one_with(address: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
         let mut client = Self::new(access.open(address, timeout)?, address);
@@ -105,7 +106,7 @@ impl<S: Read + Write> Client<S> {
         self.call_version(version, body)
     }
 
-    /// Returns the newest version of `api` that both sides support. Fails if it is older than `version_min`.
+    /// Returns the newest version of `api` that both sides support. Fails if that version is below `version_min`.
     fn version(&self, api: ApiKey, version_min: i16) -> Result<i16, Failure> {
         let offered = self.versions.iter().find(|offered| offered.api_key == api.wire());
         let newest = offered.map(|offered| offered.max_version.min(api.version_max()));
@@ -120,8 +121,8 @@ impl<S: Read + Write> Client<S> {
         })
     }
 
-    /// Sends a request and waits for its response. The version is the newest one that both sides
-    /// support, at least `version_min`.
+    /// Sends a request and waits for its response. Uses the newest API version that both sides support, and fails
+    /// if that version is below `version_min`.
     pub fn call<C: Call>(&mut self, version_min: i16, body: &C) -> Result<C::Response, Failure> {
         self.call_up_to(version_min, i16::MAX, body)
     }

@@ -10,11 +10,12 @@ use crate::kafka::SecurityProtocol;
 pub enum AdminAccess {
     /// Chooses the mode from the listen address and the security settings for Kafka clients:
     ///
-    /// - On loopback, with ACLs or with both SASL and a superuser: a password is required, except for `/metrics`,
-    ///   `/cluster` and `/members`.
-    /// - On loopback otherwise: like `Open`.
-    /// - On any other address, with TLS, SASL or ACLs: like `Login`.
-    /// - On any other address otherwise: remote hosts may read only those three paths.
+    /// - Loopback address, with ACLs or with both SASL and a superuser: a password is required, except for
+    ///   `/metrics`, `/cluster` and `/members`.
+    /// - Loopback address, in all other cases: same as `Open`.
+    /// - Non-loopback address, with TLS, SASL or ACLs: same as `Login`.
+    /// - Non-loopback address, in all other cases: remote hosts may read only `/metrics`, `/cluster` and
+    ///   `/members`.
     Auto,
     /// Clients need TLS and the password of a superuser.
     Login,
@@ -28,8 +29,8 @@ impl Words for AdminAccess {
 }
 
 impl Config {
-    /// Returns the effective access mode. The result is `Auto` only if the port is not on loopback and Kafka clients
-    /// use neither TLS, SASL nor ACLs.
+    /// Returns the effective access mode. `Auto` becomes `Open` on a loopback address. On other addresses, it
+    /// becomes `Login` if Kafka clients use TLS, SASL or ACLs, and otherwise stays `Auto`.
     pub fn admin_access(&self) -> AdminAccess {
         let protects_clients = self.security.clients.acls
             || self.security.tls.files.cert_file.is_some()

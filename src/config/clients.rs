@@ -13,13 +13,15 @@ use crate::kafka::security::{Mechanism, SecurityConfig};
 pub struct ClientSecurity {
     /// The users who are exempt from ACLs, named without the `User:` prefix.
     pub superusers: BTreeSet<String>,
-    /// A file with one line `NAME:PASSWORD`. The node creates this user if the cluster has no users. It also
-    /// creates the user if the name is in `superusers` and no superuser has a password yet.
+    /// A file that defines an initial user, as one line `NAME:PASSWORD`. The node creates this user in two cases:
+    ///
+    /// - The cluster has no users.
+    /// - `NAME` is in `superusers`, and no superuser has a password yet.
     pub first_user_file: Option<PathBuf>,
     /// Maps the subjects of client certificates to users.
     pub mapping_rules: MappingRules,
-    /// The enabled SASL mechanisms. `None` enables all of them, but OAUTHBEARER only if `jwks_url` or `jwks_file`
-    /// is set.
+    /// The enabled SASL mechanisms. `None` enables all of them, except that OAUTHBEARER also requires `jwks_url`
+    /// or `jwks_file`.
     pub mechanisms: Option<Vec<Mechanism>>,
     /// How long a SASL login is valid. `None` means until the connection closes or the OAuth token expires.
     pub reauthenticate_after: Option<Duration>,
@@ -77,8 +79,8 @@ impl ClientSecurity {
         self.oauth.jwks_url.is_some() || self.oauth.jwks_file.is_some()
     }
 
-    /// Returns the security settings for the shards' Kafka sessions. `seed` must come from
-    /// the operating system's entropy.
+    /// Returns the security settings that the shards apply to Kafka connections. `seed` is used to generate SCRAM
+    /// nonces, so it must come from the operating system's entropy.
     pub fn of_sessions(&self, seed: [u8; 32]) -> SecurityConfig {
         let configured =
             Mechanism::ALL.into_iter().filter(|m| *m != Mechanism::OAuthBearer || self.has_jwks());

@@ -1,5 +1,5 @@
-//! Decides which thread runs on which CPU core: makes a [`CorePlan`]
-//! from the `cores` section and from what the host offers.
+//! Decides which thread runs on which CPU core. The inputs are the `cores` section of the configuration and the
+//! host's available cores. The result is a [`CorePlan`].
 //!
 //! This code does no I/O: `host.rs` reads the host's properties. Every error case can therefore be tested without the
 //! hardware. A plan is made once at start and never changes while the node runs.
@@ -14,7 +14,7 @@ use super::Cores;
 pub struct CoreId(pub u16);
 
 impl CoreId {
-    /// The highest core number. Linux is not built for more than 8192 CPUs.
+    /// The highest core number. Linux supports at most 8192 CPUs.
     pub const MAX: Self = Self(8191);
 }
 
@@ -24,8 +24,8 @@ impl fmt::Display for CoreId {
     }
 }
 
-/// Parses a list of cores in the kernel's format, such as `0-3,6`, and keeps its order. An empty text is an empty list,
-/// and malformed text gives `None`. The list is never longer than the number of possible cores.
+/// Parses a list of cores in the kernel's format, such as `0-3,6`, and keeps its order. Empty text gives an empty
+/// list. Returns `None` if the text is malformed or lists more than 8192 cores.
 pub fn parse_cores(text: &str) -> Option<Vec<CoreId>> {
     let number = |text: &str| -> Option<u16> {
         let text = text.trim();
@@ -66,7 +66,7 @@ pub fn show_cores<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> String {
     if runs.is_empty() { "none".into() } else { runs.join(",") }
 }
 
-/// The CPU cores and limits that this process finds on its host.
+/// The host's CPU cores and CPU limits, as seen by this process.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Host {
     /// Cores that the kernel has online, whether or not this process may use them.
@@ -75,7 +75,7 @@ pub struct Host {
     pub allowed: BTreeSet<CoreId>,
     /// Cores to which another node on this host has pinned a thread.
     pub claimed: BTreeSet<CoreId>,
-    /// CPU time that a cgroup quota grants, in cores and rounded up. `None` means that there is no quota.
+    /// The cgroup CPU quota, rounded up to whole cores. `None` means that there is no quota.
     pub quota: Option<u32>,
     /// Whether this process runs in a container. If so, it cannot see which cores other nodes on the host have
     /// pinned.
@@ -100,8 +100,8 @@ pub struct CorePlan {
     pub shards: Vec<Option<CoreId>>,
     /// Whether every thread is pinned to its own core. Either all threads are pinned, or none.
     pub pinned: bool,
-    /// The reason why `auto` leaves the threads unpinned, as text for messages. Empty if the threads are pinned or
-    /// `cores.pin` is `false`.
+    /// A message that explains why `cores.pin: auto` left the threads unpinned. It is empty if the threads are
+    /// pinned or `cores.pin` is `false`.
     pub because: &'static str,
 }
 
@@ -127,7 +127,7 @@ impl fmt::Display for CorePlan {
     }
 }
 
-/// Why the `cores` section does not fit the host. Each message says which settings would fit.
+/// A mismatch between the `cores` section and the host. Each error message suggests settings that would work.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CoreError {
@@ -217,9 +217,10 @@ impl CorePlan {
     /// Cores that are named in the configuration are checked and pinned. With `auto`, the control thread gets the
     /// first usable core, and each remaining core gets a shard. `auto` pins the threads only if all of these hold:
     ///
-    /// - Every thread gets its own core. On a single core, the control thread and one shard run unpinned.
+    /// - Every thread gets its own core. (On a single core, the control thread and one shard run unpinned.)
     /// - No CPU quota applies.
-    /// - No other node on the host has claimed these cores, and no container could hide such a claim.
+    /// - No other node on the host has pinned threads to these cores.
+    /// - The process is not in a container, where it could not see which cores other nodes have pinned.
     pub fn resolve(cores: &Cores, host: &Host) -> Result<Self, CoreError> {
         let usable: Vec<CoreId> = host.allowed.intersection(&host.online).copied().collect();
         check_named(cores, host)?;
@@ -281,7 +282,8 @@ fn shards_by_default(cores: &Cores, host: &Host, usable: usize) -> usize {
     by_quota.saturating_sub(1).max(1)
 }
 
-/// Refuses named cores that do not exist, that the affinity mask forbids, or that are named twice.
+/// Checks the cores that the configuration names. Fails if a core does not exist, is outside the affinity mask, or
+/// is named twice.
 fn check_named(cores: &Cores, host: &Host) -> Result<(), CoreError> {
     let listed = cores.shards.iter().flatten().map(|core| ("shards", *core));
     let mut seen = BTreeSet::new();

@@ -4,7 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::{Config, Mode, Routing, SECRET_BYTES_MIN, SHARDS_MAX, overlap_ip};
 
-/// Minimum number of heartbeats in the shortest election timeout. With fewer, one late heartbeat could depose a leader.
+/// Minimum number of Raft heartbeat intervals per election timeout. With fewer, a single late heartbeat could
+/// trigger an election and depose the leader.
 const HEARTBEATS_PER_ELECTION_MIN: u32 = 3;
 
 /// The paths of keys that contradict each other, and a message that says how to fix the conflict.
@@ -138,8 +139,9 @@ impl Config {
         out.extend(self.on_core_ports(&["kafka.core_port_first", "cluster.cluster_addr"], peers));
     }
 
-    /// Returns a contradiction if `addr` uses one of the per-shard ports of `routing: core`. `keys[0]` is the key
-    /// that sets the first per-shard port, and `keys[1]` is the key that sets `addr`.
+    /// Checks for a port conflict under `routing: core`, where each shard has its own port. Returns a
+    /// contradiction if the port of `addr` is in the range reserved for shards. `keys[0]` is the configuration key
+    /// that sets the start of the range, and `keys[1]` is the key that sets `addr`.
     pub(super) fn on_core_ports(&self, keys: &'static [&str; 2], addr: SocketAddr) -> Option<Contradiction> {
         let ([of_first, of_addr], first) = (keys, self.kafka.core_port_first);
         let is_taken = (first..first + SHARDS_MAX).contains(&u32::from(addr.port()));
@@ -149,7 +151,8 @@ impl Config {
     }
 }
 
-/// Returns a contradiction if `a` and `b`, the values of the two `keys`, would bind the same port.
+/// Returns a contradiction if `a` and `b` would bind the same port. `keys` names the configuration keys that set
+/// `a` and `b`.
 pub(super) fn same_port(keys: &'static [&str; 2], a: SocketAddr, b: SocketAddr) -> Option<Contradiction> {
     let why = format!("`{}` and `{}` both take port {}", keys[0], keys[1], a.port());
     (overlap_ip(a.ip(), b.ip()) && a.port() == b.port()).then_some((keys, why))

@@ -1,4 +1,5 @@
-//! Reads the CPU and memory available to this process, and claims the cores to which the node pins threads.
+//! Detects the CPU cores and memory available to this process. Also claims the cores that the node pins threads
+//! to, so that other nodes on the host avoid those cores.
 //!
 //! This I/O code runs once on the main thread, before the control thread and the shards start. It changes nothing
 //! on the host.
@@ -54,8 +55,8 @@ impl Host {
         (host, claims)
     }
 
-    /// Reads the host's properties like [`Host::detect`], but claims no core. `claimed` is left empty, because
-    /// another node's claim is detected only by trying to claim the same core.
+    /// Reads the host's properties like [`Host::detect`], but claims no core. `claimed` is left empty: the only
+    /// way to detect another node's claim is to try to claim the same core.
     pub fn read() -> Self {
         let fallback = || {
             let count = std::thread::available_parallelism().map_or(1, |n| n.get());
@@ -91,7 +92,7 @@ pub fn memory_limit() -> Option<u64> {
 /// Whether this process is in a container, and so may not see the core claims of other nodes on the host. Returns
 /// true if either of these holds:
 ///
-/// - The process is outside the initial PID namespace. That namespace has the same id on every host.
+/// - The process is outside the initial PID namespace, which is recognized by its fixed id.
 /// - The process and PID 1 are in different network namespaces. This can happen for a system service.
 fn is_in_container(proc: &Path) -> bool {
     const HOST: &str = "pid:[4026531836]";
@@ -102,19 +103,19 @@ fn is_in_container(proc: &Path) -> bool {
     namespace("self/ns/pid").is_none_or(|own| own != Path::new(HOST)) || is_other_network
 }
 
-/// Returns the folders of the cgroups that limit this process, beginning with the process's own cgroup.
+/// Returns the directory of this process's cgroup for `controller`, followed by the directories of its ancestors.
 fn groups(controller: &str) -> Vec<PathBuf> {
     let groups = text("/proc/self/cgroup").unwrap_or_default();
     groups_in(&groups, Path::new("/sys/fs/cgroup"), controller)
 }
 
-/// Finds the folders of the cgroups that limit this process for one controller.
+/// Finds the directories of this process's cgroup and its ancestors, for one controller such as `memory`.
 ///
 /// `groups` is the text of /proc/self/cgroup. With cgroup v2 it has one line, `0::/PATH`. With v1 it has one line
 /// per controller, such as `4:memory:/PATH`.
 ///
-/// Inside a container, PATH may exist only on the host. The container's own cgroup is then the root of the mounted
-/// hierarchy.
+/// Inside a container, PATH may be a path on the host that the container cannot see. In that case, the container's
+/// own cgroup is mounted at the root of the hierarchy, which is always part of the result.
 fn groups_in(groups: &str, root: &Path, controller: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for line in groups.lines() {
@@ -142,8 +143,10 @@ fn allowed_in_status(status: &str) -> Option<BTreeSet<CoreId>> {
     (!cores.is_empty()).then_some(cores)
 }
 
-/// Returns the CPU time that a cgroup grants, in cores and rounded up. `cpu.max` contains `QUOTA PERIOD` in
-/// microseconds, or `max PERIOD`. Version 1 of cgroups has one file for each number, and the quota -1 means no limit.
+/// Returns a cgroup's CPU quota, rounded up to whole cores, or `None` if there is no limit.
+///
+/// - With cgroup v2, `cpu.max` contains `QUOTA PERIOD` in microseconds. A quota of `max` means no limit.
+/// - With cgroup v1, quota and period are in separate files. A quota of -1 means no limit.
 fn quota_in(group: &Path) -> Option<u32> {
     let max = text(group.join("cpu.max")).or_else(|| {
         let quota = text(group.join("cpu.cfs_quota_us"))?;
@@ -155,9 +158,11 @@ fn quota_in(group: &Path) -> Option<u32> {
     u32::try_from(quota.div_ceil(period)).ok().map(|cores| cores.max(1))
 }
 
-/// Returns the memory limits of a cgroup, in bytes. Above `memory.high` the kernel slows the
-/// cgroup's processes down, and at `memory.max` it kills them. Either file may contain `max`,
-/// which means no limit. Version 1 of cgroups has one file, with an enormous number for no limit.
+/// Returns the memory limits of a cgroup, in bytes.
+///
+/// - With cgroup v2, the kernel throttles processes above `memory.high` and kills them at `memory.max`. The value
+///   `max` means no limit.
+/// - With cgroup v1, there is only `memory.limit_in_bytes`. A huge number means no limit.
 fn limits_in(group: &Path) -> impl Iterator<Item = u64> {
     let files = ["memory.max", "memory.high", "memory.limit_in_bytes"].map(|name| group.join(name));
     files.into_iter().filter_map(|file| text(file)?.trim().parse().ok())
@@ -182,7 +187,7 @@ mod tests {
         assert_eq!(allowed_in_status("Cpus_allowed_list:\t\n"), None);
     }
 
-    /// Creates a folder with these files. The caller has to remove it.
+    /// Creates a directory with `files`, given as `(name, content)`. The caller must remove the directory.
     fn folder(name: &str, files: &[(&str, &str)]) -> PathBuf {
         let root = std::env::temp_dir().join(format!("highwater-{name}-{}", std::process::id()));
         for (path, text) in files {

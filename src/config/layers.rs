@@ -1,7 +1,7 @@
 //! Builds a [`Config`] from its layers: defaults, profile, file, environment and flags, in rising precedence.
 //!
-//! This code is pure; its callers read the texts. All problems are reported together,
-//! up to [`PROBLEMS_MAX`], each with the origin of the value that caused it.
+//! This code is pure: the caller reads the file and the environment, and passes in their text. Up to
+//! [`PROBLEMS_MAX`] problems are reported together. Each problem says where the offending value was set.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -22,8 +22,9 @@ pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
 /// Name of the environment variable that sets `log.level`, as in other
 /// Rust programs. `HIGHWATER_LOG_LEVEL` takes precedence over it.
 pub const ENV_RUST_LOG: &str = "RUST_LOG";
-/// The names of the CLI's connection flags. The CLI also reads their values from environment variables and from a
-/// file of defaults (the context file). A node ignores those environment variables.
+/// The names of the CLI flags for connecting to a cluster. The CLI can also take each value from an environment
+/// variable or from its context file, which stores default flag values. A node ignores these environment
+/// variables.
 pub const CONTEXT_KEYS: [&str; 9] =
     ["bootstrap", "admin", "tls", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "mechanism"];
 /// Name of the environment variable that selects the CLI's context file.
@@ -35,9 +36,9 @@ pub const PROBLEMS_MAX: usize = 50;
 /// The inputs that a configuration is made of.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
-    /// The name and the content of the configuration file. The name is only for messages.
+    /// The configuration file as `(name, content)`. The name is used only in messages.
     pub file: Option<(String, String)>,
-    /// Names and values of environment variables. Those that do not concern the configuration are ignored.
+    /// Environment variables as `(name, value)`. Variables unrelated to the configuration are ignored.
     pub env: Vec<(String, String)>,
     /// Keys set on the command line, which override the file and the environment.
     pub flags: Vec<Setting>,
@@ -61,7 +62,7 @@ pub enum Origin {
     Default,
     /// The profile with this name.
     Profile(&'static str),
-    /// The configuration file, with its name and the line, counted from 1.
+    /// A line of the configuration file: the file name and the 1-based line number.
     File(String, usize),
     /// The environment variable with this name.
     Environment(String),
@@ -103,7 +104,7 @@ impl fmt::Display for Origin {
 pub struct Problem {
     /// Where the offending key or value was set.
     pub origin: Origin,
-    /// What is wrong, in words for the user and without the origin.
+    /// A description of the problem for the user. It does not include the origin.
     pub message: String,
 }
 
@@ -113,7 +114,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// All problems in a configuration, which are printed one per line. There is at least one.
+/// A non-empty list of all problems in a configuration. `Display` prints one problem per line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problems(pub Vec<Problem>);
 
@@ -225,8 +226,9 @@ fn describes_a_service(name: &str, value: &str) -> bool {
     }
 }
 
-/// Expands `--cores TEXT` and `cores: TEXT` into keys with their values. The text is either `auto`, or a list
-/// that begins with the control core, followed by the cores of the shards. Returns `None` for any other text.
+/// Expands the shorthand `--cores TEXT` or `cores: TEXT` into `(key, value)` pairs. `text` is either `auto` or a
+/// list of cores. For example, `0-2` puts the control thread on core 0 and shards on cores 1 and 2. Returns `None`
+/// for any other text.
 pub fn cores_settings(text: &str) -> Option<[(&'static str, String); 3]> {
     let text = text.trim();
     let auto = || "auto".to_owned();
@@ -291,8 +293,8 @@ impl Reader {
         reader
     }
 
-    /// Returns the default configuration with only the assignments to the key `path` applied. Invalid values are
-    /// skipped.
+    /// Starts from the default configuration and applies only the values given for the key `path`. Invalid values
+    /// are skipped.
     fn with_only(&self, path: &str) -> Config {
         let mut config = Config::default();
         for Assignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {
@@ -348,7 +350,7 @@ impl Reader {
         }
     }
 
-    /// Assigns a value to a key. `path` may be a `rivven-cluster` alias.
+    /// Assigns a value to the key `path`. Key names from `rivven-cluster` files are accepted as aliases.
     fn assign(&mut self, path: &str, raw: Raw, origin: Origin) {
         let other = OTHER_KEYS.iter().find(|(other, _)| *other == path);
         let (own, raw) = match other.map(|(_, meaning)| meaning) {
@@ -494,8 +496,8 @@ impl Reader {
     }
 }
 
-/// Resolves a conflict between `cores.shards` and `cores.shard_count` in favor of the source with higher precedence. If
-/// one source sets both keys, both stay, and `contradictions` rejects them.
+/// Chooses between `cores.shards` and `cores.shard_count` if both are set: the key from the layer with higher
+/// precedence wins. If the same layer sets both keys, both are kept, and validation later reports the conflict.
 fn choose_shards(config: &mut Config, origins: &mut [Origin]) {
     let list = key_index("cores.shards").expect("the table has it");
     let count = key_index("cores.shard_count").expect("the table has it");
@@ -537,7 +539,8 @@ fn unknown_key(section: &str, name: &str) -> String {
     format!("unknown key `{}`{place}; {hint}", shorten(name))
 }
 
-/// Suggests a correction for `name`: a candidate with the same words reordered, or within a small edit distance.
+/// Returns the candidate that the user probably meant by `name`. A candidate matches if it has the same words in
+/// any order, or if its edit distance from `name` is small.
 fn nearest<'a>(name: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     const LEN_MAX: usize = 80;
     if name.len() > LEN_MAX {

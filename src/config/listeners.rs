@@ -21,7 +21,8 @@ const NAME_BYTES_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Listener {
-    /// The name, in upper case. Clients of this listener are directed to the listener of the same name on other nodes.
+    /// The listener's name, in upper case. A client that connects here is directed to the listeners with the same
+    /// name on other nodes.
     pub name: String,
     /// The listen address.
     pub addr: SocketAddr,
@@ -167,7 +168,7 @@ impl Words for ClientAuth {
         &[("none", Self::None), ("requested", Self::Requested), ("required", Self::Required)];
 }
 
-/// Parses and prints `kafka.listeners`. In a flag or an environment variable, the value is the same YAML on one line.
+/// Parses and prints `kafka.listeners`. A flag or an environment variable gives the value as single-line YAML.
 pub(super) struct Listeners;
 
 impl Shape for Listeners {

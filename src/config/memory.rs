@@ -1,13 +1,13 @@
-//! The memory plan of a node: one budget, divided at start into limits for the parts of the node.
+//! The memory plan of a node. At startup, the node's memory budget is divided into one limit per component.
 //!
-//! Each part applies backpressure at its limit:
+//! Each component applies backpressure at its limit:
 //!
-//! - Producers are throttled while too many of their records are not yet in segments.
+//! - Producers are throttled while too many records are waiting to be written to log segments.
 //! - The node stops reading requests while too many are in progress.
 //! - The node stops reading from a client that does not read its responses.
 //!
 //! This keeps the node below its container's memory limit, so the kernel does not kill it. If the configuration
-//! sets a lower limit for a part, that limit applies. This code does no I/O.
+//! sets a lower limit for a component, the lower limit applies. This code does no I/O.
 
 use std::fmt;
 
@@ -23,11 +23,11 @@ const MIB: u64 = 1 << 20;
 const NODE_BYTES: u64 = 24 * MIB;
 /// Baseline memory use of an idle shard, in bytes.
 const SHARD_BYTES: u64 = 8 * MIB;
-/// Minimum bytes that a shard gets for handling traffic. This leaves room for two typical batches in each of its
-/// budgets: records, requests, responses and reads.
+/// Minimum memory for one shard's traffic, in bytes. This memory is split among records, requests, responses and
+/// reads. The minimum lets each of the four hold two typical batches.
 const LOAD_BYTES_MIN: u64 = 8 * MIB;
 
-/// A node's memory limit, and each shard's budget for handling load.
+/// A node's memory limit, and how much of that memory each shard may use for traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Memory {
     allowed: u64,
@@ -35,8 +35,8 @@ pub struct Memory {
     shards: u64,
     /// One shard's budget in bytes, shared by records, requests, responses and reads.
     load: u64,
-    /// The part of `load` that caches recent records for consumers and followers. It includes
-    /// records that are not yet in segments.
+    /// The part of `load` that caches recent records for consumers and followers. Records that have not been
+    /// written to log segments yet also count against this part.
     records: u64,
 }
 

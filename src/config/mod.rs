@@ -1,11 +1,18 @@
 //! The configuration of a node: what every section means, with its units.
 //!
-//! [`load`] builds a [`Config`] from four layers, in rising precedence: built-in defaults with a profile, the file,
-//! environment variables, and flags. `keys` has the only table of keys. That table drives parsing, spelling
-//! suggestions, environment variable names and `config show-default`. A new key therefore needs only one table entry
-//! and one field in this file. Every key has an effect.
+//! [`load`] builds a [`Config`] from four layers. Later layers override earlier ones:
 //!
-//! Only `host` and `secret` do I/O. This module is used on the main thread, at startup and on each reload.
+//! 1. the built-in defaults, adjusted by a profile if one is selected
+//! 2. the configuration file
+//! 3. environment variables
+//! 4. command-line flags
+//!
+//! The `keys` module lists all keys in one table. The table drives parsing, spelling suggestions, environment
+//! variable names and `config show-default`. To add a key, add one table entry and one field in this file. Every
+//! key has an effect.
+//!
+//! Only the `host` and `secret` submodules do I/O. This module runs on the main thread, at startup and on each
+//! reload.
 
 mod admin;
 mod clients;
@@ -64,7 +71,7 @@ use crate::metadata::placement::Placement;
 /// The complete configuration of a node, structured like its YAML file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
-    /// The profile that replaced the built-in defaults when the configuration was loaded, if any.
+    /// The tuning profile that was applied on top of the built-in defaults, if any.
     pub profile: Option<Profile>,
     /// Memory limit of the whole node in bytes. `None` means the limit of its host or container.
     pub memory_bytes: Option<u64>,
@@ -136,8 +143,8 @@ pub struct Cluster {
     pub placement: Placement,
 }
 
-/// Highest node id. With `routing: core`, a shard is advertised as broker `node_id * 1024 + shard`, and broker ids are
-/// signed 32-bit numbers.
+/// Highest node id. With `routing: core`, each shard is advertised with the broker id `node_id * 1024 + shard`.
+/// The limit ensures that this broker id fits in an `i32`.
 pub const NODE_ID_MAX: u32 = (i32::MAX as u32 >> 10) - 1;
 
 /// Whether a node runs alone or with other nodes.
@@ -161,7 +168,7 @@ pub struct Roles {
 }
 
 impl Roles {
-    /// Every role, which is the default.
+    /// The default: all roles are enabled.
     pub const ALL: Self = Self { voter: true, leader: true, replica: true };
 }
 
@@ -185,9 +192,9 @@ pub struct Replication {
     pub lag_max: Duration,
     /// Maximum number of record bytes in flight on one replication stream between two shards.
     pub stream_credit_bytes: u64,
-    /// Limit on how fast all out-of-sync replicas together may fetch from this node, in bytes per second. With
-    /// `None`, out-of-sync replicas get the bandwidth that in-sync replicas leave unused. An out-of-sync replica
-    /// gets more than that if its lag is not shrinking.
+    /// Limit on the total rate at which out-of-sync replicas fetch from this node, in bytes per second. With
+    /// `None`, they get the bandwidth that in-sync replicas leave unused, plus extra bandwidth while their lag is
+    /// not shrinking.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -198,7 +205,7 @@ pub struct Groups {
     pub first_rebalance_delay: Duration,
     /// The shortest session timeout that a member of a classic group may ask for.
     pub session_timeout_min: Duration,
-    /// The session timeout of members with `group.protocol=consumer`, which cannot choose their own.
+    /// The session timeout for members that use `group.protocol=consumer`. Such members cannot choose a timeout.
     pub consumer_session_timeout: Duration,
 }
 
@@ -211,7 +218,8 @@ pub struct Swim {
     pub addr_advertised: Option<SocketAddr>,
     /// The protocol period: a node probes one other node in each interval.
     pub ping_interval: Duration,
-    /// How long a node waits for a ping's ack before it probes indirectly. Shorter than `ping_interval`.
+    /// How long a node waits for a ping's ack before it probes indirectly. It must be shorter than
+    /// `ping_interval`.
     pub ping_timeout: Duration,
     /// How many other nodes are asked to probe a node that missed a direct ping.
     pub indirect_probes: u32,
@@ -227,7 +235,7 @@ pub struct Security {
     pub cluster_secret: Option<Secret>,
     /// A file that holds the cluster's secret and nothing else. It is read at startup and on each reload.
     pub cluster_secret_file: Option<PathBuf>,
-    /// A file with a second secret that is also accepted during a secret rotation.
+    /// A file with a second cluster secret. During a secret rotation, the node accepts both secrets.
     pub cluster_secret_next_file: Option<PathBuf>,
     /// Encryption and certificates between nodes.
     pub peer: PeerSecurity,
@@ -238,10 +246,11 @@ pub struct Security {
 }
 
 impl Security {
-    /// Returns the cluster's secret, read from the file if one is configured. Returns `None` if neither key is set.
+    /// Returns the secret that the nodes of the cluster share. The secret is either the value of `cluster_secret`
+    /// or the content of `cluster_secret_file`. Returns `None` if neither field is set.
     ///
     /// # Errors
-    /// When the file cannot be read or does not contain a valid secret.
+    /// Fails if `cluster_secret_file` cannot be read or does not contain a valid secret.
     pub fn secret(&self) -> Result<Option<Secret>, String> {
         match (&self.cluster_secret, &self.cluster_secret_file) {
             (Some(secret), _) => Ok(Some(secret.clone())),
@@ -305,7 +314,8 @@ pub struct Cores {
     pub shards: Option<Vec<CoreId>>,
     /// Number of shards if `shards` is not set. `None` means one per usable core except the control core.
     pub shard_count: Option<u32>,
-    /// Whether threads are pinned. `None` pins them if cores are named, or if each thread has a core to itself.
+    /// Whether threads are pinned to cores. With `None`, they are pinned if `control` or `shards` is set, or if
+    /// each thread can have a dedicated core.
     pub pin: Option<bool>,
     /// How long an idle shard busy-polls before it sleeps. With zero, it never spins.
     pub spin: Option<Duration>,
@@ -330,19 +340,19 @@ pub struct Storage {
     pub data_dir: PathBuf,
     /// Size of one journal file in bytes, a multiple of 4096. Each shard has several such files.
     pub journal_file_bytes: u64,
-    /// Bytes of recent records that are kept in memory, over all shards of the node.
+    /// Size of the in-memory cache of recent records, in bytes. This is the total for all shards.
     pub tail_bytes: u64,
     /// Maximum delay before records are flushed, for topics with `durability: replicated`.
     pub flush_interval: Duration,
     /// What to do if startup recovery finds damage in journal data that was already flushed.
     pub recovery: OnDamage,
-    /// Bytes written to the journal between two checkpoints, over all shards.
+    /// Number of bytes written to the journal between two checkpoints. This is the total for all shards.
     pub checkpoint_bytes: u64,
-    /// Maximum size of the journal in bytes, over all shards.
+    /// Maximum size of the journal (the write-ahead log) in bytes. This is the total for all shards.
     pub journal_bytes_max: u64,
-    /// Maximum number of partition files that are kept open, over all shards.
+    /// Maximum number of open partition files. This is the total for all shards.
     pub open_files_max: u32,
-    /// Maximum number of bytes that compaction reads and writes per second, over all shards.
+    /// Limit on compaction's reads and writes, in bytes per second. This is the total for all shards.
     pub compaction_bytes_per_second: u64,
 }
 
@@ -535,7 +545,8 @@ impl Default for Config {
 }
 
 impl Cores {
-    /// Pins the control thread to the core `control`, and one shard to each of the cores `shards`.
+    /// Returns settings that pin the control thread to core `control`, and run one pinned shard per core in
+    /// `shards`.
     pub fn pinned(control: u16, shards: impl IntoIterator<Item = u16>) -> Self {
         let shards = shards.into_iter().map(CoreId).collect();
         Self { control: Some(CoreId(control)), shards: Some(shards), ..Self::default() }
@@ -548,7 +559,7 @@ impl Cluster {
         self.client_addr_advertised.clone().unwrap_or_else(|| self.client_addr.into())
     }
 
-    /// Returns the advertised address for other nodes, which defaults to the listen address.
+    /// Returns the address at which other nodes should reach this node. It defaults to `cluster_addr`.
     pub fn cluster_advertised(&self) -> HostPort {
         self.cluster_addr_advertised.clone().unwrap_or_else(|| self.cluster_addr.into())
     }
@@ -602,7 +613,7 @@ impl Config {
     /// Reads the text of a configuration file, as `highwater serve --config` does. Environment variables are ignored.
     ///
     /// # Errors
-    /// Returns every problem of the text, each with its line.
+    /// Returns every problem found in `text`, each with its line number.
     pub fn from_yaml(text: &str) -> Result<Self, Problems> {
         let sources = Sources { file: Some(("the configuration".into(), text.into())), ..Sources::default() };
         load(&sources).map(|loaded| loaded.config)
@@ -685,12 +696,12 @@ impl Config {
     }
 }
 
-/// Minimum number of journal files per shard: the active file, the next file, and two files for the data being
-/// checkpointed.
+/// Minimum number of journal files per shard. One file is being written, one is ready to be written next, and two
+/// hold the data that is being checkpointed.
 pub const JOURNAL_FILES_MIN: u64 = 4;
 /// Upper estimate for the size of a Produce request without its batch, in bytes.
 const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;
-/// Maximum number of shards of one node. With `routing: core`, each node has a range of this many broker ids.
+/// Maximum number of shards per node. With `routing: core`, this many broker ids are reserved for each node.
 pub const SHARDS_MAX: u32 = 1024;
 
 fn overlap_ip(a: IpAddr, b: IpAddr) -> bool {

@@ -42,8 +42,12 @@ fn number_in(name: &str) -> Option<u32> {
 }
 
 impl Config {
-    /// Sets the host name as the advertised address of each wildcard listener that has none. For each address that
-    /// it sets, returns `(key of the advertised address, key of the listen address, message to log)`.
+    /// Advertises the host name `name` for each listener that binds a wildcard address and has no advertised
+    /// address. Returns one tuple per changed listener, with these parts:
+    ///
+    /// 1. the configuration key of the advertised address
+    /// 2. the configuration key of the listen address
+    /// 3. a message to log
     pub(super) fn advertise_host(&mut self, name: Option<&str>) -> Vec<(&'static str, &'static str, String)> {
         let mut told = Vec::new();
         let at = |port| HostPort::parse(&format!("{}:{port}", name?)).filter(|at| at.host != "localhost");

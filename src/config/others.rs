@@ -1,5 +1,5 @@
-//! Compatibility with `rivven-cluster` configuration files, which load unchanged. Lists the keys that have a different
-//! name or no equivalent in Highwater.
+//! Lets Highwater load the configuration files of `rivven-cluster` unchanged. This module lists the
+//! `rivven-cluster` keys that Highwater names differently or does not have.
 
 /// How a `rivven-cluster` key maps to a Highwater key.
 pub enum Meaning {

@@ -1,7 +1,7 @@
-//! Translates the configuration into the settings of the node's parts: storage, replication and topics.
+//! Translates the configuration into the settings of three components: storage, replication and topics.
 //!
-//! This code is pure. Any configuration that `load` accepts is also valid for these parts. The per-key range
-//! checks and the cross-key checks in `contradictions` guarantee this, and the tests in this file verify it.
+//! This code is pure. If `load` accepts a configuration, the translated settings are valid too, because `load`
+//! checks the range of each key and rejects contradictory keys. The tests in this file verify this.
 
 use std::time::Duration;
 
@@ -17,20 +17,20 @@ use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, TopicDefaults};
 /// Upper estimate of a journal file's overhead, in bytes. The largest batch has to fit into the rest of the file.
 const FILE_OVERHEAD_BYTES: u64 = 64 << 10;
 
-/// Number of spare journal files in addition to those needed for `checkpoint_bytes`. The extra files absorb the
-/// writes that arrive during a checkpoint.
+/// Number of extra journal files that a shard keeps for reuse, beyond the files needed to hold `checkpoint_bytes`.
+/// The extra files absorb the writes that arrive during a checkpoint.
 const SPARE_FILES_MORE: u64 = 2;
 
 impl Storage {
-    /// Returns the upper bound for any topic's batch size limit, in bytes. A batch of this size
-    /// fits into one journal file.
+    /// Returns the highest batch size limit that a topic may set, in bytes. A batch of this size fits into one
+    /// journal file.
     pub fn batch_bytes_max(&self) -> u32 {
         let by_file = self.journal_file_bytes.saturating_sub(FILE_OVERHEAD_BYTES);
         u32::try_from(by_file).map_or(BATCH_BYTES_LIMIT, |by_file| by_file.min(BATCH_BYTES_LIMIT))
     }
 
-    /// Returns the journal settings of one shard. If the journal has to be created, `new_journal` becomes its id.
-    /// The id can be any number that clients cannot guess.
+    /// Returns the journal settings of one shard. `new_journal` is the id to use if the journal has to be created.
+    /// The id must be unguessable, so that clients cannot craft records that look like journal headers.
     pub fn journal(&self, shard: ShardId, new_journal: u64) -> JournalConfig {
         JournalConfig {
             file_bytes: self.journal_file_bytes,
@@ -84,20 +84,20 @@ impl Storage {
 
     /// Returns how many bytes one shard writes to its journal between checkpoints.
     ///
-    /// - The minimum is one journal file, because a checkpoint releases only whole files.
-    /// - The maximum is half the journal size at which producers are throttled. This gives a checkpoint time to
-    ///   finish before throttling starts.
+    /// - The minimum is the size of one journal file, because a checkpoint releases only whole files.
+    /// - The maximum is half of the throttling threshold (`journal_bytes_soft_of_shard`), so that a checkpoint can
+    ///   finish before producers are throttled.
     pub fn checkpoint_bytes_of_shard(&self, shards: usize) -> u64 {
         let soft = self.journal_bytes_soft_of_shard(shards);
         share(self.checkpoint_bytes, shards).clamp(self.journal_file_bytes, soft / 2)
     }
 
-    /// Returns how many partition files one shard may keep open, which is at least 16.
+    /// Returns how many partition files one shard may keep open. The result is at least 16.
     pub fn open_files_max_of_shard(&self, shards: usize) -> usize {
         usize::try_from(self.open_files_max).unwrap_or(usize::MAX).div_ceil(shards.max(1)).max(16)
     }
 
-    /// Returns how many bytes one shard's compaction may read and write per second, which is at least 64 KiB.
+    /// Returns one shard's limit on compaction I/O, in bytes per second. The result is at least 64 KiB per second.
     pub fn compaction_bytes_per_second_of_shard(&self, shards: usize) -> u64 {
         share(self.compaction_bytes_per_second, shards).max(64 << 10)
     }
@@ -108,7 +108,7 @@ fn share(of_node: u64, shards: usize) -> u64 {
 }
 
 impl Config {
-    /// Returns the replication settings of one of `shards` shards. `seed` can be any number.
+    /// Returns the replication settings of one of `shards` shards. `seed` is any seed for the retry jitter.
     pub fn replication_of_shard(&self, shards: usize, seed: u64) -> ReplicationConfig {
         let own = &self.cluster.replication;
         ReplicationConfig {

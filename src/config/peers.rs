@@ -28,7 +28,7 @@ pub enum Congestion {
 }
 
 impl Congestion {
-    /// Returns the algorithm's name, which is also the kernel's.
+    /// Returns the algorithm's name. The Linux kernel uses the same name.
     pub fn name(self) -> &'static str {
         self.word()
     }
@@ -45,7 +45,7 @@ pub struct Tcp {
     pub idle_timeout: Duration,
     /// How long a peer may be silent before a keepalive probe is sent.
     pub keepalive: Duration,
-    /// How long a peer may be silent before it is considered dead. At least twice `keepalive`.
+    /// How long a peer may be silent before it is considered dead. It must be at least twice `keepalive`.
     pub keepalive_timeout: Duration,
     /// The congestion control of TCP. `None` means the host's default.
     pub congestion: Option<Congestion>,
@@ -74,7 +74,7 @@ pub struct Quic {
 /// The `security.peer_*` keys. `ca_file`, `cert_file` and `key_file` are either all set or all unset.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct PeerSecurity {
-    /// When traffic between nodes is encrypted.
+    /// The policy for encrypting traffic between nodes.
     pub encryption: Encryption,
     /// The CAs that sign the certificates of nodes.
     pub ca_file: Option<PathBuf>,
@@ -98,7 +98,8 @@ impl Words for Encryption {
 }
 
 impl Security {
-    /// Returns `cluster_secret_next_file`, or by default `cluster_secret_file` with `.next` appended.
+    /// Returns the path of the second secret, which is used for secret rotation. This is
+    /// `cluster_secret_next_file` if it is set, and otherwise `cluster_secret_file` with `.next` appended.
     pub fn next_secret_file(&self) -> Option<PathBuf> {
         self.cluster_secret_next_file.clone().or_else(|| {
             let mut path = self.cluster_secret_file.clone()?;
@@ -110,7 +111,7 @@ impl Security {
     /// Reads the second secret, which is also accepted during a rotation. Returns `None` if its file does not exist.
     ///
     /// # Errors
-    /// When the file cannot be read or does not contain a valid secret.
+    /// Fails if the file cannot be read or does not contain a valid secret.
     pub fn next_secret(&self) -> Result<Option<Secret>, String> {
         let path = self.next_secret_file().filter(|path| path.try_exists().unwrap_or(true));
         path.as_deref()

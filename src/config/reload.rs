@@ -1,4 +1,4 @@
-//! Compares the configuration of a running node with a new one, and knows which keys can change without a restart.
+//! Compares a running node's configuration with a new one, and defines which keys can change without a restart.
 
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +57,7 @@ fn is_live(path: &str) -> bool {
     LIVE.iter().any(|(live, _)| *live == path)
 }
 
-/// Returns a copy of `running`, with the keys that can change at runtime taken from `new`.
+/// Returns a copy of `running` in which every key that can change at runtime has its value from `new`.
 pub fn adopt(running: &Config, new: &Config) -> Config {
     let mut config = running.clone();
     LIVE.iter().for_each(|(_, adopt)| adopt(&mut config, new));

@@ -1,5 +1,7 @@
-//! Renders two YAML documents: the effective configuration, which shows where each value came from, and the
-//! reference file, which documents every key.
+//! Renders two YAML documents:
+//!
+//! - The effective configuration shows each value and where it came from.
+//! - The reference file documents every key.
 //!
 //! Both are generated from the table of all keys, so neither can miss a key. Passing either document to `load`
 //! gives back the same values.

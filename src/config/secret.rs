@@ -1,7 +1,7 @@
-//! The secret that the nodes of a cluster share. It is read once at start, never shown, and wiped when it is dropped.
+//! The secret that the nodes of a cluster share. It is never printed, and its memory is zeroed on drop.
 //!
-//! This module runs on the main thread at startup. A file is the best place for the secret: the operating system
-//! keeps copies of environment variables and flags, which the process cannot wipe.
+//! The secret is read at startup and on each reload. A file is the best place for it: the operating system keeps
+//! copies of environment variables and flags, and the process cannot wipe those copies.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -27,7 +27,7 @@ impl Secret {
     /// Reads the secret from a file that contains nothing else. Trailing newlines are not part of the secret.
     ///
     /// # Errors
-    /// When the file cannot be read, or its content is too short or too long. The error omits the content.
+    /// Fails if the file cannot be read, or if its content is too short or too long. The error omits the content.
     pub fn read(path: &Path) -> Result<Self, String> {
         Self::new(&read_line(path)?).ok_or_else(|| {
             format!(
@@ -47,7 +47,7 @@ impl Secret {
 /// Reads a file that holds one line with a password. The trailing newline is not part of the result.
 ///
 /// # Errors
-/// When the file cannot be read, or holds anything but one line of text. The error omits the content.
+/// Fails if the file cannot be read, or does not hold exactly one line of text. The error omits the content.
 pub fn read_password(path: &Path) -> Result<Zeroizing<String>, String> {
     match str::from_utf8(&read_line(path)?) {
         Ok(line) if (1..=SECRET_BYTES_MAX).contains(&line.len()) && !line.contains(['\n', '\0']) => {

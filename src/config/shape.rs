@@ -1,8 +1,8 @@
-//! Value types of configuration keys, called shapes. A shape parses a key's text into a value, and
-//! prints the value as text.
+//! Value types of configuration keys, called shapes. A shape parses a key's text into a value, and prints the
+//! value as text.
 //!
-//! A shape knows its bounds and can say in words what it expects, so every refusal has the
-//! same form: "must be EXPECTED, found FOUND". This is pure text work, done once at start.
+//! A shape knows its bounds and can describe the valid values. Every error message therefore has the same form:
+//! "must be EXPECTED, found FOUND". This module is pure and runs once, at startup.
 
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -117,7 +117,8 @@ pub trait Shape {
     fn show(&self, value: &Self::Value) -> String;
 }
 
-/// A boolean. Accepts spellings besides `true` and `false`, as used by YAML 1.1 tools and in environment variables.
+/// A boolean. Besides `true` and `false`, it accepts the spellings that are common in YAML 1.1 and in environment
+/// variables.
 pub struct Flag;
 
 const TRUE: [&str; 4] = ["true", "yes", "on", "1"];
@@ -282,9 +283,11 @@ impl Shape for Time {
     }
 }
 
-/// Reads a number and multiplies it by its unit, or by `bare` if it has none. Examples are `12`,
-/// `12MiB`, `1.5 GiB` and `1_000`. Exponents are accepted too, because Helm writes large numbers
-/// as `2.68435456e+08`. Returns `None` on overflow, and if the result is not a whole number.
+/// Parses a number with an optional unit, such as `12`, `12MiB`, `1.5 GiB` or `1_000`. The number is multiplied by
+/// the unit's factor, or by `bare` if there is no unit. Returns `None` if the result overflows or is not a whole
+/// number.
+///
+/// Exponents are accepted too, because Helm writes large numbers as `2.68435456e+08`.
 fn read_scaled(text: &str, units: &[(&str, u64)], bare: u64) -> Option<u64> {
     let digits = text.find(|c: char| !(c.is_ascii_digit() || c == '_' || c == '.')).unwrap_or(text.len());
     let (number, rest) = text.split_at(digits);
@@ -585,7 +588,7 @@ impl Shape for OneCore {
     }
 }
 
-/// Writes `text` as a YAML scalar. The quotes are left out if no reader could mistake the text for anything else.
+/// Formats `text` as a YAML scalar. Quotes are omitted if the text is unambiguous without them.
 pub fn quote(text: &str) -> String {
     let bare =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '/' | '_' | '-' | '+' | '=' | ':' | ',');

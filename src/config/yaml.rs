@@ -1,9 +1,10 @@
 //! Parses a YAML file into a small tree that remembers the line of every key and value.
 //!
-//! This runs once, before any core starts. The parser library only emits events, and this module limits their
-//! number. A hostile file therefore costs no more than reading [`FILE_BYTES_MAX`] bytes. Anchors are never
-//! resolved, because they allow exponential expansion. Types are never guessed: a scalar stays text until it is
-//! parsed as the type that its key expects. This module opens no files.
+//! This module runs once, before any core starts, and opens no files. It builds the tree from the parser library's
+//! events and limits the number of events. A hostile file therefore costs no more than reading [`FILE_BYTES_MAX`]
+//! bytes. Anchors are never resolved, because they allow exponential expansion.
+//!
+//! Types are never guessed: a scalar stays text until it is parsed as the type that its key expects.
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
@@ -71,8 +72,8 @@ pub fn parse(text: &str) -> Result<Node, YamlError> {
     Ok(builder.root.unwrap_or(Node { line: 1, value: Value::Section(Vec::new()) }))
 }
 
-/// Returns an error with the parser's message. Tab indentation gets a custom message, because the
-/// parser blames an earlier line.
+/// Builds an error from the parser's message. A line indented with a tab gets a custom error, because the parser
+/// reports the wrong line for it.
 fn syntax_error(text: &str, line: usize, info: &str) -> YamlError {
     match text.lines().position(|line| line.starts_with('\t')) {
         Some(tabbed) if info.contains("tab") => {

@@ -66,11 +66,12 @@ pub enum Input {
         /// Why the proposal failed, as human-readable text.
         reason: String,
     },
-    /// The full metadata from an installed snapshot, which covers entries that this node never received. It is never
-    /// older than the node's current metadata, and has no partition-to-shard mapping.
+    /// The full metadata from an installed snapshot, which covers entries that this node never received. The metadata
+    /// is never older than the node's current copy. It does not include the partition-to-shard mapping.
     ///
-    /// The driver still reports the outcome of a proposal in flight. If the driver cannot tell whether the snapshot
-    /// includes the proposed entry, it sends [`Input::ProposalFailed`], although the entry may have been committed.
+    /// If a proposal is in flight, the driver still reports its outcome. The driver may be unable to tell whether the
+    /// snapshot includes the proposed entry. It then sends [`Input::ProposalFailed`], although the entry may have been
+    /// committed.
     Image(Box<Image>),
     /// The leader of the metadata log, as far as this node knows; sent at each change.
     Leadership {
@@ -79,15 +80,15 @@ pub enum Input {
         /// The current Raft leader; `None` if this node knows of none.
         leader: Option<NodeId>,
     },
-    /// Extends the partition leadership lease directly, for a driver that obtains leases itself. Other drivers send
-    /// [`Input::RenewLease`] instead.
+    /// Extends the partition leadership lease directly. This input is for drivers that obtain leases themselves; other
+    /// drivers send [`Input::RenewLease`].
     Lease {
         /// When the lease expires.
         until: Instant,
     },
     /// It is time to renew the partition leadership lease (see [`super::lease`]); sent regularly.
     RenewLease {
-        /// This node's Raft term and the age of its last contact with a quorum. `None` unless this node is the Raft
+        /// This node's Raft term and the time since its last contact with a quorum. `None` unless this node is the Raft
         /// leader and a majority has responded to it.
         standing: Option<Standing>,
     },
@@ -97,7 +98,7 @@ pub enum Input {
         id: LeaseId,
         /// The requesting node and its registration epoch.
         asking: Asking,
-        /// This node's Raft term, and the age of its last contact with a quorum and with the requesting node.
+        /// This node's Raft term, and how long ago it last had contact with a quorum and with the requesting node.
         standing: Standing,
     },
     /// The leader of the metadata log granted the lease that [`Output::AskForLease`] requested.
@@ -109,7 +110,7 @@ pub enum Input {
     ClusterId(Arc<str>),
     /// A gossip hint about a node's liveness. A hint alone triggers no decision.
     Hint(Hint),
-    /// Time since the Raft leader's last contact with each node. Only the leader's driver sends this input. It does so
+    /// Time since the Raft leader's last contact with each node. Only the leader's driver sends this input:
     /// periodically, and soon after gossip reports a node dead.
     Heard(Heard),
     /// The write requested by an [`Output::Keep`] is durable.
@@ -206,9 +207,10 @@ pub enum Output {
     },
     /// Clients can be served: this node is unfenced, and every shard has its partitions. Sent once.
     Ready,
-    /// All shards have stopped, except those in `late`. Sent once. If all writes were flushed, `clean` holds this
-    /// incarnation's registration epoch. Store that epoch: the next incarnation presents it at registration to show
-    /// that the shutdown was clean.
+    /// All shards have stopped, except those in `late`. This output is sent once.
+    ///
+    /// If all writes were flushed, `clean` holds this incarnation's registration epoch, which the driver must store.
+    /// The next incarnation registers with that epoch to show that the shutdown was clean.
     Stopped {
         /// The shards that did not stop within the deadline.
         late: Vec<ShardId>,

@@ -1,30 +1,35 @@
 //! The partition leadership lease: how long a node may act as a leader without contact with the controller.
 //!
 //! This module runs on the control core and is pure. Every node periodically requests a new lease from the controller,
-//! which leads the metadata log. A granted lease starts at the time of the *request*. Once its lease has expired, a
-//! node refuses all requests that only a leader may answer, so the clients of an isolated node turn to other nodes.
+//! which is the Raft leader of the metadata log. A granted lease starts at the time of the *request*. A node whose
+//! lease has expired refuses all requests that only a partition leader may answer. Clients therefore leave an isolated
+//! node and turn to other nodes.
 //!
-//! Two nodes may briefly act as leaders of one partition. The lease does not prevent this, and no guarantee depends on
-//! the lease. Suppose gossip reports a node dead, and the Raft leader has also lost contact with that node. The node's
-//! partitions then get new leaders immediately, before its lease expires.
+//! Two nodes may briefly act as leaders of one partition. The lease does not prevent this, and no safety guarantee
+//! depends on the lease. For example, suppose that gossip reports a node dead and the controller has also lost contact
+//! with that node. The node's partitions then get new leaders immediately, even if its lease is still valid.
 //!
-//! The leader epoch makes this safe. The new leader is one of the old leader's in-sync replicas, and has moved to a
-//! newer epoch. It no longer fetches from the old leader, which therefore can neither acknowledge `acks=all` nor
-//! advance its high watermark. The old leader serves consumers only records below that high watermark, and the new
-//! leader has all of those. `acks=1` never promises that a record survives a leader change. If the old leader was the
-//! only in-sync replica, no other leader is elected.
+//! The leader epoch makes this overlap safe:
+//!
+//! - The new leader is one of the old leader's in-sync replicas, and has moved to a newer epoch. If the old leader was
+//!   the only in-sync replica, no new leader is elected.
+//! - The new leader no longer fetches from the old leader. The old leader therefore can neither acknowledge `acks=all`
+//!   writes nor advance its high watermark.
+//! - Consumers of the old leader see only records below its high watermark. The new leader also has these records.
+//! - An `acks=1` write may be lost, but `acks=1` never promises that a record survives a leader change.
 //!
 //! The time for which a stale leader can act is limited:
 //!
-//! - Node N requests a lease at `s` and the controller C responds at `h >= s`. N acts until `s + lease` at the latest.
-//! - C grants a lease only to an incarnation of N that is registered, not fenced, and not being fenced by C. In
-//!   addition, N and a majority of voters must each have acknowledged a Raft message that C sent within the last
-//!   `word_age_max`. So a deposed C stops granting leases within `word_age_max`, and N acts for at most
-//!   `lease + word_age_max` after N or C was cut off.
-//! - A controller grants leases only once it has applied its own
-//!   [`TakeControl`], so it knows of every node that earlier controllers fenced.
-//! - The controller grants its own lease. That lease starts at the send time of the last message that a majority
-//!   acknowledged.
+//! - If node N requests a lease at time `s`, N may lead until `s + lease` at the latest, however late the controller C
+//!   responds.
+//! - C grants the lease only if N's incarnation is registered and unfenced, and C has not begun to fence it.
+//! - C also requires recent contact: N and a majority of voters must each have acknowledged a Raft message that C sent
+//!   within the last `word_age_max`. A deposed C therefore stops granting leases within `word_age_max`. If either N or
+//!   C is cut off from the cluster, N stops leading within `lease + word_age_max`.
+//! - A new controller grants no lease until it has applied its own [`TakeControl`] command. By then it has applied all
+//!   earlier entries, so it knows which nodes earlier controllers fenced.
+//! - The controller also grants a lease to itself. That lease starts when the controller sent the last message that a
+//!   majority acknowledged.
 //!
 //! [`TakeControl`]: highwater_metadata::command::Command::TakeControl
 
@@ -46,8 +51,8 @@ const LEASE_FACTOR: u32 = 5;
 pub struct Times {
     /// Duration of a granted lease, measured from the request.
     pub lease: Duration,
-    /// The controller grants a lease only after recent contact with both a quorum and the requesting node. Each must
-    /// have acknowledged a Raft message that was sent at most this long ago.
+    /// Maximum age of the controller's last contact with a quorum and with the requesting node. A lease is granted only
+    /// if both have acknowledged a Raft message that was sent at most this long ago.
     pub word_age_max: Duration,
 }
 
@@ -95,7 +100,7 @@ pub fn decode_asking(bytes: &[u8]) -> Result<Asking, EnvelopeError> {
 pub struct Standing {
     /// The controller's node id.
     pub node: NodeId,
-    /// The Raft term in which this node is the leader.
+    /// The Raft term in which the controller is the leader.
     pub term: u64,
     /// Age of the newest message acknowledged by a quorum, measured from when the controller sent it. Zero if the
     /// controller is the only voter.

@@ -29,23 +29,25 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const KEEP_RETRY: Duration = Duration::from_secs(1);
 /// Grace period after the shutdown deadline. A shard that is still running after this period is reported as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
-/// The shards' shutdown timeout is counted down in steps of this length. If the process is paused, only one step of the
-/// timeout is lost, however long the pause.
+/// Length of the steps in which the shards' shutdown timeout is counted down. A pause of the process, however long,
+/// uses up only one step.
 pub const STOP_STEP: Duration = Duration::from_millis(100);
 /// How long requests wait while the metadata log has no leader. This is enough for about two elections. After that,
 /// requests are refused until a leader is elected.
 pub const LEADER_WAIT: Duration = Duration::from_secs(4);
-/// First delay before the node retries its own proposals. It doubles with each failure, up to [`RETRY_MAX`].
+/// Initial backoff after a failed proposal. It delays the commands that the node itself initiates, such as its
+/// registration. The backoff doubles with each failure, up to [`RETRY_MAX`].
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
-/// Longest delay before the node retries its own proposals.
+/// Maximum backoff after a failed proposal.
 pub const RETRY_MAX: Duration = Duration::from_secs(5);
-/// An entry is delayed for batching only if the previous entry held at least this many requests (see `core/gather.rs`).
+/// The next metadata log entry is delayed to batch more requests only if the previous entry held at least this many
+/// requests (see `core/gather.rs`).
 pub const GATHER_MIN: usize = 8;
-/// Once this many requests are queued, the next entry never waits for more.
+/// Once this many requests are queued, the next entry is proposed without a batching delay.
 pub const GATHER_ENOUGH: usize = 256;
 /// Maximum time by which a metadata log entry is delayed to batch more requests.
 pub const GATHER_MAX: Duration = Duration::from_millis(1);
-/// After a batching delay times out, at most this many entries are proposed before a delay is tried again.
+/// Maximum number of entries for which the batching delay is skipped after a delay has timed out.
 pub const GATHER_SKIPS_MAX: u32 = 1024;
 /// Maximum number of metadata deltas in flight to the shards. Further changes are merged into one delta.
 pub const DELTAS_MAX: usize = 16;
@@ -57,7 +59,8 @@ pub const LEAVE_MAX: Duration = Duration::from_secs(5);
 /// How long a stopping node stays up after it has handed over its leaderships, so that clients can learn the new
 /// leaders. This is enough for a client to complete its request in flight and one more request.
 pub const LINGER: Duration = Duration::from_millis(200);
-/// How long a node whose shards have stopped waits for its own fencing to be committed.
+/// How long the last phase of a shutdown may take. After its shards have stopped, the node proposes to fence itself and
+/// waits for that command to commit.
 pub const DEPART_MAX: Duration = Duration::from_secs(2);
 /// Interval at which the controller returns leadership to preferred replicas.
 pub const BALANCE_EVERY: Duration = Duration::from_secs(60);

@@ -1,18 +1,20 @@
-//! The failure detector: decides which nodes the controller fences. It uses gossip hints and each node's *silence*: the
-//! time since the Raft leader's last contact with the node.
+//! The failure detector, which decides which nodes the controller fences. It has two inputs:
+//!
+//! - *Hints*: reports from the gossip protocol, for example that a node has died.
+//! - *Silence*: the time since the Raft leader's last contact with a node.
 //!
 //! This module runs on the Raft leader's control core and is pure. Neither hints nor silence are authoritative: only a
 //! committed entry fences a node, and a fenced node that is alive unfences itself.
 //!
 //! 1. A node that is silent for [`SILENCE_MAX`] is fenced, regardless of gossip.
-//! 2. A node that gossip reports dead is fenced once it has also been silent for a minimum election timeout. A node in
-//!    contact with the leader counts as alive, because the network may be blocking only gossip. The fenced node's lease
-//!    may not have expired yet; [`super::lease`] explains why this is safe.
+//! 2. A node that gossip reports dead is fenced once it has also been silent for the minimum election timeout. The
+//!    report alone is not enough, because the network may be blocking only gossip. The fenced node's lease may not have
+//!    expired yet; [`super::lease`] explains why this is safe.
 //! 3. A node that announces that it is leaving is fenced without delay.
 //! 4. A hint concerns one incarnation of a node. It is ignored once a later incarnation has registered.
-//! 5. If a fenced node returns in the same incarnation, the fence was a false positive. Each false positive doubles the
-//!    silence that rule 2 requires, up to the limit of rule 1. Each [`CALM`] period without a fence halves the required
-//!    silence again.
+//! 5. If a fenced node comes back without having restarted, the fence was a false positive. Each false positive doubles
+//!    the silence that rule 2 requires, up to the limit in rule 1. Each [`CALM`] period without a fence undoes one
+//!    doubling.
 //! 6. No node is fenced twice within [`FENCE_AGAIN`], so that it does not flap between fenced and unfenced.
 
 use std::collections::BTreeMap;
@@ -63,7 +65,8 @@ pub enum Sign {
     Changed,
 }
 
-/// Time since the Raft leader's last contact with each node. Sent periodically, and soon after a hint that a node died.
+/// A report of the time since the Raft leader's last contact with each node. The failure detector receives a report
+/// periodically, and also soon after gossip declares a node dead.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Heard {
     /// Minimum election timeout of the metadata log.
@@ -164,8 +167,8 @@ impl Liveness {
         }
     }
 
-    /// Removes and returns the nodes to fence with the next proposal, and updates their fence counts. The counts are
-    /// not updated earlier, because [`Self::on_heard`] may revoke a decision until this call.
+    /// Removes and returns the nodes to fence with the next proposal, and records each fence in the node's history.
+    /// Until this call, [`Self::on_heard`] may still revoke a decision, so nothing is recorded earlier.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");
@@ -184,8 +187,7 @@ impl Liveness {
         self.decided.iter().any(|(decided, _)| *decided == node)
     }
 
-    /// Handles a failed fencing proposal: lifts the minimum time between fences for all nodes, to allow an immediate
-    /// retry.
+    /// Handles a failed fencing proposal. Clears every node's `FENCE_AGAIN` cooldown, so that the retry need not wait.
     pub fn on_failed(&mut self) {
         self.nodes.values_mut().for_each(|known| known.not_before = None);
     }

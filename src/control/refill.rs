@@ -1,16 +1,18 @@
 //! Reassigns the replicas of dead nodes that were removed from the cluster. Also adds replicas to the internal topics
 //! as nodes join.
 //!
-//! This module runs on the Raft leader's control core and is pure. A removed dead node stays in the image as a fenced
-//! node and keeps its replicas. Its partitions therefore keep their replication factor and count as under-replicated.
-//! Each replica is reassigned as soon as another node can take it, by the same placement rules as for new partitions.
-//! Once the removed node has no replicas left, it leaves the image.
+//! This module runs on the Raft leader's control core and is pure. All decisions derive from the metadata image and the
+//! Raft membership, so a new controller continues where the last one stopped.
 //!
-//! A node that lost its disk and comes back with a new one keeps its replicas. All decisions derive from the image and
-//! the Raft membership, so a new controller continues where the last one stopped.
+//! When a dead node is removed, it stays in the metadata as a fenced node and keeps its replicas at first. Its
+//! partitions therefore keep their replication factor and count as under-replicated. Each replica is reassigned as soon
+//! as another node can take it, by the same placement rules as for new partitions. Once the removed node has no
+//! replicas left, it is deleted from the metadata.
 //!
-//! An internal topic has too few replicas if it was created while the cluster was still small. Each missing replica is
-//! treated as a replica on a removed placeholder node.
+//! Replicas are not moved away from a node that lost its disk and is to rejoin with a new disk.
+//!
+//! An internal topic has too few replicas if it was created while the cluster was still small. This module pretends
+//! that each missing replica is on a removed node with a placeholder id. The same reassignment then adds the replica.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -61,7 +63,7 @@ impl Refill {
         }
     }
 
-    /// Schedules another pass over all partitions, unless `gone` is empty.
+    /// Schedules another pass over all partitions, unless there are no removed nodes to move replicas from.
     pub fn restart(&mut self) {
         self.next = (!self.gone.is_empty()).then(TopicId::default);
     }
@@ -74,7 +76,7 @@ impl Refill {
         self.next.is_some() || self.emptied(image).is_some()
     }
 
-    /// Returns a node in `gone` that holds no replicas any more.
+    /// Returns a removed node that no longer holds any replicas.
     fn emptied(&self, image: &Image) -> Option<NodeId> {
         let holds = |node: &NodeId| image.loads().any(|(holder, _)| holder == *node);
         self.gone.iter().copied().find(|node| image.nodes.contains_key(node) && !holds(node))

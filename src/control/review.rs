@@ -1,9 +1,9 @@
 //! Moves leadership back to preferred replicas that are in sync and able to lead (rule R29 in `shards/README.md`). Also
 //! cancels any reassignment that can never complete because all of its target nodes have left the cluster.
 //!
-//! This module runs on the Raft leader's control core and is pure. It handles only changes that can wait; urgent
-//! elections happen when entries are applied. Decisions depend on the metadata alone, so the scan may be interrupted at
-//! any time: a new controller reaches the same result.
+//! This module runs on the Raft leader's control core and is pure. It scans all partitions for changes that are not
+//! urgent. Urgent leader elections happen elsewhere, when metadata log entries are applied. The scan may be interrupted
+//! at any time: its decisions depend only on the metadata, so a new controller reaches the same result.
 
 use highwater_shards::ids::{PartitionIndex, TopicId};
 
@@ -67,7 +67,7 @@ impl Review {
     }
 }
 
-/// Whether the partition's preferred replica is eligible to lead while another replica is the leader.
+/// Whether leadership should move back to the preferred replica: it is eligible, but another replica leads.
 fn is_wanted(state: &PartitionState, image: &Image) -> bool {
     let preferred = state.replicas.first().copied();
     preferred.is_some_and(|node| {

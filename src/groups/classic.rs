@@ -42,7 +42,7 @@ pub struct Group {
     promised: BTreeMap<String, Instant>,
     /// The deadline for all members to send SyncGroup; `None` once they all have.
     sync_until: Option<Instant>,
-    /// When the group became empty, in ms since the epoch.
+    /// The time at which the group became empty, in ms since the Unix epoch.
     since_ms: i64,
     /// Group states that wait to be stored in the metadata log, oldest first. Each state is paired with the action to
     /// take after storing it.
@@ -56,7 +56,8 @@ enum Phase {
     /// The group waits for members to join, up to the deadline `until`.
     ///
     /// In the first rebalance of an empty group, the deadline is extended if a new member joined during the wait
-    /// (`has_newcomer`). `first` is the extra time that is left for such extensions. It is `None` in other rebalances.
+    /// (`has_newcomer`). `first` is the remaining time budget for these extensions; it is `None` in all other
+    /// rebalances.
     Joining {
         until: Instant,
         first: Option<Duration>,
@@ -90,9 +91,9 @@ struct Member {
 #[derive(Debug)]
 enum Then {
     Nothing,
-    /// The members get the stored assignments.
+    /// Send the stored assignments to the members.
     Assign,
-    /// A rejoining static member gets a JoinGroup response with the current generation.
+    /// Send this JoinGroup response to a rejoining static member. The generation does not change.
     Answer(AskId, Box<Joined>),
 }
 
@@ -303,7 +304,8 @@ impl Group {
         Ok(())
     }
 
-    /// Rejects a member that would make the group too large to store. Pending member ids count towards the size.
+    /// Rejects a joining member if the group would become too large for the metadata log. Member ids that were issued
+    /// but have not joined yet also count towards the size.
     fn weigh(&self, join: &Join) -> Result<(), GroupError> {
         let subscriptions = |protocols: &[(String, Bytes)]| -> usize {
             protocols.iter().map(|(_, subscription)| subscription.len()).max().unwrap_or(0) + MEMBER_BYTES
@@ -480,8 +482,8 @@ impl Group {
         self.stores.push_back((stored, Then::Nothing));
     }
 
-    /// Selects the assignment protocol by vote. Among the protocols that all members support, each member votes for the
-    /// one that it prefers.
+    /// Selects the assignment protocol by vote. The candidates are the protocols that all members support. Each member
+    /// votes for its most preferred candidate.
     fn select_protocol(&self) -> String {
         let by_all = |name: &String| {
             self.members.values().all(|member| member.protocols.iter().any(|(known, _)| known == name))

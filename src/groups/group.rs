@@ -1,4 +1,4 @@
-//! A group with either protocol, and its conversion from one to the other.
+//! A group that uses either the classic protocol or the consumer protocol (KIP-848), and can switch between the two.
 //!
 //! This module is pure. An empty group adopts the protocol of the first member to join.
 

@@ -19,8 +19,8 @@ pub struct Known {
     pub is_storing: bool,
     /// Whether the group changed protocol after the in-flight proposal was made.
     was_converted: bool,
-    /// Replies held until the group's current state is stored. Replies that wait only for the in-flight proposal
-    /// are in `after_storing`.
+    /// Replies that wait for the group's next metadata log proposal to commit. They move to `after_storing` when that
+    /// proposal is made.
     pub after_store: Vec<(AskId, GroupReply)>,
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
@@ -55,8 +55,8 @@ impl Known {
         self.was_converted |= self.is_storing;
     }
 
-    /// Completes the in-flight proposal and releases the replies held for it. Returns whether the caller must pass
-    /// `result` on to `self.group`. The return value is `false` if the group has changed protocol since the proposal.
+    /// Completes the in-flight proposal and releases the replies that waited for it. Returns `true` if the caller must
+    /// also pass `result` to `self.group`. Returns `false` if the group has switched protocols since the proposal.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,
@@ -89,8 +89,8 @@ impl Known {
         replies.extend(waiting.map(|(ask, reply)| (ask, reply.refuse(error))));
     }
 
-    /// Returns the partitions whose committed offsets have expired. Offsets committed at or after the time `oldest_ms`
-    /// are always kept.
+    /// Returns the partitions whose committed offsets have expired. Only offsets committed before the wall-clock time
+    /// `oldest_ms` can expire.
     pub fn old_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
         let (is_empty, since_ms) = (self.group.is_empty(), self.group.since_ms());
         let subscribed = self.group.subscribed(image);

@@ -1,12 +1,14 @@
 //! The group coordinator, which manages the members and committed offsets of consumer groups.
 //!
-//! This module is pure and runs on the control core. Read [`coordinator`] first: it manages this node's groups. Each
-//! group maps to a partition of the offsets topic (a "slot"), and the slot's leader coordinates the group. `group.rs`
-//! implements a single group. `classic.rs` and `consumer/` implement the two group protocols, and `convert.rs` converts
-//! a group between them. `slot.rs` reads and appends a slot's offsets, and `offsets.rs` defines their format.
-//! [`highwater_metadata::groups`] defines the group state in the cluster metadata.
+//! This module is pure and runs on the control core. Each group maps to a "slot": a partition of the offsets topic. The
+//! slot's leader coordinates the group.
 //!
-//! [`transactions`] is the transaction coordinator, which keeps its state in slots of another topic.
+//! - [`coordinator`] manages this node's groups. Read it first.
+//! - `group.rs` implements a single group.
+//! - `classic.rs` and `consumer/` implement the two group protocols. `convert.rs` converts a group between them.
+//! - `slot.rs` reads and appends a slot's offset records. `offsets.rs` defines their format.
+//! - [`highwater_metadata::groups`] defines the group state in the cluster metadata.
+//! - [`transactions`] is the transaction coordinator. Its slots are the partitions of `__transaction_state`.
 
 mod classic;
 mod consumer;

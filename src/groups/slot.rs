@@ -1,10 +1,12 @@
-//! Loads and appends the records of a "slot": a partition of an internal topic that this node leads.
+//! Loads and appends the records of a "slot": an internal topic's partition whose leader is this node.
 //!
-//! This module is pure. After an election, the coordinator loads the partition up to the high watermark. The shard does
-//! not report a high watermark below the new leader epoch's start offset. All records committed in earlier epochs are
-//! below that offset, so the load misses none. From then on, the state in memory matches the log. If an append has an
-//! unknown outcome, the slot reads the log to catch up. Transactional writes are always read back from the log, because
-//! only the shard knows which transaction markers are duplicates.
+//! This module is pure. A newly elected leader loads the partition up to the high watermark. The shard waits for the
+//! high watermark to reach the new leader epoch's start offset before reporting it. The load therefore includes every
+//! record that earlier leaders committed.
+//!
+//! From then on, the coordinator's in-memory state matches the log. The slot reads the log again in two cases:
+//! - An append has an unknown outcome, so its records may be in the log.
+//! - An append was transactional. Only the shard knows which transaction markers are duplicates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,8 +45,8 @@ impl<W> Commit<W> {
 /// The role of a [`Commit`] in a producer's transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Txn {
-    /// The changes are part of the producer's transaction. The stamp is the logical time at which the transaction
-    /// coordinator verified that transaction.
+    /// The changes belong to the producer's open transaction. The `Stamp` is the logical timestamp that the transaction
+    /// coordinator returned when it verified the transaction.
     Pending(Producer, Stamp),
     /// The commit has no changes, and appends the marker that ends the transaction.
     End(Ending),
@@ -85,7 +87,7 @@ pub struct Slot<W, R = Change> {
 #[derive(Debug)]
 pub enum Heard<W, R> {
     Nothing,
-    /// These changes were read from the log. `is_first` is set if they complete the initial load after an election.
+    /// The slot has read `changes` from the log. `is_first` is true if this read finishes the slot's initial load.
     Read {
         changes: Vec<Logged<R>>,
         is_first: bool,
@@ -279,7 +281,8 @@ impl<W, R: Record> Slot<W, R> {
 }
 
 impl<W> Slot<W> {
-    /// Returns the value that [`Self::ended`] will have once the group's currently pending commits complete.
+    /// Returns a target for the counter [`Self::ended`]. Once the counter reaches the target, all commits that are now
+    /// pending for `group` have completed.
     pub fn ends_of(&self, group: &str) -> u64 {
         let pending = self.appending.iter().chain(&self.waiting);
         let last = (1..).zip(pending).filter(|(_, commit)| commit.group() == group).last();
@@ -304,8 +307,8 @@ pub fn led_by(
     led.map(|(index, state)| (index, (topic.partition_id(index), state.leader_epoch))).collect()
 }
 
-/// The multiplier that packs a partition index into a shard operation's number:
-/// `sequence * SLOT_NUMBERS + partition index`.
+/// The upper bound on slot indexes. Each shard operation's number encodes the slot that issued it:
+/// `number = sequence * SLOT_NUMBERS + partition index`.
 pub const SLOT_NUMBERS: u64 = 1 << 20;
 
 /// Returns the index of the partition that issued shard operation `number`.

@@ -84,7 +84,7 @@ impl Assignment {
     }
 }
 
-/// Encodes an assignment for a member that has sent `subscription`.
+/// Encodes a member's assignment, in the same format version as the member's `subscription`.
 pub fn encode_assignment(subscription: &Subscription, partitions: &Named) -> Bytes {
     let mut out = Vec::new();
     out.put_u16(subscription.version);

@@ -1,7 +1,7 @@
 //! Offsets that open transactions have written (KIP-447). Pure.
 //!
-//! If two offsets are committed for one partition, the later record in the log wins, regardless of which transaction
-//! commits first. Compaction keeps that same record.
+//! Two transactions may write an offset for the same group and partition. If both commit, the offset that is later in
+//! the log wins, whichever transaction commits first. This matches compaction, which also keeps the later record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use highwater_shards::transaction::Outcome;
 
 use super::offsets::{Change, Kept};
 
-/// The uncommitted offsets of one group, by topic and partition, in log order.
+/// The uncommitted offsets of one group. Maps `(topic, partition)` to a list of `(producer, offset)` in log order.
 type OfGroup = BTreeMap<(String, i32), Vec<(ProducerId, Option<Kept>)>>;
 
 #[derive(Debug, Default)]
@@ -29,8 +29,8 @@ impl Uncommitted {
         writers.push((producer, new));
     }
 
-    /// Drops the uncommitted offsets that `change` supersedes: those for the same group and partition. `change` must be
-    /// a later, non-transactional write.
+    /// Drops the uncommitted offsets for the group and partition of `change`. `change` must be a non-transactional
+    /// write that follows them in the log.
     pub fn supersede(&mut self, change: &Change) {
         if let Some(offsets) = self.by_group.get_mut(&change.group) {
             offsets.remove(&(change.topic.clone(), change.partition));

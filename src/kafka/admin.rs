@@ -36,7 +36,7 @@ pub(super) enum Waiting {
     Partitions(Asking<CreatePartitionsTopicResult>),
 }
 
-/// Converts a request's timeout for a metadata change. If `ms` is zero or negative, returns a default timeout, because
+/// Converts the timeout of a request that changes metadata. A zero or negative `ms` yields a default timeout, because
 /// the client still expects the change to be made.
 pub(super) fn timeout(ms: i32) -> Duration {
     Duration::from_millis(u64::try_from(ms).ok().filter(|&ms| ms > 0).unwrap_or(10_000))
@@ -86,8 +86,8 @@ fn topics_created(header: &Header, topics: Vec<CreatableTopicResult>) -> CreateT
     CreateTopicsResponse { topics, throttle_time_ms: header.throttle_ms }
 }
 
-/// Validates the topic's name and settings. They are checked before partitions and replicas, as in Kafka, so that a
-/// request with several mistakes gets the same error as from Kafka.
+/// Validates the topic's name and settings. Like Kafka, Highwater checks these before partitions and replicas, so both
+/// return the same error for a request with several mistakes.
 fn check_name_and_settings(image: &Image, topic: &CreatableTopic) -> Result<(), Refusal> {
     image.check_new_name(&topic.name, false)?;
     for config in &topic.configs {

@@ -122,8 +122,8 @@ apis! {
 }
 
 impl ApiKey {
-    /// Returns the `Version` for `number`, which records whether the encoding is flexible. Does not check that this
-    /// node supports the version.
+    /// Returns version `number` of this API, together with whether it uses the flexible encoding. Does not check that
+    /// this node supports the version.
     pub const fn version(self, number: i16) -> Version {
         Version { number, flexible: number >= self.flexible_from() }
     }

@@ -1,5 +1,5 @@
-//! Requests that submit one change per topic or resource to the control core. Invalid changes are rejected locally. The
-//! results of the other changes are filled in from the control core's reply.
+//! Builds the response to an admin request that changes several topics or resources. An invalid change gets its error
+//! at once. The valid changes go to the control core, and its reply supplies their results.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
@@ -54,9 +54,9 @@ impl<E: Element> Asking<E> {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
 
-    /// Adds `element` to the response. `question` is the change requested for that element, and is appended to
-    /// `questions`, the list for the control core. If `question` is an error or the client is over its mutation quota,
-    /// nothing is appended and `element` gets an error.
+    /// Adds `element` to the response, and queues its change (`question`) in the list for the control core
+    /// (`questions`). If `question` is an error or the client is over its mutation quota, sets an error on `element`
+    /// and queues nothing.
     pub fn put<Q>(
         &mut self,
         kafka: &mut Kafka,

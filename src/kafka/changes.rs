@@ -46,7 +46,8 @@ pub(super) enum PendingChange {
 #[derive(Debug)]
 struct Change {
     header: Header,
-    /// The pending state, or the finished response. A response is held until all earlier responses are sent.
+    /// The request's progress: either it waits for the control core, or its response is ready. A ready response stays
+    /// here until all earlier responses are sent.
     stage: Step<PendingChange>,
 }
 

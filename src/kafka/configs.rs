@@ -303,8 +303,8 @@ fn incremental(request: AlterConfigsRequest) -> IncrementalAlterConfigsRequest {
     IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only: request.validate_only }
 }
 
-/// Extends `alter` with DELETE operations for the settings that it does not name, because AlterConfigs replaces all
-/// settings of a resource.
+/// Adds a DELETE operation to `alter` for each setting that the request omits. This is needed because AlterConfigs
+/// replaces all settings of a resource.
 fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
     let mut others: Vec<_> = match &alter.resource {
         ConfigResource::Topic(name) if image.topic(name).is_none() => Vec::new(),

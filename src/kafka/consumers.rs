@@ -112,7 +112,8 @@ pub(super) fn refused(code: i16, words: impl ToString) -> ConsumerGroupHeartbeat
     }
 }
 
-/// Builds the response from each group's name, authorized operations and description.
+/// Builds the ConsumerGroupDescribe response. Each entry of `groups` is
+/// `((group id, authorized operations), description)`.
 pub(super) fn described(
     image: &Image,
     groups: Vec<((String, i32), Result<DescribedConsumers, GroupError>)>,

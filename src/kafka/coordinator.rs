@@ -1,6 +1,6 @@
-//! FindCoordinator: names the broker that coordinates a group or a transactional id. The coordinators are the partition
-//! leaders of an internal topic: one topic for groups, and one for transactions. Each topic is created by the first
-//! request that needs it.
+//! FindCoordinator: names the broker that coordinates a group or a transactional id. A group maps to a partition of
+//! `__consumer_offsets`, and a transactional id to a partition of `__transaction_state`. The partition's leader is the
+//! coordinator. Each of the two topics is created by the first request that needs it.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
@@ -54,8 +54,8 @@ pub(super) fn create(topics: Vec<NewTopic>) -> Request {
     Request::CreateTopics { topics, validate_only: false, timeout: CREATE_TIMEOUT }
 }
 
-/// Builds the FindCoordinator response from the metadata. If the internal topic could not be created, the
-/// client retries later.
+/// Builds the FindCoordinator response from the metadata. If the internal topic still does not exist, the response has
+/// a retriable error.
 pub(super) fn answer(
     kafka: &mut Kafka,
     image: &Image,

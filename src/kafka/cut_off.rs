@@ -1,9 +1,11 @@
-//! Sends clients away from a node that has lost contact with the controller. This module is pure.
+//! Makes clients switch to another node when this node is "cut off": it has lost contact with the controller.
 //!
-//! Such a node still names itself as leader and coordinator, and then refuses the work. Clients ask the same node
-//! again, because they prefer the connection that they used last or that is least busy. They only try another node once
-//! that connection breaks. So the node closes a connection that keeps sending lookups: Metadata or FindCoordinator
-//! requests. It answers a connection's first burst of lookups, so that tools still show what the node knows.
+//! A cut-off node has stale metadata. It still reports itself as leader and coordinator, but refuses requests in both
+//! roles. Clients then repeat their lookups (Metadata or FindCoordinator requests) on the same node, because they
+//! prefer their most recent or least busy connection. They try another node only once that connection breaks.
+//!
+//! The node therefore closes a connection that keeps sending lookups. It still answers each connection's first burst of
+//! lookups, so that tools can show what the node knows. This module is pure.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,9 +14,11 @@ use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::ApiKey;
 
-/// How long after the expiry of its leadership lease a node counts as cut off. Most controller elections end sooner.
+/// The delay between the expiry of a node's leadership lease and the node counting as cut off. Most controller
+/// elections finish within this time.
 pub(crate) const GRACE: Duration = Duration::from_secs(1);
-/// How long a node that is cut off answers the lookups of one connection. librdkafka sends two for one question.
+/// How long a cut-off node keeps answering a connection's lookups, counted from the first one. Answering just one would
+/// not be enough: librdkafka sends two requests for a single query.
 pub(crate) const BURST: Duration = Duration::from_millis(250);
 
 /// Tracks whether this node is cut off.
@@ -30,8 +34,8 @@ impl CutOff {
         self.from = Some(until + GRACE);
     }
 
-    /// Whether to close the connection of the client at `peer` instead of answering its request. `first_lookup` is the
-    /// connection's state: the time of its first lookup since the node was cut off.
+    /// Whether to close the connection to `peer` instead of answering its request. The caller keeps `first_lookup` for
+    /// each connection. This method sets it to the time of the connection's first lookup since the node was cut off.
     pub fn sends_away(
         &mut self,
         now: Instant,

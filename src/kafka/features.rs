@@ -1,6 +1,7 @@
-//! UpdateFeatures, and the features that ApiVersions reports (KIP-584). Kafka's features are reported at fixed
-//! levels, which tell clients and tools how the cluster behaves. `highwater.version` is the cluster's own feature
-//! level, and can be raised.
+//! Handles UpdateFeatures, and lists the features that ApiVersions reports (KIP-584).
+//!
+//! Kafka's features, such as `group.version`, have fixed levels here. They only tell clients and tools how the cluster
+//! behaves. Highwater has one feature of its own, `highwater.version`, whose level can be raised.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
@@ -14,8 +15,8 @@ use super::messages::controller::{UpdatableFeatureResult, UpdateFeaturesRequest,
 
 const OWN: &str = "highwater.version";
 
-/// Kafka's features as `(name, fixed level, required Highwater feature level)`. A feature is reported as finalized once
-/// every node supports the required level.
+/// Kafka's features as `(name, reported level, required highwater.version)`. A feature is reported as finalized once
+/// every node supports the required `highwater.version`.
 const FIXED: [(&str, i16, FeatureLevel); 4] = [
     ("eligible.leader.replicas.version", 1, FeatureLevel::FIRST),
     ("group.version", 1, FeatureLevel::GROUPS),

@@ -40,7 +40,7 @@ pub(super) trait Gather: Call {
 
     fn index(asked: &Self::Question) -> i32;
 
-    /// Whether this API version supports what the partition entry requests.
+    /// Whether the partition entry is valid in this version of the API.
     fn is_supported(_: &Self::Question, _version: i16) -> bool {
         true
     }
@@ -72,7 +72,7 @@ pub(super) struct Place<'a> {
 /// A request that waits for the replies of shards, with the response so far.
 #[derive(Debug)]
 pub(super) struct Gathering<G: Gather> {
-    /// `(topic name, partition count)` in request order. Used to group the entries of `told` by topic.
+    /// The request's topics in order, as `(name, partition count)`. The counts split the flat list `told` into topics.
     topics: Vec<(String, usize)>,
     /// The responses for all partitions, in the order of the request.
     told: Vec<G::Item>,

@@ -40,14 +40,14 @@ pub(super) enum Waiting {
     Sync,
     Heartbeat,
     ConsumerHeartbeat,
-    /// A heartbeat that is held for batching until its timer fires. Contains the coordinator request, and the `Waiting`
-    /// state to enter once that request is sent.
+    /// A heartbeat that is delayed for batching until its timer fires. The tuple is
+    /// `(request for the coordinator, next state)`. The next state replaces `Held` once the request is sent.
     Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
     /// An OffsetCommit, with its partial response. The coordinator's error code is copied to each partition that has
     /// not already failed.
     Commit(OffsetCommitResponse),
-    /// The requested groups, each with the coordinator's reply once it has arrived.
+    /// An OffsetFetch. Each requested group is paired with the coordinator's reply, which is `None` until it arrives.
     Fetch(Vec<(OffsetFetchRequestGroup, Option<Fetched>)>),
     /// An OffsetDelete, with its partial response. The coordinator's results are copied to the partitions that have
     /// not already failed.

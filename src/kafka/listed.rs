@@ -1,9 +1,8 @@
 //! The brokers listed in Metadata responses: nodes that serve clients, and nodes that recently stopped serving.
 //!
-//! Since version 2.10, librdkafka drops a broker that Metadata no longer lists. If that broker was a group's
-//! coordinator, the client keeps waiting for it for minutes. If the broker stays listed instead, the client's
-//! connection attempt fails, and the client looks up the new coordinator. That is why a node stays listed while it
-//! restarts.
+//! A node stays listed while it restarts, to work around librdkafka 2.10 and later. That client drops any broker that
+//! Metadata no longer lists. If the dropped broker was a group's coordinator, the client stalls for minutes. If the
+//! broker stays listed, the client tries to connect, fails, and looks up the new coordinator.
 //!
 //! This module is pure and runs on each shard core.
 

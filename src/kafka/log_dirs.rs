@@ -19,7 +19,8 @@ fn partition_id(image: &Image, topic: &str, index: i32) -> Option<PartitionId> {
     Some(image.topic(topic)?.partition_id(PartitionIndex(index.try_into().ok()?)))
 }
 
-/// Lists the requested replicas in `dir`. If `dir` is an error code, the response has only that error.
+/// Answers DescribeLogDirs by listing the requested replicas in `dir`. If `dir` is `Err`, the response has only that
+/// error code.
 pub(super) fn describe(
     image: &Image,
     request: &DescribeLogDirsRequest,

@@ -1,5 +1,5 @@
-//! ApiVersions, Metadata and DescribeCluster, with which a client finds brokers and partitions. They are answered from
-//! the shard's copy of the cluster's metadata. Only the automatic creation of topics needs the control core.
+//! Handles the discovery APIs: ApiVersions, Metadata and DescribeCluster. The shard answers them from its own copy of
+//! the cluster metadata. Only automatic topic creation needs the control core.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 

@@ -1,6 +1,6 @@
-//! The Kafka wire protocol, implemented as a protocol handler ([`Front`](highwater_shards::front::Front)) through which
-//! shards serve clients. Each client connection has one session, on the shard core that has the connection. Pure: no
-//! sockets, no clock, no threads.
+//! The Kafka wire protocol. It plugs into the shards by implementing the [`Front`](highwater_shards::front::Front)
+//! trait. Each client connection has one session, which runs on the shard core that has the connection. The code is
+//! pure: no sockets, no clock, no threads.
 //!
 //! - [`wire`], [`api`], [`messages`]: decode and encode messages, for both sides of the protocol
 //! - [`errors`]: maps all errors of the node to Kafka's error codes

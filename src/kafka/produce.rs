@@ -178,7 +178,7 @@ impl Produce {
     /// Returns the response; `None` if the client wants none.
     ///
     /// # Errors
-    /// When the connection has to be closed, because the request failed and its client wants no response.
+    /// Fails if an `acks=0` request had an error. The caller must then close the connection.
     pub fn finish(self, kafka: &mut Kafka, now: Instant) -> Result<Option<Bytes>, CloseReason> {
         kafka.stats.answered(ApiKey::Produce, now - self.header.arrived);
         let mut failed = false;

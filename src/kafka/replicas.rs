@@ -34,7 +34,7 @@ pub(super) enum Waiting {
         allow_replication_factor_change: bool,
     },
     Elect(Asking<OfPartition>),
-    /// A request to elect leaders for all partitions that need one. Holds the topics to list in the response.
+    /// An ElectLeaders request for all partitions. The vector holds the topic names to list in the response.
     ElectAll(Vec<String>),
 }
 

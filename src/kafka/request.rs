@@ -29,8 +29,8 @@ use highwater_metadata::topic_config::TopicDefaults;
 pub struct KafkaConfig {
     /// This node's id.
     pub node: NodeId,
-    /// The listener for each of the shard's listen addresses, in the same order. An address
-    /// without an entry is plaintext.
+    /// The listener settings: entry `i` applies to the shard's listen address `i`. An address without an entry is
+    /// plaintext.
     pub listeners: Vec<Listener>,
     /// Logins and ACLs.
     pub security: SecurityConfig,
@@ -49,8 +49,9 @@ pub struct KafkaConfig {
     pub fetch_bytes_max: u32,
     /// The largest `transaction.timeout.ms` that a producer may have.
     pub transaction_timeout_ms_max: u32,
-    /// Maximum number of queued requests per connection; exceeding it closes the connection. The shard stops reading at
-    /// a lower limit, so this maximum is reached only if too many requests arrive in one read.
+    /// Maximum number of queued requests per connection; exceeding it closes the connection. The shard normally stops
+    /// reading before the queue gets this long. Only a single read that contains very many requests can reach the
+    /// limit.
     pub waiting_frames_max: usize,
     /// Reading from a connection pauses while its queued requests exceed this many bytes. See
     /// [`highwater_shards::front::Front::in_flight`].
@@ -92,8 +93,9 @@ pub struct Kafka {
     pub(super) config: KafkaConfig,
     pub(super) stats: Stats,
     pub(super) clients: Clients,
-    /// Rate limiters for the log messages about unsupported requests, by `(API key, version)`. Only the first
-    /// `UNSERVED_MAX` pairs get their own entry. Further pairs and malformed requests share the entry `None`.
+    /// Rate limiters for warnings about unsupported requests, keyed by `(API key, version)`. Only the first
+    /// `UNSERVED_MAX` pairs get their own limiter. Further pairs and malformed requests share the limiter with the key
+    /// `None`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: Listed,
     pub(super) cut_off: CutOff,
@@ -132,8 +134,8 @@ impl Kafka {
 /// The bytes of a response, in pieces that are sent one after the other.
 pub(super) type Parts = Vec<Bytes>;
 
-/// The result of starting a request: its response, or the state `W` in which it waits for shards or for
-/// the control core.
+/// The result of starting a request. Either the response is ready, or the request waits for shards or the control core.
+/// `W` is the state of a waiting request.
 #[derive(Debug)]
 pub(super) enum Step<W> {
     Answer(Parts),
@@ -172,8 +174,8 @@ pub(super) struct Header {
     pub is_over_quota: bool,
 }
 
-/// Number of bits in a [`Token`] that hold a partition's index within its request. The other
-/// bits hold the request number.
+/// Number of low bits in a [`Token`] that hold a partition's position in its request. The high bits hold the request's
+/// sequence number. The session uses both to match a shard's reply to the request.
 const PART_BITS: u32 = 20;
 const PART_MASK: u64 = (1 << PART_BITS) - 1;
 /// Mask for the request number in a [`Token`]. Request numbers wrap to 0 after this value.
@@ -181,7 +183,8 @@ pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
 /// A reserved partition index in a [`Token`], which stands for the request as a whole. It cannot collide with a real
 /// index, because a request has at most [`super::wire::ELEMENTS_MAX`] partitions.
 const WHOLE: u64 = PART_MASK;
-/// The token of the timer that ends throttling. Its value is above any partition index that a request can have.
+/// The token of the timer that ends throttling. It uses a reserved partition index, so it cannot collide with the token
+/// of a real partition.
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
 /// The token for the login timer, and for login requests to the control core.
 pub(super) const LOGIN: Token = Token(PART_MASK - 8);

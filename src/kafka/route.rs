@@ -36,8 +36,8 @@ pub fn read_topic<'i>(
     })
 }
 
-/// Returns the minimum encoded size of a topic and its partition array, in bytes. [`Reader::count`] uses this size to
-/// validate the number of topics.
+/// Returns the minimum size in bytes of a topic entry in a request: a name or id, and an empty partition array.
+/// [`Reader::count`] uses this size to validate the number of topics.
 pub fn topic_size_min(v: Version, by_id: bool) -> usize {
     let key = if by_id { 16 } else { String::size_min(v) };
     key + Vec::<i32>::size_min(v) + usize::from(v.flexible)
@@ -86,8 +86,8 @@ pub fn route(
     if leads { Ok(target) } else { Err(ErrorCode::NotLeaderOrFollower) }
 }
 
-/// Returns the local shard that serves reads of a partition, and whether this node is the leader. An out-of-sync
-/// follower serves no reads, because consumers would miss records that other replicas have.
+/// Returns `((shard, partition id), is_leader)` for a read on this node. Fails unless the node is the leader or an
+/// in-sync follower. On an out-of-sync follower, consumers would miss records that other replicas have.
 pub fn route_read(
     image: &Image,
     node: NodeId,
@@ -116,7 +116,8 @@ pub fn check_epoch(topic: &Topic, index: i32, current: Option<LeaderEpoch>) -> R
     }
 }
 
-/// Returns a partition's in-sync followers in `rack` (KIP-392). The list is empty if the leader, `this`, is in `rack`.
+/// Returns a partition's in-sync followers in `rack` (KIP-392). `this` is the partition's leader. If the leader itself
+/// is in `rack`, the list is empty.
 pub fn followers_in(image: &Image, this: NodeId, partition: PartitionId, rack: &str) -> Vec<NodeId> {
     let is_there = |node: &NodeId| {
         image.nodes.get(node).is_some_and(|info| info.is_active() && info.rack.as_deref() == Some(rack))
@@ -143,8 +144,8 @@ pub struct Brokers<'i> {
 }
 
 impl Brokers<'_> {
-    /// Returns all brokers of a node, each with its id and its address on `listener`. A node without that listener
-    /// has none.
+    /// Returns `(broker id, address on listener)` for each broker that `node` appears as. Returns nothing if the node
+    /// does not have `listener`.
     pub fn of(node: &NodeInfo, listener: &Listener) -> impl Iterator<Item = (i32, Endpoint)> + use<> {
         let (shared, by_core) = match node.listeners.iter().find(|named| named.name == listener.name) {
             Some(named) => {

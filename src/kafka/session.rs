@@ -10,8 +10,8 @@
 //!   the limits of `changes.rs`. The control core keeps their order.
 //! - Any other request starts when everything before it is answered, as in Kafka.
 //!
-//! So a client that pipelines requests sees the effects of its earlier
-//! ones, and a connection holds at most one long response at a time.
+//! These rules ensure that a pipelined request sees the effects of the client's earlier requests. They also limit a
+//! connection to one large response at a time.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -52,11 +52,11 @@ const UNSERVED_MAX: usize = 64;
 pub struct Session {
     peer: SocketAddr,
     login: Login,
-    /// The sequence number of the next request to start. The newest in-flight request, whether in `produces`, `changes`
-    /// or `other`, has the number `next - 1` (wrapping).
+    /// The sequence number of the next request to start. The newest in-flight request of any kind has the number
+    /// `next - 1` (wrapping).
     next: u64,
-    /// Produce requests that are not answered yet, the oldest first. Only
-    /// one of `produces`, `changes` and `other` can have requests at a time.
+    /// Unanswered Produce requests, oldest first. At most one of the fields `produces`, `changes` and `other` is
+    /// non-empty at a time.
     produces: VecDeque<Produce>,
     /// Whether the last Produce request had `acks=0`.
     is_silent: bool,
@@ -69,7 +69,8 @@ pub struct Session {
     paused_until: Option<Instant>,
     /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
     meter: Option<Box<Meter>>,
-    /// When the client first asked for metadata or a coordinator while this node was cut off (see `cut_off.rs`).
+    /// The time of the client's first Metadata or FindCoordinator request since this node lost contact with the
+    /// controller (see `cut_off.rs`).
     first_lookup: Instant,
     /// Whether a request could not be decoded. No request after it starts,
     /// and the connection is closed once all requests before it are answered.
@@ -163,9 +164,9 @@ impl Front for Kafka {
         self.cut_off.on_lease(until);
     }
 
-    /// Whether any node can serve clients. While none can, requests are held: a response would list no brokers, and
-    /// some clients take minutes to retry after such a response. Also true if the metadata has no nodes, since there is
-    /// no cluster to wait for.
+    /// Whether requests can be handled. They are held back while no node can serve clients, because a response would
+    /// list no brokers. Some clients take minutes to retry after such a response. If the metadata has no nodes at all,
+    /// there is no cluster to wait for, and requests are not held back.
     fn is_ready(&self, view: &Self::View) -> bool {
         view.nodes.is_empty() || Brokers { image: view, this: self.config.node }.controller().is_some()
     }
@@ -406,7 +407,7 @@ impl Kafka {
         }
     }
 
-    /// Starts a request. A request that cannot be fully decoded has no effect, except that the connection is closed.
+    /// Starts a request. If it cannot be fully decoded, its actions are discarded and the connection is closed.
     fn take_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
         if !session.login.admits(self, cx, frame) {
             return;
@@ -424,7 +425,8 @@ impl Kafka {
         self.advance(cx, session);
     }
 
-    /// Logs why a client's connection is closed, at most once a minute for each kind of request.
+    /// Logs that a connection is being closed because of an unsupported or malformed request. Logs at most once a
+    /// minute for each API key and version.
     fn log_unserved(&mut self, now: Instant, peer: SocketAddr, why: &Unreadable) {
         let kind = match why {
             Unreadable::Unsupported { api_key, version } => Some((*api_key, *version)),
@@ -631,8 +633,8 @@ impl Session {
         }
     }
 
-    /// Forwards a delayed group heartbeat to the coordinator at once if another request is queued behind it. Heartbeats
-    /// are normally delayed so that they reach the coordinator in batches.
+    /// Sends a delayed group heartbeat early if another request is queued behind it. Heartbeats are normally delayed so
+    /// that they reach the coordinator in batches.
     fn release_heartbeat(&mut self, cx: &mut Cx<'_, Kafka>) {
         if let Some((header, Other::Group(request))) = &mut self.other
             && request.is_held()

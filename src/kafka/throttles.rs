@@ -1,8 +1,9 @@
 //! Replication throttles (KIP-73): computes each shard's rate limits from the per-node rates and each topic's
 //! list of throttled replicas.
 //!
-//! Leaders push records to followers, so leaders enforce the follower throttle rates as well as their own. A follower's
-//! rate is divided among the leaders that replicate to it. Each leader divides its share among its sending shards.
+//! Leaders push records to followers, so a leader enforces both the leader rate and the follower rate. A follower's
+//! rate is split evenly among the leaders that send it throttled records. Each leader then splits its share evenly
+//! among the shards that send such records.
 //!
 //! This module is pure and runs on each shard core when the metadata changes. Topics are scanned only while some node
 //! has a throttle rate.
@@ -58,7 +59,8 @@ pub(super) fn of(brokers: Brokers<'_>) -> Throttles {
         .collect()
 }
 
-/// Returns a predicate on `(partition index, node)`: whether the topic's `setting` lists that replica.
+/// Returns a function that tells whether a replica is in the topic's throttled-replica list `setting`. The function
+/// takes the replica's partition index and node.
 fn listed(brokers: Brokers<'_>, topic: &Topic, setting: &str) -> impl Fn(u32, NodeId) -> bool {
     let list = topic.config.get(setting).map_or("", String::as_str);
     let pairs = replica_list(list).into_iter().flatten();

@@ -1,4 +1,4 @@
-//! The id of a cluster. Pure.
+//! The cluster id and its text form. This module is pure.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 use serde::{Deserialize, Serialize};
 
-/// The id of a cluster: 128 bits, written as Kafka writes ids, in 22 characters of URL-safe base64.
+/// A 128-bit cluster id. Its text form is 22 characters of URL-safe base64, as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(pub u128);

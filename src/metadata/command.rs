@@ -1,8 +1,10 @@
-//! Changes to the cluster's metadata, as stored in the metadata log.
+//! Changes to the cluster's metadata, as stored in the metadata log. This module runs on the control core and is pure.
 //!
-//! This module runs on the control core and is pure. These types are a file format: variants and fields are only ever
-//! added at the end, and a change of meaning is a new variant. A command contains everything that it needs, such as
-//! random ids and replica placements, so that applying it gives the same image on every node and at every replay.
+//! These types define an on-disk format. Add variants and fields only at the end. To change what a command means, add a
+//! new variant.
+//!
+//! Applying a command must give the same metadata on every node and at every replay. The proposing node therefore makes
+//! all choices, such as random ids and replica placements, and stores them in the command.
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionEpoch, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
@@ -82,31 +84,32 @@ pub enum Command {
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Begins the controlled shutdown of a node. Wherever another in-sync replica can lead a partition, the node leaves
-    /// that partition's ISR and hands over any leadership. Other partitions are unchanged until the node is fenced.
+    /// Begins the controlled shutdown of a node. The node leaves the ISR of each partition that has another in-sync
+    /// replica able to lead, and gives up leading those partitions. Its other partitions are unchanged until it is
+    /// fenced.
     StopNode {
         /// The node that is shutting down.
         node: NodeId,
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Removes a node from the cluster. Without `force`, this is refused while the node holds replicas. With `force`,
-    /// its replicas are dropped, and this is refused only if the node holds the only replica of a partition.
+    /// Removes a node from the cluster. If the node still holds replicas, `force` is required, and the replicas are
+    /// dropped. The command is always refused if the node holds the only replica of a partition.
     RemoveNode {
         /// The node to remove.
         node: NodeId,
         /// Whether to drop the replicas that the node still holds.
         force: bool,
     },
-    /// Makes `node`, which leads the metadata log in `term`, the controller.
+    /// Makes `node` the controller. The node is the Raft leader of the metadata log in `term`.
     TakeControl {
         /// The new controller, which must be registered.
         node: NodeId,
         /// The node's Raft term. The command is refused if a later term is already recorded.
         term: u64,
     },
-    /// Raises the cluster's feature level, so that nodes may write the formats of that level. This is refused while any
-    /// node cannot read those formats. The level never goes down.
+    /// Raises the cluster's feature level, which allows nodes to write newer data formats. The command is refused
+    /// unless every node supports the new level. The level never goes down.
     SetFeatureLevel(FeatureLevel),
     /// Changes settings of a node. If one change is refused, none is made.
     SetNodeConfig {
@@ -212,9 +215,10 @@ pub struct RegisterNode {
     pub shard_peers: Vec<u16>,
     /// The highest feature level that the node supports. It must be at least the cluster's level.
     pub feature_level: FeatureLevel,
-    /// The node's registration epoch at its last clean stop; `None` if it never stopped cleanly. A clean stop flushes
-    /// everything. If this field differs from the epoch of the node's previous registration, the node stopped uncleanly
-    /// and may have lost unflushed records (rule R27 in `shards/README.md`).
+    /// The node's registration epoch at its last clean stop, or `None` if it never stopped cleanly.
+    ///
+    /// If this is the epoch of the node's previous registration, the previous run stopped cleanly and flushed
+    /// everything. Otherwise the node may have lost unflushed records (rule R27 in `shards/README.md`).
     pub clean_stop: Option<RegistrationEpoch>,
 }
 
@@ -289,14 +293,15 @@ pub struct NewReplicas {
     pub replicas: Option<Vec<NodeId>>,
 }
 
-/// Some of the replica sets of a topic that is too large for one log entry. See [`Command::Stage`].
+/// One part of a replica assignment that is too large for a single log entry. See [`Command::Stage`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Stage {
     /// The proposing node, which can stage replica sets for only one topic at a time.
     pub by: NodeId,
     /// The topic that will be created or given more partitions.
     pub topic: TopicId,
-    /// Number of replica sets that node `by` has already staged for the topic. 0 discards any staged sets.
+    /// Position of this part in the assignment. It must equal the number of replica sets staged so far, or be 0 to
+    /// discard them and start over.
     pub at: u32,
     /// The replica sets to append, one per partition, each with the preferred leader first.
     pub replicas: Vec<Vec<NodeId>>,
@@ -432,7 +437,7 @@ impl SetTopicConfig {
 }
 
 impl IsrOfTopic {
-    /// Upper bound of the encoded length of a topic without its partitions, in bytes.
+    /// An upper bound of the encoded length in bytes, not counting `partitions`.
     pub const WEIGHT: usize = 22;
 
     /// Returns an upper bound of the encoded length, in bytes.

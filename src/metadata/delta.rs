@@ -1,5 +1,5 @@
-//! The changes that one entry of the metadata log made. A [`Delta`] names
-//! the nodes and partitions that changed; their new values are in the image.
+//! The changes that one entry of the metadata log made. A [`Delta`] only names the nodes and partitions that changed.
+//! Their new values are in the in-memory metadata (the image).
 //!
 //! This module runs on the control core and is pure.
 
@@ -20,11 +20,11 @@ pub struct Delta {
     pub changed: BTreeSet<PartitionId>,
     /// Partitions that were deleted with their topics.
     pub removed: BTreeSet<PartitionId>,
-    /// Whether the controller or the feature level changed. The flag is also set when a command on quotas, users, ACLs
-    /// or the key-value space is applied, even if that command changed nothing.
+    /// Whether cluster-level state may have changed. A new controller or feature level sets this flag. So does every
+    /// applied command for quotas, users, ACLs or the key-value space, even one that changes nothing.
     pub cluster: bool,
-    /// Whether any staged replica sets changed. A replica assignment that is too large for one log entry is uploaded
-    /// (staged) in parts. Clients see it only once it is part of the topic.
+    /// Whether a staged replica assignment changed. An assignment that is too large for one log entry is staged, that
+    /// is, uploaded in parts. Clients do not see an assignment while it is staged.
     pub staged: bool,
     /// Whether consumer groups changed. Such changes matter only to group coordinators.
     pub groups: bool,

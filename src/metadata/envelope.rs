@@ -6,13 +6,13 @@
 //! |---|---|---|
 //! | 0 | 2 | magic, 0x4857 |
 //! | 2 | 2 | kind: what the body is |
-//! | 4 | 2 | schema: the version of the kind; a new field is a new schema |
+//! | 4 | 2 | schema: version of the body's format; adding a field requires a new version |
 //! | 6 | 2 | flags, 0 |
 //! | 8 | 4 | length of the body |
 //! | 12 | 4 | CRC-32C of bytes 0..12 and the body |
 //! | 16 | | body, in postcard's encoding |
 //!
-//! The body uses postcard because rkyv's zero-copy access does not pay off: a node needs an owned copy of the image.
+//! The body uses postcard rather than rkyv. A node needs an owned copy of its metadata, so zero-copy access is no help.
 //! With postcard, a metadata image of 100,000 partitions is 1.5 MB and is read in 53 ms. With rkyv, it is 7.5 MB and is
 //! read in 44 ms.
 
@@ -60,7 +60,7 @@ pub enum EnvelopeError {
         /// The kind number in the header.
         found: u16,
     },
-    /// The body has a schema version that this release cannot read, whether newer or older.
+    /// This release cannot read the body's schema version. Despite the variant's name, that version may be older.
     #[error("{what}: written by another version of Highwater (schema {found}, this one reads {known})")]
     Newer {
         /// Name of the kind of data that was expected.
@@ -110,7 +110,8 @@ pub fn open<T: DeserializeOwned>(schema: Schema, bytes: &[u8]) -> Result<T, Enve
     }
 }
 
-/// Decodes the body of an envelope like [`open`], but also accepts schema version `old`, which `upgrade` converts.
+/// Decodes the body of an envelope like [`open`], but also accepts schema version `old`. A body of that version is
+/// converted by calling `upgrade`.
 pub fn open_or_upgrade<T: DeserializeOwned, Old: DeserializeOwned>(
     schema: Schema,
     old: u16,

@@ -30,8 +30,8 @@ pub struct Incarnation(pub u64);
 /// The random id of a data directory, generated when the directory is created. A node that restarts with a different
 /// disk id has lost its data.
 ///
-/// The disk id 0 matches any disk. The metadata records 0 in two cases: the node registered before disk ids existed, or
-/// its disk was declared lost and may be replaced.
+/// The disk id 0 is a wildcard that matches any disk. The metadata records 0 for a node that registered before disk ids
+/// existed. It also records 0 when a node's disk is declared lost and the node may return with a new disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DiskId(pub u128);
@@ -67,7 +67,7 @@ impl FeatureLevel {
     pub const GROUPS: Self = Self(3);
     /// At this level and above, partition logs may hold transactions, whose markers older releases cannot parse.
     pub const TRANSACTIONS: Self = Self(5);
-    /// At this level and above, the metadata log may hold the key-value space of an embedding program.
+    /// At this level and above, the metadata log may hold key-value pairs for applications that embed Highwater.
     pub const STORE: Self = Self(4);
     /// At this level and above, nodes may advertise named listeners.
     pub const LISTENERS: Self = Self(5);
@@ -115,7 +115,7 @@ pub struct Image {
     pub controller: Option<NodeId>,
     /// The Raft term in which the latest controller took over.
     pub controller_term: u64,
-    /// The cluster's active feature level, which limits the formats that nodes may write and never decreases.
+    /// The cluster's active feature level. It determines which formats nodes may write, and it never decreases.
     pub feature_level: FeatureLevel,
     /// All registered nodes, including fenced and stopping nodes.
     pub nodes: OrdMap<NodeId, Arc<NodeInfo>>,
@@ -123,7 +123,7 @@ pub struct Image {
     pub cluster_config: Arc<BTreeMap<String, String>>,
     /// The first producer id that is not reserved yet.
     pub producer_id_next: ProducerId,
-    /// Keys and values that a program which embeds Highwater stores in the metadata.
+    /// A key-value store for applications that embed Highwater as a library.
     pub store: KeyValues,
     /// Users and ACLs.
     pub security: Security,
@@ -131,16 +131,16 @@ pub struct Image {
     pub quotas: OrdMap<Entity, Rates>,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
-    /// The topics whose names contain '.' or '_', keyed by the name with each '.' replaced by '_'. This index detects
-    /// topic names that differ only in these two characters, which would collide in metric names.
+    /// An index that detects colliding topic names, such as `a.b` and `a_b`, which would get the same metric names. The
+    /// key is the topic name with each '.' replaced by '_'. Names that contain neither character are left out.
     blurred: OrdMap<Arc<str>, TopicId>,
     partitions: usize,
     replicas: usize,
     leaderless: usize,
-    /// Number of replicas and of preferred leaderships of each node. Nodes without replicas are left out.
+    /// How many replicas each node holds, and how many are preferred leaders. Nodes without replicas are left out.
     loads: OrdMap<NodeId, NodeLoad>,
-    /// The replica sets that each node has staged. If a topic's assignment is too large for one metadata log entry, the
-    /// proposing node first uploads (stages) it in parts. A node can stage one topic at a time.
+    /// Partly uploaded replica assignments, by proposing node. If a topic's assignment is too large for one metadata
+    /// log entry, the node first uploads ("stages") it in parts. A node can stage one topic at a time.
     staged: OrdMap<NodeId, Arc<Staged>>,
     /// The members and assignments of consumer groups, by group name.
     groups: OrdMap<Arc<str>, Arc<StoredGroup>>,
@@ -158,7 +158,8 @@ pub struct NodeInfo {
     pub incarnation: Incarnation,
     /// The revision at which the node last registered, like Kafka's broker epoch.
     pub epoch: RegistrationEpoch,
-    /// Id of the node's data directory; [`DiskId::ANY`] or [`DiskId::NONE`] once the disk is declared lost.
+    /// The id of the node's data directory. If the disk is declared lost, this becomes [`DiskId::ANY`] (the node may
+    /// return with a new disk) or [`DiskId::NONE`] (the node may not return).
     pub disk: DiskId,
     /// Whether the node may vote, lead partitions and hold replicas.
     pub capabilities: Capabilities,
@@ -166,14 +167,14 @@ pub struct NodeInfo {
     pub rack: Option<String>,
     /// Address at which Kafka clients reach the node.
     pub client: Endpoint,
-    /// The address of each shard for Kafka clients. The list is empty unless `routing: core` is set. That mode presents
-    /// every shard to clients as a separate broker.
+    /// The address at which Kafka clients reach each shard. The list is empty unless the config sets `routing: core`,
+    /// which presents every shard to clients as a separate broker.
     pub shard_clients: Vec<Endpoint>,
     /// The node's named listeners. If there are none, clients reach the node only at `client` and `shard_clients`.
     pub listeners: Vec<Advertised>,
     /// Address at which other nodes reach the node's control core.
     pub cluster: Endpoint,
-    /// The port of each shard for connections from other nodes. The host is the same as in `cluster`.
+    /// The port on which each shard accepts connections from other nodes. The host is the same as in `cluster`.
     pub shard_peers: Vec<u16>,
     /// The highest feature level that the node supports.
     pub feature_level: FeatureLevel,
@@ -244,11 +245,11 @@ pub struct Topic {
 pub struct PartitionState {
     /// The leader, which is always in `isr`; `None` while the partition is offline.
     pub leader: Option<NodeId>,
-    /// The leader epoch, which grows when the leader changes or is lost, or a replica is removed.
+    /// The leader epoch. It increases when the partition changes or loses its leader, and when a replica is removed.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch, which grows with every change to this state and fences stale ISR proposals.
     pub partition_epoch: PartitionEpoch,
-    /// The nodes that hold a replica, in the order of preference as leader.
+    /// The nodes that hold a replica, in leader preference order: the first is the preferred leader.
     pub replicas: Vec<NodeId>,
     /// The in-sync replicas: a subset of `replicas` that includes the leader, if there is one.
     pub isr: Vec<NodeId>,
@@ -257,7 +258,8 @@ pub struct PartitionState {
     pub elr: Vec<NodeId>,
     /// The node that was the leader when the ISR became empty; `None` while there is a leader.
     pub last_leader: Option<NodeId>,
-    /// Whether the leader may lack acknowledged records. The flag is cleared when the leader first proposes an ISR.
+    /// Whether the leader may lack acknowledged records, as after an unclean election. The flag is cleared when the
+    /// leader first proposes an ISR.
     pub recovering: bool,
     /// The replicas that the current reassignment adds. They are a subset of `replicas`, and must catch up before the
     /// reassignment completes.
@@ -348,8 +350,10 @@ impl Image {
         })
     }
 
-    /// Whether `self` and `other` hold equal replicated metadata. `before` is `(earlier self, earlier other)`, two
-    /// images that must already be known to agree. The comparison skips topics that have not changed since `before`.
+    /// Whether `self` and `other` hold the same replicated metadata.
+    ///
+    /// `before.0` is an earlier version of `self`, and `before.1` is an earlier version of `other`. The caller must
+    /// already know that those two agree, because only topics that changed since then are compared.
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),
@@ -387,7 +391,7 @@ impl Image {
         self.leaderless
     }
 
-    /// Returns the replica sets that the node has staged.
+    /// Returns the part of a large replica assignment that node `by` has uploaded ("staged") so far.
     pub fn staged(&self, by: NodeId) -> Option<&Arc<Staged>> {
         self.staged.get(&by)
     }
@@ -463,7 +467,7 @@ impl Image {
         self.topics.insert(topic.id, Arc::new(topic));
     }
 
-    /// Removes and returns the topic, if it exists. The local shard assignments of its partitions remain.
+    /// Removes and returns the topic, if it exists. Its partitions stay in this node's partition-to-shard mapping.
     pub fn remove_topic(&mut self, id: TopicId) -> Option<Arc<Topic>> {
         let topic = self.topics.remove(&id)?;
         self.names.remove(&topic.name);
@@ -497,7 +501,7 @@ impl Image {
         self.subtract_loads(&less);
     }
 
-    /// Returns the load of each node. Nodes without replicas are left out.
+    /// Returns each node's counts of replicas and preferred leaders. Nodes without replicas are left out.
     pub fn loads(&self) -> impl Iterator<Item = (NodeId, NodeLoad)> + '_ {
         self.loads.iter().map(|(&node, &load)| (node, load))
     }
@@ -526,12 +530,12 @@ impl Image {
         self.local_shards.insert(partition, shard);
     }
 
-    /// Removes the partition's local shard assignment, if any.
+    /// Removes the partition from this node's partition-to-shard mapping, if it is there.
     pub fn remove_local_shard(&mut self, partition: PartitionId) {
         self.local_shards.remove(&partition);
     }
 
-    /// Removes all local shard assignments, leaving only the replicated metadata.
+    /// Clears this node's partition-to-shard mapping, leaving only the replicated metadata.
     pub fn clear_local_shards(&mut self) {
         self.local_shards.clear();
     }

@@ -1,4 +1,4 @@
-//! The key-value space that an embedding program keeps in the cluster's metadata.
+//! A key-value store in the cluster's metadata, for applications that embed Highwater as a library.
 //!
 //! This module runs on the control core and is pure. [`StoreOp`] is part of the on-disk format. Each node checks the
 //! size limits when it applies a write from the metadata log, so all nodes must have the same limits. Changing a limit
@@ -12,36 +12,37 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum length of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 1024;
-/// Maximum length of a value, in bytes. A conditional write (key, new value and expected value) must fit into one entry
-/// of the metadata log.
+/// Maximum length of a value, in bytes. The limit is low because a conditional write must fit its key, new value and
+/// expected value into one metadata log entry.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
-/// Maximum size of the whole space, in bytes. Every node keeps it in memory and in each snapshot.
+/// Maximum size of the store, in bytes. Every node keeps the whole store in memory and in each snapshot.
 pub const STORE_BYTES_MAX: usize = 8 << 20;
-/// Overhead per key-value pair that counts towards [`STORE_BYTES_MAX`], in bytes.
+/// Fixed overhead, in bytes, that each key-value pair counts towards [`STORE_BYTES_MAX`].
 const PAIR_BYTES: usize = 128;
 
-/// Why an operation on the key-value space had no effect.
+/// Why an operation on the key-value store was refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreRefusal {
-    /// The key has this many bytes, which exceeds [`KEY_BYTES_MAX`].
+    /// The key is longer than [`KEY_BYTES_MAX`]. The field is its length in bytes.
     #[error("a key of {0} bytes is too long for the store: {KEY_BYTES_MAX} at most")]
     KeyTooLong(usize),
-    /// The new or the expected value has this many bytes, which exceeds [`VALUE_BYTES_MAX`].
+    /// The new or the expected value is longer than [`VALUE_BYTES_MAX`]. The field is its length in bytes.
     #[error("a value of {0} bytes is too long for the store: {VALUE_BYTES_MAX} at most")]
     ValueTooLong(usize),
     /// A conditional write found that the key does not have the expected value.
     #[error("the key does not have the expected value")]
     Mismatch,
-    /// The write would grow the space beyond [`STORE_BYTES_MAX`].
+    /// The write would grow the store beyond [`STORE_BYTES_MAX`].
     #[error("the store holds {} MiB at most: delete keys first", STORE_BYTES_MAX >> 20)]
     Full,
 }
 
-/// An operation on the key-value space.
+/// An operation on the key-value store.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum StoreOp {
-    /// A no-op read barrier. A node that has applied it has also applied all previously acknowledged writes.
+    /// A no-op that serves as a read barrier. Once a node has applied the barrier, the node has also applied all
+    /// previously acknowledged writes.
     Barrier,
     /// Sets or removes a key.
     Write {
@@ -49,7 +50,8 @@ pub enum StoreOp {
         key: Bytes,
         /// The new value; `None` removes the key.
         value: Option<Bytes>,
-        /// If set, the write is refused unless the key has this value. `Some(None)` requires the key to be absent.
+        /// The condition for a compare-and-swap. `Some(Some(v))` requires the current value to be `v`, and `Some(None)`
+        /// requires the key to be absent. `None` makes the write unconditional.
         expected: Option<Option<Bytes>>,
     },
 }
@@ -83,7 +85,7 @@ impl StoreOp {
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct KeyValues {
     pairs: OrdMap<Bytes, Bytes>,
-    /// The sum of the sizes of all pairs. `bytes <= STORE_BYTES_MAX`.
+    /// Total size of all pairs, including their fixed overhead. It never exceeds `STORE_BYTES_MAX`.
     bytes: usize,
 }
 

@@ -10,8 +10,8 @@ pub const DEFAULT_LISTENER: &str = "PLAINTEXT";
 /// The addresses at which clients reach one listener of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Advertised {
-    /// The listener's name. As in Kafka, a client that connects through this listener is given each node's address for
-    /// the same listener name.
+    /// The listener's name. As in Kafka, a client that connects to a listener named `INTERNAL` is told the addresses of
+    /// the other nodes' `INTERNAL` listeners.
     pub name: String,
     /// A host name or an IP address.
     pub host: String,

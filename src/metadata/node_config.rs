@@ -14,8 +14,7 @@ struct Setting {
 
 /// The setting that limits how fast a node's throttled replicas catch up.
 pub const FOLLOWER_RATE: &str = "follower.replication.throttled.rate";
-/// The setting that limits how fast a node sends records to out-of-sync followers, for the throttled partitions that it
-/// leads.
+/// The setting that limits how fast a leader sends records of throttled partitions to out-of-sync followers.
 pub const LEADER_RATE: &str = "leader.replication.throttled.rate";
 
 /// The replication throttles that Kafka's tools set on every broker before a reassignment.
@@ -44,10 +43,10 @@ fn setting(name: &str) -> Result<&'static Setting, InvalidSetting> {
     found.ok_or_else(|| InvalidSetting::NotOfNode { name: shorten(name) })
 }
 
-/// Returns `current` with all of `changes` made to it.
+/// Applies all of `changes` to a copy of `current`, and returns the copy.
 ///
 /// # Errors
-/// When a setting is unknown, is changed twice, or does not allow the value. Then no change is made.
+/// Fails if a setting is unknown, is changed twice, or is given an invalid value. No change is applied in that case.
 pub fn change(
     current: &BTreeMap<String, String>,
     changes: &[ConfigChange],

@@ -1,5 +1,6 @@
-//! Operator requests that need access to the node's disk, shards or Raft group. The control core's pure logic sees only
-//! the metadata, so the core's I/O driver answers these requests.
+//! Operator requests that need access to the node's disk, shards or Raft group.
+//!
+//! The control core's I/O driver answers these requests, because the core's state machine sees only the metadata.
 
 use std::collections::BTreeMap;
 
@@ -21,11 +22,11 @@ pub enum NodeOperation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Report {
-    /// The node's data directory.
+    /// The path and disk usage of the node's data directory.
     LogDir(LogDir),
-    /// The Raft group of the metadata log.
+    /// The state of the Raft group that replicates the metadata log.
     Quorum(Quorum),
-    /// The change was accepted.
+    /// The requested change was accepted, and there is no data to return.
     Done,
 }
 
@@ -60,7 +61,7 @@ pub struct Quorum {
 pub struct QuorumMember {
     /// The member's id.
     pub node: NodeId,
-    /// Whether it votes.
+    /// Whether the member is a voter rather than a learner.
     pub is_voter: bool,
     /// The member's log end offset, if this node knows it.
     pub log_end: Option<u64>,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of entities with quotas in a cluster.
+/// Maximum number of quota entities in a cluster. An entity is a user, a client id, a pair of both, or an IP address.
 pub const ENTITIES_MAX: usize = 50_000;
 /// Maximum length of a name in an entity, in bytes.
 pub const NAME_BYTES_MAX: usize = 1024;
@@ -23,8 +23,8 @@ pub enum EntityType {
     Ip,
 }
 
-/// Selects the clients that a quota applies to, by mapping entity types to names. A name of `None` is Kafka's
-/// `<default>`: it matches every name, and the limit applies to each name separately.
+/// The clients that a quota applies to, for example `{User: "ann", ClientId: "app"}`. A name of `None` is Kafka's
+/// `<default>`: it matches every name, and each name gets its own separate quota.
 pub type Entity = BTreeMap<EntityType, Option<String>>;
 
 /// What a quota limits.
@@ -42,7 +42,8 @@ pub enum Quota {
     Connections,
 }
 
-/// The value of a quota. It is stored as the bits of an `f64`, so that commands can implement `Eq`.
+/// The value of a quota. It is stored as the bits of an `f64`, so that the metadata commands that contain it can
+/// implement `Eq`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Rate(u64);
 
@@ -52,7 +53,7 @@ impl Rate {
         (value > 0.0 && value.is_finite()).then_some(Self(value.to_bits()))
     }
 
-    /// Returns the number, in the unit of its [`Quota`].
+    /// Returns the rate as an `f64`. The unit depends on the [`Quota`].
     pub fn value(self) -> f64 {
         f64::from_bits(self.0)
     }

@@ -1,5 +1,5 @@
-//! Requests to the control core, and its replies. The requests
-//! come from client sessions, embedders and the admin HTTP server.
+//! Requests to the control core, and its replies. The requests come from client sessions, from the admin HTTP server,
+//! or from a program that embeds Highwater.
 //!
 //! These are plain data types. The shard that holds the client's connection does the wire encoding.
 
@@ -17,7 +17,7 @@ use super::security::acl::{Acl, ResourceType};
 use super::security::login::{LoginCheck, Verdict};
 use super::transactions::{TxnOffsets, TxnRequest, TxnResult};
 
-/// A request to the control core from a client session, an embedder or the admin HTTP server.
+/// A request to the control core from a client session, the admin HTTP server or a program that embeds Highwater.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request {
     /// Creates topics, each of which succeeds or fails independently.
@@ -61,7 +61,7 @@ pub enum Request {
     },
     /// Requests an unused producer id, at epoch 0.
     NewProducerId,
-    /// An operator's change to a node.
+    /// Applies an operator's action to a node, such as fencing, draining or removing it.
     ChangeNode {
         /// The node to change.
         node: NodeId,
@@ -101,28 +101,30 @@ pub enum Request {
     TxnOffsets(Box<TxnOffsets>),
     /// A request to the coordinator of a consumer group.
     Group(GroupRequest),
-    /// An operation on the embedding program's key-value space.
+    /// An operation on the replicated key-value store that Highwater offers to a program that embeds it.
     Store(StoreOp),
     /// Changes users or ACLs. Each change succeeds or fails independently.
     Security(Vec<SecurityChange>),
-    /// An authentication check for a login. The control core's I/O driver answers it, not the core's pure logic.
+    /// A login step, such as verifying a password. The control core's I/O driver handles this request itself, and does
+    /// not pass it to the pure state machine.
     Login(LoginCheck),
-    /// An operator's request about the node's disk or its Raft group.
+    /// An operator's request to describe the data directory or the Raft quorum, or to remove a node from the cluster.
     Operation(NodeOperation),
 }
 
 /// An action that an operator can take on a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeChange {
-    /// Declares the node dead: it leads no partitions until it unfences itself.
+    /// Fences the node as if it had died. The node leads no partitions until it asks to be unfenced.
     Fence,
     /// Removes the node from the cluster; refused while it holds replicas.
     Remove,
     /// Removes the node from the cluster and drops its replicas; refused if it holds the only replica of a partition.
     RemoveByForce,
-    /// Declares the node's disk lost, so that the node can rejoin with the same node id and a new disk. Its replicas
-    /// stay assigned to it in the meantime. The action is refused if the node is not fenced, or if it holds the only
-    /// complete replica of any partition.
+    /// Declares the node's disk lost, so that the node can rejoin with the same node id and a new disk. The node keeps
+    /// its replica assignments.
+    ///
+    /// The node must be fenced, and must not hold the only complete replica of any partition.
     ReplaceDisk,
     /// Declares the node's disk lost for good, so that the node cannot register again.
     GiveUpDisk,
@@ -153,13 +155,13 @@ pub struct Reassignment {
     pub replicas: Option<Vec<NodeId>>,
 }
 
-/// The reply to a request. Each variant answers the [`Request`] of the same name, with results in the order of the
-/// request's items. A change is answered only once every shard of this node has applied it.
+/// The reply to a request. Each variant answers the [`Request`] of the same name. Results are in the same order as the
+/// request's items. The reply to a change is sent only after every shard of this node has applied the change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// For each topic, the created topic or the refusal.
+    /// One result per topic, with the details of the created topic.
     CreateTopics(Vec<Result<CreatedTopic, Refusal>>),
-    /// For each topic, its id and name or the refusal.
+    /// One result per topic, with the id and name of the deleted topic.
     DeleteTopics(Vec<Result<DeletedTopic, Refusal>>),
     /// One result per topic.
     CreatePartitions(Vec<Result<(), Refusal>>),
@@ -173,8 +175,8 @@ pub enum Reply {
     ChangeNode(Result<(), Refusal>),
     /// One result per partition. Success does not mean that the new replicas have caught up.
     Reassign(Vec<Result<(), Refusal>>),
-    /// One result per requested partition. If the request's `partitions` is `None`, there is one result per partition
-    /// that needed an election. Only in that case can the whole request fail with the outer `Err`.
+    /// One result per requested partition. A request with `partitions: None` instead gets one result per partition that
+    /// needed an election. The outer `Err` occurs only for such a request.
     ElectLeaders(Result<Elections, Refusal>),
     /// Whether the cluster now has the requested feature level.
     SetFeatureLevel(Result<(), Refusal>),
@@ -184,11 +186,11 @@ pub enum Reply {
     Group(GroupReply),
     /// Whether the operation took effect.
     Store(Result<(), Refusal>),
-    /// One result per change, with the ACLs that it deleted.
+    /// One result per change. `Ok` holds the ACLs that the change deleted, if any.
     Security(Vec<Result<Vec<Acl>, Refusal>>),
     /// The result of the authentication check.
     Login(Verdict),
-    /// The report that was asked for.
+    /// The result of the `NodeOperation`.
     Operation(Result<Report, Refusal>),
 }
 
@@ -197,10 +199,11 @@ pub enum Reply {
 pub struct NewTopic {
     /// The topic's name: 1 to 249 ASCII letters, digits, '.', '_' or '-'.
     pub name: String,
-    /// Number of partitions. `None` means the length of `assignment` or, if that is empty, the configured default.
+    /// Number of partitions. If this is `None`, the number is taken from `assignment`. If `assignment` is empty too,
+    /// the configured default applies.
     pub partitions: Option<u32>,
-    /// Number of replicas of each partition. `None` means the size of the replica sets in `assignment` or, if that is
-    /// empty, the configured default.
+    /// Number of replicas of each partition. If this is `None`, the number is taken from `assignment`. If `assignment`
+    /// is empty too, the configured default applies.
     pub replication_factor: Option<u16>,
     /// Replicas of each partition, chosen by the client. If the list is empty, this node chooses the replicas.
     pub assignment: Vec<(PartitionIndex, Vec<NodeId>)>,
@@ -228,7 +231,7 @@ pub struct CreatedTopic {
 pub enum TopicRef {
     /// The topic that currently has this name.
     Name(String),
-    /// The topic with this id, which never matches a re-created topic.
+    /// The topic with this id. A topic that is deleted and re-created gets a new id.
     Id(TopicId),
 }
 
@@ -292,7 +295,7 @@ pub enum Why {
     UnknownTopic,
     /// No topic has the requested id.
     UnknownTopicId,
-    /// The topic name is not allowed, or differs from an existing name only in '.' versus '_'.
+    /// The topic name is not allowed, or collides with an existing name. As in Kafka, `a.b` collides with `a_b`.
     InvalidTopicName,
     /// The partition count is out of range, or does not exceed the topic's current count.
     InvalidPartitions,
@@ -314,11 +317,12 @@ pub enum Why {
     NoController,
     /// The request was based on outdated metadata: read it again, then retry.
     Conflict,
-    /// A replica cannot join the ISR: its node is fenced, stopping or removed, or has registered again.
+    /// A replica cannot join the ISR because its node is fenced, stopping or removed, or has a new registration epoch.
     IneligibleNode,
     /// The node is not registered in the cluster.
     UnknownNode,
-    /// The node id is already registered with a different disk id, or with the same or a higher incarnation.
+    /// The node id is already registered, and the new registration has a different disk id or an incarnation that is
+    /// not newer.
     DuplicateNode,
     /// The node still holds replicas.
     NodeInUse,

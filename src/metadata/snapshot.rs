@@ -1,7 +1,8 @@
-//! The stored form of the metadata image. A node that starts from it need not replay the whole metadata log.
+//! The on-disk snapshot of the metadata image. A node that starts from a snapshot need not replay the whole metadata
+//! log.
 //!
 //! This module runs on the control core and is pure. Its types are stored on disk, so a new field needs a new schema
-//! number. The placement of partitions on this node's shards is not stored with the image.
+//! number. A snapshot does not record which of this node's shards holds each partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,12 +23,11 @@ use super::quotas::{Entity, Rates};
 use super::security::Security;
 
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 6 };
-/// The schema without [`Level5`], written while the feature level is below 5.
+/// The snapshot schema that is written below feature level 5. It lacks the [`Level5`] fields.
 const WITHOUT_LEVEL_5: Schema = Schema { schema: 5, ..SNAPSHOT };
-/// The schema without the embedding program's key-value store, written while the feature level is below
-/// [`FeatureLevel::STORE`].
+/// The snapshot schema that is written below [`FeatureLevel::STORE`]. It lacks the embedding program's key-value store.
 const WITHOUT_STORE: Schema = Schema { schema: 4, ..SNAPSHOT };
-/// The schema without consumer groups, written while the feature level is below [`FeatureLevel::GROUPS`].
+/// The snapshot schema that is written below [`FeatureLevel::GROUPS`]. It lacks consumer groups.
 const WITHOUT_GROUPS: Schema = Schema { schema: 3, ..SNAPSHOT };
 
 #[derive(Serialize, Deserialize)]
@@ -209,7 +209,7 @@ fn open(bytes: &[u8]) -> Result<(WithStore, Level5), EnvelopeError> {
     Ok((older, Level5::default()))
 }
 
-/// Decodes the output of [`encode`]. The result has no partition-to-shard mapping.
+/// Decodes the output of [`encode`]. The returned image does not yet map partitions to shards.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
     let (WithStore { rest: WithGroups { snapshot, groups }, store }, mut level_5) = open(bytes)?;
     let mut image = Image::default();

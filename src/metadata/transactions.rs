@@ -33,8 +33,8 @@ pub enum TxnStep {
     Init {
         /// How long each transaction may stay open.
         timeout_ms: u32,
-        /// The current id and epoch of a running producer that wants a new epoch (KIP-360); `None` for a newly started
-        /// producer.
+        /// The producer's current id and epoch, if it is already running and asks for an epoch bump (KIP-360). A newly
+        /// started producer passes `None`.
         running: Option<Producer>,
     },
     /// Adds partitions to the ongoing transaction, or begins a transaction with them. Answered by
@@ -57,11 +57,12 @@ pub enum TxnStep {
 /// A TxnOffsetCommit request: offsets that take effect if the transaction commits (KIP-447).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TxnOffsets {
-    /// The transactional id, and whether this request adds the group's offsets partition to the transaction.
+    /// The transactional id, and a flag that says whether this request also adds the group's `__consumer_offsets`
+    /// partition to the transaction.
     pub claim: Claim,
     /// The transaction's producer.
     pub producer: Producer,
-    /// The offsets to commit, with their group and an optional group member.
+    /// The offsets to commit, the consumer group and, optionally, the member that commits them.
     pub commit: CommitOffsets,
 }
 
@@ -72,7 +73,7 @@ pub struct TxnFilter {
     pub states: BTreeSet<String>,
     /// Producer ids; empty means all.
     pub producers: BTreeSet<ProducerId>,
-    /// An optional minimum age, in ms. An id is listed only if its latest transaction began longer ago than this.
+    /// An optional minimum age, in ms. A transactional id is listed only if its latest transaction is older than this.
     pub older_than_ms: Option<i64>,
     /// A regular expression that must match the whole transactional id.
     pub pattern: Option<String>,
@@ -81,13 +82,13 @@ pub struct TxnFilter {
 /// The result of a [`TxnRequest`].
 pub type TxnResult = Result<TxnReply, TxnError>;
 
-/// The reply to a [`TxnRequest`] that was not refused as a whole.
+/// The successful reply to a [`TxnRequest`]. It may still contain errors for individual partitions or ids.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TxnReply {
     /// The producer id and epoch that the producer must use from now on.
     Producer(Producer),
-    /// The requested partitions belong to the ongoing transaction. The `Stamp` is a logical timestamp that orders this
-    /// confirmation relative to the producer's commit and abort markers.
+    /// Confirms that the requested partitions belong to the ongoing transaction. The `Stamp` is a logical timestamp. A
+    /// partition's leader uses it to ignore a confirmation that arrives after the transaction's commit or abort marker.
     Verified(Stamp),
     /// For each partition, whether its marker is replicated.
     Marked(Vec<Result<(), TxnError>>),
@@ -102,17 +103,17 @@ pub enum TxnReply {
 pub struct Transaction {
     /// The current producer id and epoch. If a transaction is ending, its markers are written with this id and epoch.
     pub producer: Producer,
-    /// The producer id and epoch before the last epoch bump. A producer that missed the reply to that bump can retry
-    /// with this pair, and receives the current id and epoch.
+    /// The producer id and epoch from before the last epoch bump. If the reply to the bump was lost, the producer
+    /// retries with this old pair. The coordinator then answers with the current id and epoch.
     pub previous: Option<Producer>,
-    /// The replacement producer id if the current id has run out of epochs. It takes effect once the markers are
-    /// written.
+    /// The new producer id, if the current id has run out of epochs. The new id takes effect once the commit or abort
+    /// markers are written.
     pub next_id: Option<ProducerId>,
     /// How long a transaction may stay open.
     pub timeout_ms: u32,
     /// The state of the latest transaction.
     pub state: TxnState,
-    /// The partitions that need a marker, by topic name.
+    /// The partitions that need a commit or abort marker, by topic name.
     pub partitions: BTreeMap<Arc<str>, BTreeSet<PartitionIndex>>,
     /// When the latest transaction began, in ms since the Unix epoch; -1 if there was none.
     pub started_ms: i64,
@@ -134,7 +135,7 @@ pub enum TxnState {
 }
 
 impl TxnState {
-    /// All states, indexed by Kafka's numbers for them.
+    /// All states. A state's index in this array is its numeric id in Kafka.
     pub const ALL: [Self; 6] = [
         Self::Empty,
         Self::Ongoing,
@@ -177,7 +178,7 @@ pub enum TxnError {
     /// The producer's epoch is not the current one.
     #[error("the producer is fenced by a newer one, or its transaction timed out")]
     Fenced,
-    /// The transactional id is mapped to a different producer id than the request's, or has expired.
+    /// The request's producer id does not belong to the transactional id, or the transactional id has expired.
     #[error("the producer id does not belong to the transactional id")]
     WrongProducerId,
     /// The request does not fit the state of the transaction.

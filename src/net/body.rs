@@ -1,9 +1,11 @@
 //! The envelope around message bodies, used both on the wire and in storage. It states the body's kind (message type)
 //! and schema version, so that a mismatch is detected and the body is never misread.
 //!
-//! Each pair of kind and schema maps to one Rust type, whose definition never changes. A new field needs a new schema,
-//! and readers decode the older schemas, too. The cluster's feature level determines which schemas a peer can read. The
-//! RPC protocol is versioned separately: each peer states its version in the handshake
+//! Each (kind, schema version) pair maps to one Rust type, whose definition never changes. Adding a field requires a
+//! new schema version, and readers must still decode the older versions. The cluster's feature level determines which
+//! schema versions a peer can read.
+//!
+//! The RPC protocol has a separate version, which each peer states in the handshake
 //! ([`super::auth::PeerIdentity::version`]).
 //!
 //! This module is pure. The connection layer treats bodies as opaque bytes.

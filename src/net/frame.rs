@@ -14,8 +14,8 @@
 //! | 24 | | the chunk |
 //! | | 16 | tag, unless TLS or QUIC protects the connection |
 //!
-//! Each priority class sends one body at a time. A body's chunks are sent in order, but may be interleaved with chunks
-//! of more urgent classes.
+//! Within a priority class, bodies are sent one at a time, each with its chunks in order. Chunks of a more urgent class
+//! may be sent in between.
 
 use bytes::{Bytes, BytesMut};
 
@@ -114,8 +114,8 @@ impl Header {
     }
 }
 
-/// Appends a frame with this header and chunk to `out`. Frames have
-/// to be sent in the order in which they are sealed with `key`.
+/// Appends a frame with this header and chunk to `out`. Frames must be sent in the order of these calls, because each
+/// tag covers a sequence number that `key` counts.
 pub fn seal(header: &Header, chunk: &[u8], key: &mut FrameKey, out: &mut Vec<u8>) {
     assert!(chunk.len() == header.chunk_len && chunk.len() <= CHUNK_MAX);
     let start = out.len();

@@ -1,8 +1,10 @@
 //! RPC between nodes: requests and responses over authenticated connections.
 //!
-//! This is I/O code, and all of it runs on the control core's thread, inside a `LocalSet`. This file is the interface.
-//! Callers use a [`Network`], and the called node gets an [`Incoming`]. Neither depends on sockets, so tests can use a
-//! network of their own. This module only carries messages and contains no logic from higher-level protocols.
+//! This module does I/O, and runs entirely on the control core's thread, inside a `LocalSet`. It only carries messages,
+//! and has no logic from higher-level protocols.
+//!
+//! A node makes calls through the [`Network`] trait, and receives each call as an [`Incoming`]. These two types do not
+//! depend on sockets, so tests can supply their own network.
 //!
 //! [`peers::Peers`] is the network over TCP, TLS or QUIC, with pooled connections and keepalive.
 //! It can be used on its own:
@@ -111,8 +113,10 @@ pub trait Network: Clone + 'static {
     ) -> impl Future<Output = Result<Bytes, CallError>>;
 }
 
-/// Why a call failed. [`CallError::Refused`] means that the peer received the call. After any other error, the peer may
-/// or may not have run the call, unless the variant says that the call was not sent.
+/// Why a call failed.
+///
+/// The peer may have run the call despite the error, unless the variant says that the call was not sent. Only
+/// [`CallError::Refused`] confirms that the peer received the call.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {

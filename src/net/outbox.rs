@@ -11,11 +11,12 @@ use super::Class;
 use super::auth::session::FrameKey;
 use super::frame::{self, CHUNK_MAX, FRAME_MAX, FRAME_OVERHEAD, Header, Type};
 
-/// A body is split only if at least this many bytes of it fit
-/// into the current write. Otherwise it waits for the next write.
+/// Minimum size of a chunk that is split off a body to fill up a write, in bytes. If the write has less room left, the
+/// body waits for the next write.
 const CHUNK_MIN: usize = 4096;
 
-/// Overhead in bytes charged for each queued body, so that the number of empty bodies is bounded too.
+/// Bytes added to each body's size when a queue's limit is checked. Without this overhead, a queue could hold any
+/// number of empty bodies.
 const COST_OF_ONE: usize = 64;
 
 /// A queued body, with the header fields for its frames.
@@ -60,7 +61,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// Removes the body of a call from its queue. Returns `false` if it is not in the queue, or is partly sent.
+    /// Removes a call's body from its queue. Returns `false`, and removes nothing, if the body is not queued or is
+    /// already partly sent.
     pub fn cancel(&mut self, class: Class, call: u64) -> bool {
         let queue = &mut self.queues[class as usize];
         let Some(at) = queue.iter().position(|(o, sent)| o.call == call && *sent == 0) else { return false };
@@ -86,7 +88,8 @@ impl Outbox {
     }
 
     /// Appends the next frames to `out`, at most [`FRAME_MAX`] bytes in total, and returns the number of frames. The
-    /// caller sends them in a single write, so an urgent body queued afterwards is delayed by at most that one write.
+    /// caller sends these frames in one write. The size limit bounds how long that write can delay an urgent body that
+    /// is queued just afterwards.
     pub fn fill(&mut self, key: &mut FrameKey, out: &mut Vec<u8>) -> u64 {
         let end = out.len() + FRAME_MAX;
         let mut frames = 0;

@@ -98,8 +98,8 @@ pub struct Status {
     pub is_joint: bool,
     /// The log progress of each member. It is empty on nodes that are not the leader.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// For each member, the time since the leader sent the newest message that the member has acknowledged. Omits
-    /// members that never responded; empty unless this node is the leader.
+    /// Age of the newest message that each member has acknowledged, measured from when the leader sent it. Members that
+    /// never responded are omitted. The map is empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
     /// The leader that this node last heard from, and the time since its last message. Never names this node itself.
     pub predecessor: Option<(NodeId, Duration)>,
@@ -114,7 +114,7 @@ pub struct Status {
     pub applied: Option<u64>,
     /// Index of the last entry in this node's snapshot; `None` if there is no snapshot.
     pub snapshot: Option<u64>,
-    /// Index of the last entry that was removed from the log, because a snapshot contains it.
+    /// Index of the last entry purged from the log. Entries are purged only after a snapshot covers them.
     pub purged: Option<u64>,
 }
 
@@ -131,7 +131,7 @@ impl AdminError {
 }
 
 impl Raft {
-    /// Forms a new cluster of these members. All of them may call this at the same moment, with the same members.
+    /// Bootstraps a new cluster from `members`. Several members may call this concurrently if they pass the same list.
     ///
     /// # Errors
     /// When this node is in a cluster already.
@@ -162,10 +162,10 @@ impl Raft {
         self.0.group.add_learner(id, member, false).await.map(drop).map_err(AdminError::of_write)
     }
 
-    /// Checks that `node` may be a member with this disk.
+    /// Checks that `disk` matches the disk id recorded for `node`. A node that is not a member always passes.
     ///
     /// # Errors
-    /// When the group has a member with this node id and another disk.
+    /// When `node` is a member with a different disk id.
     pub fn check_disk(&self, node: NodeId, disk: DiskId) -> Result<(), AdminError> {
         match self.status().members.get(&node) {
             Some(known) if known.disk != disk => Err(AdminError::DiskReplaced { node }),
@@ -249,8 +249,8 @@ impl Raft {
         }
     }
 
-    /// Returns the same as [`Self::status`], but omits a new voter until the entry that ends joint consensus is
-    /// committed. Until then, the group still needs a majority of the old voters.
+    /// Returns [`Self::status`], but lists a new voter only once its promotion is final. A promotion is final when the
+    /// entry that ends joint consensus is committed. Until then, the group still needs a majority of the old voters.
     pub fn settled_status(&self) -> Status {
         let mut status = self.status();
         for voters in self.0.shared.machine.borrow().membership.membership().get_joint_config() {

@@ -1,13 +1,13 @@
-//! The Raft group that replicates the metadata log: openraft on
-//! redb, with proposals going in and committed entries coming out.
+//! The Raft group that replicates the metadata log. It takes proposals and delivers committed entries. openraft
+//! implements the protocol, and redb stores the log.
 //!
 //! This driver runs on the control core, in a `LocalSet` of its tokio runtime. A dedicated thread writes and flushes
 //! the log, and snapshots use the runtime's blocking threads. Other modules use the group through [`Raft`] and
 //! [`Event`], and messages to other nodes go through [`crate::net`].
 //!
-//! The data directory holds `raft/log.*` with the votes and log entries, and `raft/snapshot`
-//! with the metadata image as of some log index. The current state is only in memory: the
-//! control loop owns the image, and this module owns the rest, such as the membership.
+//! In the data directory, `raft/log.*` holds the votes and log entries. `raft/snapshot` holds the metadata image (the
+//! cluster's complete metadata) as of some log index. The current state exists only in memory: the control loop owns
+//! the image, and this module owns the rest, such as the membership.
 //!
 //! [`Store`] runs the same driver outside a Highwater node, to replicate a state machine of your own.
 
@@ -114,7 +114,8 @@ pub struct RaftConfig {
     pub election_max: Duration,
     /// Number of log entries after which a new snapshot is built.
     pub snapshot_every: u64,
-    /// Number of entries retained in the log behind the snapshot, so that a briefly absent node needs no snapshot.
+    /// Number of entries kept in the log although the snapshot covers them. They let a node catch up from the log after
+    /// a brief absence.
     pub keep_entries: u64,
     /// Seeds the random election timeouts. Nodes of one group must have different seeds.
     pub seed: u64,
@@ -162,7 +163,7 @@ impl RaftConfig {
     }
 }
 
-/// Events for the control loop, in order.
+/// An event that the Raft group sends to the control loop. Events are delivered in order.
 #[derive(Debug)]
 pub enum Event {
     /// An input for the control core's state machine: [`Input::Committed`],
@@ -469,8 +470,10 @@ impl Raft {
 
     /// Campaigns to replace `gone`, a leader that is reported dead. The election starts as soon as the old leader's
     /// lease expires on this node, without the usual random delay. A pre-vote comes first, so a leader that still
-    /// reaches a majority is not disturbed. `turn` staggers concurrent candidates: each should pass a different value,
-    /// counted from 0.
+    /// reaches a majority is not disturbed.
+    ///
+    /// `turn` delays the campaign so that candidates do not split the vote. Each candidate should pass a different
+    /// value: 0, 1, 2 and so on.
     pub async fn succeed(&self, gone: NodeId, turn: u32) {
         tokio::time::sleep(self.0.heartbeat * turn.min(SUCCESSION_TURNS - 1) / SUCCESSION_TURNS).await;
         for _ in 0..SUCCESSION_TRIES {
@@ -545,7 +548,7 @@ impl Raft {
     }
 }
 
-/// The network of a node that has no peers.
+/// A stub network for a node that has no peers.
 #[derive(Clone, Copy, Debug)]
 pub struct Alone;
 

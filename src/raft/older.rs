@@ -19,15 +19,15 @@ use super::RaftError;
 use super::machine::Machine;
 use super::types::{DiskId, LogId, Tag, Vote};
 
-/// Minimum interval between the leader's notices to a member whose log lacks acknowledged entries. The leader logs a
-/// warning each time. The notice stops the member, unless the member's release is too old to understand it.
+/// Minimum interval at which the leader notifies a member that it has lost acknowledged entries. The leader logs a
+/// warning each time. The member stops when notified, unless its release is too old to understand the notice.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
 /// Identifies a member by node id and disk id. A node with a replacement disk starts with an empty log, so the old
 /// disk's acknowledgements must not count for it.
 pub(super) type Disk = (NodeId, DiskId);
 
-/// The last entry that each member acknowledged to this leader, and the vote (term) under which it did so.
+/// Tracks the last entry that each member acknowledged to this leader, with the leader's vote (term) at that time.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged(RefCell<BTreeMap<Disk, Stored>>);
 

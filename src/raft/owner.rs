@@ -77,7 +77,7 @@ impl Replica for Image {
     }
 }
 
-/// An event that the Raft group reports to its owner, in order.
+/// An event that the Raft group sends to the owner of the replicated state. Events are delivered in order.
 pub(super) enum Report {
     /// An entry was committed. `proposal` is set if this node proposed it.
     Committed {
@@ -126,7 +126,8 @@ impl Owner {
         }
     }
 
-    /// Requests the state at `revision`, the revision of the last reported entry. The returned future yields the state.
+    /// Requests a copy of the owner's state, and returns a future that yields it. `revision` is the revision of the
+    /// last entry reported to the owner.
     pub async fn want_state(&self, revision: Revision) -> LocalBoxFuture<'static, io::Result<State>> {
         // If the owner has ended, `reply` is dropped and the future fails.
         match self {

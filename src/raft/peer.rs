@@ -34,8 +34,8 @@ const CHUNK_DEADLINE: Duration = Duration::from_secs(5);
 /// After this many failed attempts to send a chunk, the whole snapshot
 /// transfer starts anew. The attempts are [`CHUNK_PAUSE`] apart.
 const CHUNK_TRIES: u32 = 10;
-/// Maximum number of attempts while the receiver reports that it is still working on a chunk. The attempts add up to
-/// two minutes, because installing a snapshot may take that long.
+/// Maximum number of retries while the receiver answers that it is still busy with a chunk. The pauses between them add
+/// up to two minutes, because installing a snapshot may take that long.
 const CHUNK_WAITS: u32 = 600;
 const CHUNK_PAUSE: Duration = Duration::from_millis(200);
 

@@ -1,8 +1,10 @@
 //! Sends this node's proposals to the leader, and retries each one until its outcome is known.
 //!
-//! A single task on the control core does this, with one tagged proposal in flight at a time. A proposal has succeeded
-//! when it is applied on this node. It has failed only when it cannot be in any log: no leader accepted any attempt,
-//! and [`PATIENCE`] has passed. The node's registration is retried forever, since the node cannot serve without it.
+//! A single task on the control core does this, with one proposal in flight at a time. Each proposal has a unique tag,
+//! so that retries can be deduplicated.
+//!
+//! A proposal succeeds when it is applied on this node. It fails after [`PATIENCE`], but only if no leader can have
+//! accepted it. The proposal that registers this node is retried forever, since an unregistered node cannot serve.
 
 use std::rc::Rc;
 use std::time::Duration;

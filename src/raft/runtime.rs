@@ -1,8 +1,8 @@
-//! The async runtime for openraft: tokio's, with random numbers from a seed.
+//! The async runtime for openraft: tokio with a seeded random number generator.
 //!
-//! This driver code runs on the control core. With tokio's time paused, the behaviour of the group
-//! depends only on its seed, its network and its disk. Only election timeouts are random, so the
-//! generator need not be cryptographically strong, but nodes of one group need different seeds.
+//! This driver code runs on the control core. With tokio's time paused, the behaviour of the group depends only on its
+//! seed, its network and its disk. The generator only picks election timeouts, so it need not be cryptographically
+//! strong. Each node of a group needs a different seed.
 
 use std::cell::RefCell;
 use std::convert::Infallible;

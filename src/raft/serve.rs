@@ -1,6 +1,6 @@
 //! Answers the calls that other nodes make to the Raft group.
 //!
-//! This code runs on the control core. It refuses a call unless the caller is the sender named in the message. It also
+//! This code runs on the control core. It refuses a message that names a sender other than the calling node. It also
 //! refuses messages that violate the protocol, so that openraft never sees them. The caller need not be a known member,
 //! because a node that lags may not know the current membership.
 
@@ -30,8 +30,8 @@ use crate::net::Incoming;
 
 /// Maximum number of calls in progress. Further calls are refused, and their callers retry.
 const CALLS_MAX: usize = 1024;
-/// Number of consecutive log conflicts after which responses are delayed by [`CONFLICT_PAUSE`]. However long the log
-/// is, a correct leader needs fewer attempts to find the last common entry.
+/// Number of consecutive log conflicts after which responses are delayed by [`CONFLICT_PAUSE`]. A correct leader finds
+/// the last common entry before this limit, regardless of the log's length.
 const CONFLICTS_MAX: u32 = 100;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
 /// The leader refuses proposals from a node that lags by more than this many log entries. Such a node might catch up by
@@ -48,7 +48,8 @@ pub(super) struct Server {
     pub conflicts: Cell<u32>,
     pub heard: Rc<Cell<LeaderContact>>,
     pub receiving: Mutex<Slot>,
-    /// `(sender, transfer id)` of the snapshot chunk being handled. It is valid only while `receiving` is locked.
+    /// The sender and transfer id of the snapshot chunk being handled. The value is valid only while `receiving` is
+    /// locked.
     pub working: Cell<Option<(NodeId, u64)>>,
 }
 
@@ -56,14 +57,15 @@ pub(super) struct Server {
 #[derive(Default)]
 pub(super) struct Slot {
     current: Option<(NodeId, u64, Receiving)>,
-    /// `(sender, transfer id, sender's vote)` of the last accepted snapshot, kept to resend a lost response.
+    /// The last accepted snapshot, as `(sender, transfer id, sender's vote)`. It is kept so that the response can be
+    /// repeated if it was lost.
     done: Option<(NodeId, u64, Vote)>,
 }
 
 impl Slot {
-    /// Records the end of a snapshot transfer. `vote` is the sender's vote, and `mine` is this node's. If they differ,
-    /// openraft refused the snapshot. The transfer is then not marked as done, because the sender may be re-elected and
-    /// resend the snapshot.
+    /// Marks a snapshot transfer as done if openraft accepted the snapshot, that is, if this node's vote (`mine`)
+    /// equals the sender's (`vote`). A refused transfer is not marked, because the sender may be re-elected and resend
+    /// the snapshot.
     fn finish(&mut self, from: NodeId, transfer: u64, vote: Vote, mine: Vote) {
         self.done = (mine == vote).then_some((from, transfer, vote));
     }
@@ -283,7 +285,7 @@ impl Server {
     }
 }
 
-/// Translates a failed write into the answer to the proposal.
+/// Converts openraft's error from writing a proposal into the answer for the proposer.
 pub(super) fn answer_of(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ProposeAnswer {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(leader)) => {

@@ -1,8 +1,8 @@
 //! Snapshot files, built on this node or received from the leader.
 //!
-//! This is driver code; it writes and reads files outside the control core's thread. A
-//! snapshot becomes the current one only when it is complete and durable: it is written
-//! under another name, flushed and checked, then renamed, and the folder is flushed.
+//! This driver code does its file I/O on worker threads, not on the control core. A new snapshot replaces the current
+//! one only when it is complete and durable. It is first written under a temporary name, flushed and checked. Then it
+//! is renamed, and the folder is flushed.
 //!
 //! A snapshot file consists of two envelopes (values with a header that gives their kind, version and checksum):
 //!
@@ -142,8 +142,8 @@ pub(super) fn build(folder: &dyn Folder, machine: &Machine, state: &State) -> io
     Ok(SnapshotFile { file, len: at, crc: sum.get(), content: None })
 }
 
-/// Durably makes a finished snapshot the current one. `received` selects the file: the snapshot received from the
-/// leader if true, the locally built snapshot if false.
+/// Durably replaces the current snapshot with a finished one. The new snapshot is the one from the leader if `received`
+/// is true, and the locally built one otherwise.
 pub(super) fn put_in_place(folder: &dyn Folder, received: bool) -> io::Result<()> {
     folder.rename(if received { RECEIVING } else { BUILDING }, CURRENT)?;
     folder.sync()

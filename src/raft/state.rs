@@ -28,8 +28,8 @@ use crate::control::ProposalId;
 /// A snapshot is due once this many bytes of entries have been applied, regardless of the entry count.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
-/// The failure reason for a proposal whose log entry this node skipped by installing a snapshot. The proposal was
-/// applied, but this node does not know the result.
+/// The reason reported for a proposal that this node received as part of a snapshot instead of as a log entry. The
+/// proposal was applied, but this node does not know the result.
 pub const REPLACED_BY_SNAPSHOT: &str =
     "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 
@@ -47,7 +47,7 @@ pub(super) struct Shared {
     pub own: RefCell<Option<Own>>,
     /// Signals that the proposal in `own` was applied.
     pub own_applied: Notify,
-    /// Signals that a snapshot is due because of [`SNAPSHOT_BYTES`].
+    /// Signals that a snapshot is due because [`SNAPSHOT_BYTES`] of entries have been applied.
     pub snapshot_due: Notify,
     /// A lock that is held during a leadership transfer, to block new log entries.
     pub transfer: Mutex<()>,
@@ -63,8 +63,8 @@ pub(super) struct Own {
 }
 
 impl Shared {
-    /// Waits until any leadership transfer has ended. Call this before each log write, because a new entry could leave
-    /// the transfer's target behind and make it lose the election.
+    /// Waits until any leadership transfer has ended. Call this before each log write, because the transfer's target
+    /// could lose the election if it lacks the new entry.
     pub(super) async fn wait_for_transfer(&self) {
         if self.transfer.try_lock().is_err() {
             drop(self.transfer.lock().await);

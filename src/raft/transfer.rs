@@ -1,9 +1,9 @@
 //! Transfers the Raft leadership to another voter (Ongaro's dissertation, section 3.10).
 //!
-//! This code runs on the control core. openraft's own transfer trigger must not be used: it stops the leader's
-//! heartbeats and writes for the rest of the term, even if the target never takes over. Instead, this module sends the
-//! transfer request itself and blocks new entries for a bounded time. The leader keeps leading until it sees a higher
-//! term.
+//! This code runs on the control core. It must not use openraft's own transfer trigger. After that trigger, the leader
+//! sends no heartbeats and accepts no writes for the rest of the term, even if the target never takes over. Instead,
+//! this module sends the transfer request itself and blocks new entries for a bounded time. The leader keeps leading
+//! until it sees a higher term.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ impl Raft {
     /// election timeouts.
     ///
     /// # Errors
-    /// When this node does not lead, `to` is not a voter or not ready, or it does not take over within `deadline`.
+    /// Fails if this node is not the leader, or if `to` is not a voter. Also fails if `to` is not ready, or does not
+    /// take over within `deadline`.
     pub async fn transfer_leader(&self, to: NodeId, deadline: Duration) -> Result<(), AdminError> {
         let status = self.leading_status()?;
         if status.learners.contains(&to) {
@@ -93,8 +94,8 @@ impl Raft {
         }
     }
 
-    /// Requests that `to` start an election. Fails only on an explicit refusal, because a request without a response
-    /// may still have arrived.
+    /// Asks `to` to start an election. Fails only if `to` refuses. A missing response is not an error, because the
+    /// request may still have arrived.
     async fn request_election(&self, to: NodeId) -> Result<(), AdminError> {
         let body = {
             let metrics = self.0.group.metrics();

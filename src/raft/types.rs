@@ -1,6 +1,7 @@
 //! The types that openraft works with, and the entries of the Raft log.
 //!
-//! Serialized, these types are file and wire formats, so variants and fields are only ever added at the end.
+//! These types are written to disk and sent over the network. To keep their encoding compatible, add new variants and
+//! fields only at the end.
 
 use std::fmt;
 
@@ -11,8 +12,8 @@ use serde::{Deserialize, Serialize};
 pub use crate::metadata::image::DiskId;
 
 openraft::declare_raft_types!(
-    /// The types of the one Raft group that all nodes form. Each
-    /// term has at most one leader, so a term is a fencing epoch.
+    /// The openraft type configuration for the cluster's single Raft group. It allows at most one leader per term, so
+    /// the term can serve as a fencing epoch.
     pub TypeConfig:
         D = Payload,
         R = (),

@@ -1,7 +1,7 @@
 //! The watch channel for openraft.
 //!
-//! The control core and the log's writer thread share it. Receivers are woken in the order in which
-//! they began to wait. Tokio's own watch channel wakes them in a random order, which cannot be seeded.
+//! The control core and the log's writer thread share this channel. It wakes receivers in the order in which they began
+//! to wait. Tokio's own watch channel uses a random order that a test seed cannot reproduce.
 
 #![expect(
     clippy::disallowed_types,
@@ -21,7 +21,7 @@ pub struct FairWatch;
 #[derive(Debug)]
 struct Shared<T> {
     value: RwLock<T>,
-    /// Number of changes of `value`. It grows only while `value` is locked.
+    /// Counts the changes to `value`. The counter is incremented only while `value` is locked.
     version: AtomicU64,
     senders: AtomicUsize,
     receivers: AtomicUsize,

@@ -1,8 +1,10 @@
 //! The bodies of the calls between nodes of the Raft group.
 //!
-//! This code is pure. The types are wire formats, so a new field needs a new schema number. Bodies are encoded with
-//! postcard, in an envelope with a checksum. The choice of encoding hardly affects speed, because an append consists
-//! mostly of opaque entry bytes. The module is public for the simulator's checkers, which inspect the messages.
+//! This code does no I/O. The types are wire formats, so a new field needs a new schema number. The module is public so
+//! that the simulator's checkers can inspect the messages.
+//!
+//! Bodies are encoded with postcard, in an envelope with a checksum. The choice of encoding hardly affects speed,
+//! because an append consists mostly of opaque entry bytes.
 
 use bytes::Bytes;
 use highwater_shards::ids::NodeId;
@@ -31,10 +33,10 @@ pub const OLDER_COPY: u16 = 0x0106;
 /// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;
 
-/// A response's kind is its call's kind plus this value.
+/// The offset that is added to a call's kind to get the kind of its response.
 const ANSWER: u16 = 0x0080;
 
-/// The body of a call, with its name for error messages and the type of its answer.
+/// The body of a call. Each implementation also defines the call's name and the type of its answer.
 pub trait Body: Serialize + DeserializeOwned {
     /// The name of the call in error messages.
     const NAME: &'static str;
@@ -62,7 +64,7 @@ impl Body for Chunk {
     type Answer = ChunkAnswer;
 }
 
-/// Notifies a member that its log lacks entries it had acknowledged. Nodes built from commit 4281d30 or earlier refuse
+/// Notifies a member that its log has lost entries that it had acknowledged. Nodes on release 4281d30 or earlier refuse
 /// this call.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct OlderCopy {

@@ -1,7 +1,8 @@
-//! Starts a node in these steps: data directory, store, metadata log, listeners, shards, control core. If a
-//! step fails, nothing is left running. After the start, the control core forms or finds the node's cluster.
+//! Starts a node. The steps are: lock the data directory, open the store and the metadata log, bind the listeners, then
+//! start the shards and the control core. If a step fails, nothing is left running. Once started, the control core
+//! forms or finds the node's cluster.
 //!
-//! Runs on the thread that starts the node.
+//! This code runs on the caller's thread.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,8 +39,8 @@ use crate::store::{self, Identity, StoreConfig};
 /// Maximum number of protocols that an embedding program can add to a node.
 const PROTOCOLS_MAX: usize = 100;
 
-/// Resolves the `cores` configuration against this host's CPUs, and reserves the pinned cores until the
-/// returned claims are dropped.
+/// Assigns this host's CPUs according to the `cores` configuration. The cores chosen for pinning stay reserved until
+/// the returned claims are dropped.
 pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
     let (host, mut claims) = Host::detect();
     let plan = CorePlan::resolve(&loaded.config.cores, &host)

@@ -47,8 +47,8 @@ const STATS_DEADLINE: Duration = Duration::from_secs(2);
 const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
-/// Maximum number of group coordinator messages handled per loop iteration. A low limit keeps metadata changes fast: a
-/// change takes several iterations, and each iteration may first handle this many offset commits.
+/// Maximum number of group coordinator messages, such as offset commits, handled per loop iteration. A metadata change
+/// takes several iterations and may wait behind a full batch in each, so a low limit keeps such changes fast.
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
@@ -145,8 +145,9 @@ struct Loop {
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
     operations: JoinSet<(Operator, Reply)>,
-    /// The outcome of the stop, or `None` until the node has stopped. It holds the shards that missed the stop
-    /// deadline, and this node's registration epoch. The epoch is `Some` only after a clean stop.
+    /// The outcome of the stop, or `None` until the node has stopped. The tuple holds:
+    /// - the shards that missed the stop deadline;
+    /// - this node's registration epoch if the stop was clean, otherwise `None`.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
     watch: Watch,
     /// When this loop last passed the wall-clock time to `Control`.
@@ -199,8 +200,8 @@ impl Loop {
         }
     }
 
-    /// Waits for the next event. `may_sleep` is false while shards have more messages. In that case the store, commands
-    /// and HTTP are polled without sleeping, so that busy shards cannot starve them.
+    /// Waits for the next event. The caller sets `may_sleep` to false while shards have unread messages. This function
+    /// then polls the store, commands and HTTP without sleeping, so that busy shards cannot starve these sources.
     async fn wait(&mut self, may_sleep: bool) -> Result<(), NodeError> {
         let wake_at = self.wake_at();
         let until = wake_at.map(|at| tokio::time::Instant::now() + at.since(clock::now()));

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use highwater_shards::ids::ShardId;
 use rustix::fs::{FlockOperation, flock};
 
-/// Name of the marker file that blocks any start from this directory. It contains the reason.
+/// Name of the marker file that prevents a node from starting in this directory. The file contains the reason.
 pub const OLDER_COPY: &str = "older-copy";
 /// Name of the file that the holder of the directory locks.
 pub const LOCK: &str = "LOCK";
@@ -27,7 +27,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DataDirError {
-    /// Another process still held the directory's lock when the wait for it ended.
+    /// The wait for the directory's lock timed out, because another process still holds the lock.
     #[error("the data directory {} is in use by process {pid}: stop it, or choose another `storage.data_dir`", path.display())]
     InUse {
         /// The data directory.
@@ -107,8 +107,9 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the recorded reason why no node may start from this directory, if any. The reason is kept in a file
-    /// because some problems can be detected only once, for example that the directory is an outdated copy.
+    /// Returns the reason why starts from this directory are forbidden, or `None` if they are allowed. The reason is
+    /// stored in a file because a later start might not detect the problem again. An example is a directory that turned
+    /// out to be an outdated copy.
     pub fn refusal(&self) -> Option<String> {
         std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
     }

@@ -1,7 +1,7 @@
-//! The protocols that a node's shards serve: Kafka's, and those of the embedding program.
-//! Each protocol has its own addresses, and all of them see the same partitions.
+//! The client protocols that a node's shards serve: Kafka, and any custom protocols added by a program that embeds the
+//! node. Each protocol has its own addresses, and all protocols see the same partitions.
 //!
-//! Runs on each shard core. It does no I/O and only dispatches calls to the protocols.
+//! This code runs on each shard's core. It does no I/O and only dispatches calls to the protocols.
 
 use std::any::Any;
 use std::fmt;
@@ -44,7 +44,8 @@ impl Protocol {
     }
 }
 
-/// A type-erased protocol of the embedding program.
+/// A dyn-compatible version of the `Front` trait, for the custom protocols of a program that embeds the node. Sessions
+/// are passed as `dyn Any`, so that protocols with different session types fit in one list.
 trait Own {
     fn is_raw(&self) -> bool;
     fn has_tls(&self) -> bool;
@@ -136,7 +137,8 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
     }
 }
 
-/// Calls the protocol `F` with a context typed for `F`, and moves the resulting actions into `cx`.
+/// Calls into the protocol `F`. The protocol needs a `Cx<F>`, so this function builds one from `cx`, with
+/// `acts` as its action buffer. Afterwards it moves the buffered actions into `cx`.
 fn call<F, T>(cx: &mut Cx<'_, Fronts>, acts: &mut Vec<Act<F>>, call: impl FnOnce(&mut Cx<'_, F>) -> T) -> T
 where
     F: Front<View = Arc<Image>, Request = Request>,

@@ -13,7 +13,8 @@ use crate::config::{Config, Listener, Routing, SHARDS_MAX};
 use crate::kafka;
 use crate::metadata::listeners::{Advertised, DEFAULT_LISTENER};
 
-/// Returns the listener's name and protocol for each of a shard's Kafka addresses, in address order.
+/// Returns one entry for each Kafka address of a shard, in address order. Each entry holds the name and protocol of the
+/// listener at that address.
 pub(super) fn of_sessions(config: &Config) -> Vec<kafka::Listener> {
     let rounds = if config.kafka.routing == Routing::Core { 2 } else { 1 };
     let listeners = std::iter::repeat_n(config.listeners(), rounds).flatten();

@@ -1,5 +1,5 @@
-//! The drivers of a node: its start, the loop of its control core, and the admin HTTP server. They contain no protocol
-//! logic. If only the `swim` feature is enabled, this module contains just [`swim`].
+//! The I/O drivers of a node: startup, the control core's event loop, and the admin HTTP server. They contain no
+//! protocol logic. If only the `swim` feature is enabled, this module contains just [`swim`].
 
 #[cfg(feature = "node")]
 mod bell;

@@ -85,11 +85,11 @@ pub enum Command {
         /// Receives whether the secrets changed, or the error that keeps the old secrets in use.
         reply: oneshot::Sender<Result<bool, String>>,
     },
-    /// Passes an operator's order to the program that runs a node.
+    /// Forwards an operator request, such as reload or restart, to the program that runs the target node.
     Order {
-        /// The node; `None` means this one.
+        /// The target node; `None` means this node.
         node: Option<NodeId>,
-        /// The order, with the channel for its answer.
+        /// The operator request, with the channel for its reply.
         order: Order,
     },
     /// Sets the channel that receives operator requests for this node's process.
@@ -244,7 +244,7 @@ pub enum NodeError {
         /// The data directory.
         path: PathBuf,
     },
-    /// An earlier start found that the data directory is an outdated copy. The field is the message recorded then.
+    /// An earlier start found that the data directory is an outdated copy. The field is that start's error message.
     #[error("{0}")]
     OlderCopy(String),
     /// The control core's thread panicked, which is a bug.

@@ -1,4 +1,5 @@
-//! Builds the reports for [`Request::Operation`](crate::metadata::request::Request::Operation) on the control core.
+//! Builds the replies to [`Request::Operation`](crate::metadata::request::Request::Operation) that describe the log
+//! directory or confirm a node's removal. This code runs on the control core.
 
 use std::path::PathBuf;
 

@@ -1,8 +1,8 @@
 //! A file in the data directory that reserves disk space, so that a node can start on a full disk.
 //!
-//! A node must be able to start on a full disk, because only a running node can delete topics to free space. Startup
-//! writes little, but the metadata databases may have to grow. So the node reserves some space at startup if enough is
-//! free. If the disk is full at startup, the node releases that space and uses it.
+//! Only a running node can delete topics to free space, so startup must succeed on a full disk. Startup writes little,
+//! but the metadata databases may have to grow. The node therefore creates the reserve file at startup, if enough space
+//! is free. If a later start finds the disk full, it deletes the file to make room.
 
 use std::fs::{self, File};
 use std::io;

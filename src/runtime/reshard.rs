@@ -1,9 +1,12 @@
 //! Redistributes the partition logs when a node restarts with a different number of shards.
 //!
-//! This code runs on the node's startup thread, before the new shards start. It starts the shards with the old shard
-//! count and no listeners, then stops them cleanly. After that, all journaled records are in the segment files; each
-//! shard's checkpoint confirms this. The partition logs listed in the old checkpoints are then distributed over new
-//! checkpoints, in a separate folder:
+//! This code runs on the node's startup thread, before the new shards start. It takes these steps:
+//!
+//! 1. Start the old number of shards, without listeners.
+//! 2. Stop them cleanly, which moves all journaled records into the segment files.
+//! 3. Check that each shard's checkpoint records a clean stop.
+//! 4. Divide the partition logs listed in these checkpoints among the new shards.
+//! 5. Write a checkpoint for each new shard, in a separate folder:
 //!
 //! ```text
 //! resharding/journal-<shard>/checkpoint    incomplete, removed by the next start
@@ -41,14 +44,14 @@ const MAKING: &str = "resharding";
 const MADE: &str = "resharded";
 /// Name of the file in the folder [`MADE`] that contains the new number of shards.
 const COUNT: &str = "shards";
-/// Delay before the shards are polled again if none of them has ended.
+/// Polling interval while waiting for the shards to exit.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
 /// How long a shard may take to stop. The limit is high, because the shard first writes all journaled
 /// records to segments.
 const STOP_DEADLINE: Duration = Duration::from_secs(3600);
 
-/// Converts the data directory to `shards` shards, if it was written with a different shard count. The cluster
-/// metadata, `image`, maps each log to its shard.
+/// Converts the data directory to the shard count `shards`, if it was written with a different count. `image` is the
+/// cluster metadata, which maps each log to its shard.
 ///
 /// # Errors
 /// When the old shards cannot be recovered, or the new checkpoints cannot be written. The
@@ -113,7 +116,7 @@ fn stop_in_order(mut shards: Shards<Fronts>) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// Reads the logs of all shards from their checkpoints, sorted by partition.
+/// Returns the state of every partition log listed in the shards' checkpoints, sorted by partition.
 fn collect(data_dir: &DataDir, shards: u16) -> Result<Vec<LogState>, NodeError> {
     let mut logs = Vec::new();
     for shard in (0..shards).map(ShardId) {

@@ -1,9 +1,10 @@
 //! Restores a backup of the metadata into a running cluster.
 //!
-//! This code runs on the control core. A restore consists of ordinary requests, so all the usual checks apply, and the
-//! cluster's nodes need not match the backup's. A restore never changes a setting that affects an existing topic,
-//! because that could delete records. It reports the difference instead. A restore that was interrupted can be
-//! repeated.
+//! This code runs on the control core. A restore consists of ordinary requests, so all the usual checks apply. The
+//! cluster may have different nodes than the cluster that was backed up. An interrupted restore can be repeated.
+//!
+//! A restore never changes a setting that affects an existing topic, because the change could delete records. If such a
+//! setting differs from the backup, the restore only reports the difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,7 +37,7 @@ pub struct Restored {
     pub failures: Vec<String>,
 }
 
-/// An object from the backup that the cluster lacks, such as a topic, with the sequence of requests that creates it.
+/// An object to restore, such as a topic that the cluster lacks. `requests` creates the object.
 struct Item {
     kind: &'static str,
     name: String,
@@ -153,8 +154,8 @@ fn factor(topic: &Topic) -> u16 {
         .unwrap_or(1)
 }
 
-/// Compares an existing topic with its backup. Returns a message for each setting that differs, and one if the topic
-/// has fewer replicas. A topic may already exist because a client auto-created it, for example.
+/// Compares an existing topic, such as one that a client auto-created, with its backup. Returns a message for each
+/// setting that differs. Adds another message if the topic has fewer replicas than in the backup.
 fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
     let (name, replicas) = (&saved.name, factor(saved));
     let other = saved.config.iter().filter(|(key, value)| found.config.get(*key) != Some(value));
@@ -167,8 +168,8 @@ fn compare(saved: &Topic, found: &Topic) -> Vec<String> {
     other.chain((factor(found) < replicas).then_some(fewer)).collect()
 }
 
-/// Returns the next request for restoring `topic`, given its current partition count, `has`. The request creates the
-/// topic if that count is 0, and adds partitions otherwise.
+/// Returns the next request for restoring `topic`. `has` is the number of partitions that exist so far. The request
+/// creates the topic if `has` is 0, and adds partitions otherwise.
 fn grow(topic: &Topic, has: usize) -> Request {
     let (name, total) =
         (topic.name.to_string(), topic.partitions.len().min(has + PARTITIONS_PER_REQUEST_MAX) as u32);

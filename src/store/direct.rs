@@ -1,4 +1,5 @@
-//! A file whose writes are durable when they return. They bypass the page cache where the file system allows that.
+//! A file with synchronous writes: each write is durable when it returns. Writes bypass the page cache if the file
+//! system supports direct I/O.
 //!
 //! The thread that writes the file owns it.
 

@@ -82,8 +82,8 @@ impl Backend {
         Self { inner: Box::new(inner), file: None }
     }
 
-    /// Preallocates the file's blocks up to `len`, so that the node can start even on a full disk. Otherwise the file
-    /// would have holes, and writing into a hole needs free space.
+    /// Preallocates the file's blocks up to `len`, so that the node can start even on a full disk. Without
+    /// preallocation the file would be sparse, and writing into a hole needs free space.
     fn give_place(&self, len: u64) -> io::Result<()> {
         match self
             .file

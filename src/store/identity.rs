@@ -18,15 +18,15 @@ pub struct Identity {
     pub cluster_id: String,
     /// The node's configured id (`cluster.node_id`).
     pub node: NodeId,
-    /// The current incarnation. It grows by one at each start, before anything else is done.
+    /// The node's incarnation number. Each start increments it before doing anything else.
     pub incarnation: Incarnation,
-    /// The disk id with which this data directory's Raft log was created.
+    /// The random id of this data directory. The Raft log records the same id, which ties the log to this store.
     pub disk: DiskId,
     /// The nodes that formed the cluster, or empty if this node formed it alone.
     pub founders: Founders,
     /// The node's registration epoch at its last clean shutdown, when all data was flushed (rule R27 in
-    /// `shards/README.md`). The value stays valid until the node registers with the controller again. It survives a run
-    /// in which the node never registers, because the node changes no partition data in such a run.
+    /// `shards/README.md`). The value stays valid, even across restarts, until the node next registers with the
+    /// controller. Until then the node changes no partition data.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

@@ -1,11 +1,11 @@
-//! The node's own store: its identity, and the shard on which each of its partitions is
-//! placed. The metadata of the cluster is in the Raft log, which is another database.
+//! The node's local database. It stores the node's identity and the partition-to-shard mapping. Cluster metadata is
+//! stored separately, in the Raft log.
 //!
 //! A dedicated thread writes and flushes, so that no flush blocks the control core. One
 //! flush covers all pending writes.
 //!
-//! The table lists the formats in the data directory, except those of the shards' logs (see
-//! [`highwater_shards::log`]). The last column gives the first commit that wrote each format. A release can open
+//! The table below lists the on-disk formats in the data directory. For the partition logs, see
+//! [`highwater_shards::log`] instead. The last column gives the first commit that wrote each format. A release can open
 //! files written by that commit or any later one. A new version needs a new line in this table and a migration.
 //!
 //! | file | version | written from commit |
@@ -57,16 +57,16 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// The configured node id. A store that belongs to another node is refused.
     pub node: NodeId,
-    /// The configured id of the cluster. With `None`, an existing store keeps its stored id, and a new store gets a
-    /// random id unless `forms` is set.
+    /// The configured cluster id. If it is `None`, an existing store keeps the id it has. A new store then generates a
+    /// random id, unless `forms` is true.
     pub cluster_id: Option<String>,
     /// Random bytes for the cluster id, if the node forms its cluster alone.
     pub entropy: [u8; 16],
     /// True if the node will bootstrap or join a multi-node cluster. Such a node has no cluster id until it has done
     /// so.
     pub forms: bool,
-    /// The initial incarnation number for a new store. If the node lost an earlier store, this must exceed every
-    /// incarnation in that store, because the cluster tells a node's runs apart by incarnation.
+    /// The incarnation number that a new store starts with. The cluster tells a node's runs apart by this number. So a
+    /// node that has lost its store must start above every number that it used before.
     pub first_life: Incarnation,
 }
 

@@ -17,9 +17,9 @@ pub struct Framing<const OWNER: usize, const LENGTH: usize> {
 }
 
 pub struct Record<'a> {
-    /// The record's round. A round is one pass through the file.
+    /// The round in which the record was written. A new round begins whenever writing restarts at the file's start.
     pub round: u64,
-    /// The record's sequence number within one pass through the file, from 0.
+    /// The record's sequence number within its round, starting at 0.
     pub number: u64,
     pub body: &'a [u8],
 }

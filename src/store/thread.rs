@@ -32,7 +32,7 @@ const REOPEN_EVERY: Duration = Duration::from_secs(1);
 pub enum StoreEvent {
     /// The result of a write to the partition-to-shard mapping.
     Input(Input),
-    /// The identity that was given to [`Store::keep_cluster`] is durable.
+    /// The identity write queued by [`Store::keep_cluster`] is now durable.
     ClusterKept,
     /// A write failed and the state of the disk is unknown, so the node has to stop.
     Failed(StoreError),
@@ -64,7 +64,7 @@ pub struct Found {
 ///
 /// # Errors
 ///
-/// When the store is damaged or in use, belongs to another node or cluster, or has an unsupported format version.
+/// Fails if the store is damaged or in use, belongs to another node or cluster, or has an unsupported format version.
 pub fn open(config: &StoreConfig) -> Result<Found, StoreError> {
     let folder = Directory::at(&config.data_dir);
     let opener = {
@@ -110,12 +110,12 @@ fn check_identity(config: &StoreConfig, known: &Identity, file: &Path) -> Result
 }
 
 impl Found {
-    /// Begins a new incarnation of the node and starts the store's thread, which calls `events` with each event.
-    /// `disk` is the disk id with which the node's Raft log was created. `log_is_new` is true if that log is empty.
+    /// Begins a new incarnation of the node and starts the store's thread, which calls `events` with each event. `disk`
+    /// is the data directory's id, as recorded in the Raft log. `log_is_new` is true if that log is empty.
     ///
     /// # Errors
     ///
-    /// When the store and the Raft log do not belong together, or the store cannot be written.
+    /// Fails if the store and the Raft log do not belong together, or if the store cannot be written.
     pub fn begin(
         self,
         disk: DiskId,
@@ -161,8 +161,8 @@ impl Store {
     }
 
     /// Queues a write of the identity. [`StoreEvent::ClusterKept`] reports when the write is durable. The node calls
-    /// this after it has formed or joined its cluster, and again after a clean shutdown. Dropping the store also waits
-    /// for this write, unless the disk is full.
+    /// this after it has formed or joined its cluster, and again to record a clean shutdown. Dropping the store also
+    /// waits for this write, unless the disk is full.
     pub fn keep_cluster(&mut self, identity: Identity) {
         self.send(Work::Cluster(Box::new(identity)));
     }

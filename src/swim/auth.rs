@@ -1,4 +1,5 @@
-//! The frame of every datagram: its sender, receiver and sequence number, and the tag that authenticates all of it.
+//! Datagram framing and authentication. A header gives the sender and a sequence number. A trailing tag authenticates
+//! the datagram and binds it to its receiver.
 //!
 //! This module runs on the control core and is pure. A "boot" is one run of a member's process, identified by a random
 //! id.
@@ -21,7 +22,7 @@
 //! 2006), which needs no unique nonce. Sequence numbers could not serve as nonces, because they repeat after a member
 //! has forgotten a peer.
 //!
-//! A join is never encrypted, because its receiver is not known yet. Its body is only a random number.
+//! A join request is never encrypted, because its receiver is not known yet. Its body is only a random number.
 
 use super::encryption::{self, Encryption};
 use super::identity::Id;
@@ -44,8 +45,8 @@ pub(super) const TO_ANY: u8 = 0x12;
 pub enum Reject {
     /// The datagram is too short or too long.
     Size,
-    /// The datagram's first byte names an unknown protocol version or addressing mode, or the datagram is not
-    /// encrypted although that is required.
+    /// The datagram's first byte names an unknown protocol version or addressing mode. This also covers a plaintext
+    /// datagram when encryption is required.
     Version,
     /// The datagram is sealed with a key that is not installed.
     Key,
@@ -54,7 +55,8 @@ pub enum Reject {
     Tag,
     /// The datagram is a replay, or is older than the replay window.
     Replay,
-    /// The sending process has not yet proven, by echoing a challenge, that it is live.
+    /// The sender's current process has not yet echoed a challenge, so the datagram could be a replay from an earlier
+    /// run.
     UnknownBoot,
     /// The datagram is authentic, but its body cannot be decoded.
     Malformed,

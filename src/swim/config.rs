@@ -41,11 +41,11 @@ pub struct SwimConfig {
     pub retransmit_multiplier: u32,
     /// How long a member that was declared dead still receives gossip, so that it can refute the claim if it is alive.
     pub gossip_to_dead: Duration,
-    /// Interval between notices to a member that was declared dead. If the member is alive, a notice lets it refute the
-    /// claim.
+    /// Interval between messages that tell a member that it was declared dead. If the member is in fact alive, it can
+    /// then refute the claim.
     pub reconnect_interval: Duration,
-    /// Interval between join requests to the seeds. Seeds that are already live members are skipped. While this member
-    /// knows no other live member, it uses `ping_interval` instead.
+    /// Interval between join requests to the seeds. Seeds that are already live members are skipped. While no other
+    /// member is known to be live, the requests are sent every `ping_interval` instead.
     pub seed_interval: Duration,
     /// How long a member is remembered after it died or left.
     pub tombstone_age: Duration,
@@ -66,19 +66,20 @@ pub struct Extensions {
     /// Lifeguard's buddy system: a datagram to a suspect carries the suspicion as its first update, so that the suspect
     /// can refute it quickly.
     pub buddy: bool,
-    /// When a suspect is suspected again under a later incarnation, the timer of the suspicion restarts.
+    /// Restarts a member's suspicion timer when the member is suspected again at a higher incarnation.
     pub fresh_timer: bool,
-    /// When an update reports an outdated incarnation of a member as suspect or dead, the receiver gossips that
-    /// member's current state.
+    /// Corrects stale rumors. If an update calls a member suspect or dead at an outdated incarnation, the receiver
+    /// gossips the member's current state.
     pub reassert: bool,
     /// A datagram from a suspect shows that the suspect is alive, and so restarts its suspicion timer.
     pub evidence_veto: bool,
-    /// Keeps `local_health` from slowing the survivors' probes when many members crash at once. A failed probe does not
-    /// worsen the prober's local health if most indirect probes return a nack. Otherwise, the penalty is reduced if
-    /// other members also suspect the target. Suspects are not chosen for indirect probes.
+    /// Keeps `local_health` from slowing the survivors' probes when many members crash at once. It adds three rules:
+    /// - A failed probe carries no health penalty if most of the indirect probes return a nack.
+    /// - Otherwise, the penalty is reduced if other members also suspect the target.
+    /// - Suspects are not asked to relay indirect probes.
     pub fair_health: bool,
-    /// A few of the members that learn of a suspicion probe the suspect immediately. So a crash is confirmed sooner,
-    /// and a live suspect learns of the suspicion sooner and refutes it.
+    /// Makes a few members probe a suspect as soon as they hear of the suspicion. If the suspect has crashed, this
+    /// confirms the crash sooner. If it is alive, it gets to refute the suspicion sooner.
     pub second_opinion: bool,
     /// Time in which this process was stalled does not count towards probe or suspicion timeouts.
     pub stall_aware: bool,
@@ -191,7 +192,7 @@ pub enum ConfigError {
     /// The advertised address is a wildcard or has port 0.
     #[error("{0} cannot be told to others: give the address and port at which they reach this member")]
     Address(SocketAddr),
-    /// `ping_timeout` (the first field) is zero or not below `ping_interval` (the second field).
+    /// `ping_timeout` is zero, or is not less than `ping_interval`. The fields are `(ping_timeout, ping_interval)`.
     #[error(
         "the time to answer a ping, {0:?}, must be above zero and below the interval between pings, {1:?}"
     )]
@@ -199,7 +200,7 @@ pub enum ConfigError {
     /// `gossip_interval` is zero.
     #[error("the interval of gossip must be above zero")]
     Gossip,
-    /// `datagram_bytes_max` (the first field) is out of range; the second field is the lowest allowed value.
+    /// `datagram_bytes_max` is out of range. The fields are `(configured value, lowest allowed value)`.
     #[error(
         "the datagram limit of {0} bytes must be {1} to {DATAGRAM_BYTES_MAX}, so that any member's record fits"
     )]

@@ -1,11 +1,12 @@
-//! Decides which datagrams are encrypted, in a cluster whose members may differ in release and settings.
+//! Decides which datagrams are encrypted. The members of a cluster may run different releases and settings.
 //!
-//! This module runs on the control core and is pure. A member encodes its encryption setting in the upper 24 bits of
-//! its boot id (one id per process start); the other 40 bits are random. All releases, even those without encryption,
-//! forward other members' boot ids unchanged.
+//! This module runs on the control core and is pure. Each time a member starts, it generates a boot id. The upper 24
+//! bits of this id encode the member's encryption setting, and the other 40 bits are random. All releases, even those
+//! without encryption, forward other members' boot ids unchanged.
 //!
-//! A sender needs the receiver's boot id to compute the authentication tag, so it always knows the receiver's setting.
-//! Thus even the first datagram to a member is encrypted, and an attacker without the key cannot force a downgrade.
+//! A sender needs the receiver's boot id to compute the authentication tag. Since that id contains the receiver's
+//! setting, no negotiation is needed. Even the first datagram can be encrypted, and an attacker without the key cannot
+//! force a downgrade.
 //!
 //! A member without encryption support has a fully random boot id. Once in eight million starts, that id encodes a
 //! valid setting by accident.
@@ -35,7 +36,7 @@ impl Encryption {
     }
 }
 
-/// Returns the boot id of a member with this setting.
+/// Builds a boot id (the id of one process run) from `random`, with `setting` encoded in its upper bits.
 pub(super) fn boot_id(setting: Option<Encryption>, random: u64) -> u64 {
     let mark = match setting {
         None => return random,
@@ -45,7 +46,8 @@ pub(super) fn boot_id(setting: Option<Encryption>, random: u64) -> u64 {
     (mark << RANDOM_BITS) | (random >> (u64::BITS - RANDOM_BITS))
 }
 
-/// Whether a member with the setting `own` encrypts its datagrams to the process with the boot id `to_boot`.
+/// Whether to encrypt a datagram. `own` is the sender's setting. `to_boot` is the receiver's boot id, which encodes the
+/// receiver's setting.
 pub(super) fn applies(own: Option<Encryption>, to_boot: u64) -> bool {
     let other = match to_boot >> RANDOM_BITS {
         MARK_ACCEPTS => Some(Encryption::Off),

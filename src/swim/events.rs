@@ -18,7 +18,7 @@ pub enum Input<'a> {
         /// The whole datagram, as received.
         bytes: &'a [u8],
     },
-    /// The time that [`poll_timeout`](super::Membership::poll_timeout) returned has come.
+    /// The deadline returned by [`poll_timeout`](super::Membership::poll_timeout) has been reached.
     Timeout,
     /// Joins a cluster through these addresses, with retries. The addresses replace earlier seeds.
     Join {
@@ -54,7 +54,7 @@ pub enum Output<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// The member is new, has restarted, or was dead and is alive again.
+    /// The member is new, has restarted, or has come back after being declared dead.
     Joined {
         /// The member's name, unique in the cluster.
         name: Arc<str>,
@@ -79,7 +79,7 @@ pub enum Event {
         /// The incarnation that refuted the suspicion.
         incarnation: Incarnation,
     },
-    /// The member has announced that it leaves the cluster.
+    /// The member has announced that it is leaving the cluster.
     Left {
         /// The member's name, unique in the cluster.
         name: Arc<str>,
@@ -128,13 +128,15 @@ pub struct MemberView<'a> {
 pub struct SwimStats {
     /// Probes that this member started, excluding those on behalf of others.
     pub probes: u64,
-    /// Probes of live members that got neither a direct nor an indirect ack, excluding `probes_void`.
+    /// Probes of live members that ended without a direct or indirect ack. Probes counted in `probes_void` are
+    /// excluded.
     pub probes_failed: u64,
-    /// Unanswered probes that were ignored, because this process was stalled or received no datagrams.
+    /// Unanswered probes that were not held against the target, because this process was stalled or was receiving no
+    /// datagrams at all.
     pub probes_void: u64,
     /// Probes that were acknowledged, directly or through a relay.
     pub acks: u64,
-    /// Reports from relays that the target of an indirect probe had not answered.
+    /// Nacks received. A relay sends a nack when the target of an indirect probe does not answer it.
     pub nacks: u64,
     /// Requests for indirect probes that this member sent, one per relay.
     pub indirect_probes: u64,
@@ -150,7 +152,7 @@ pub struct SwimStats {
     pub vetoes: u64,
     /// Times that an outdated update was answered by gossiping a member's current state.
     pub reassertions: u64,
-    /// Times that this member marked another as dead, on its own timer or through gossip.
+    /// Times that this member marked another as dead, after a local suspicion timeout or through gossip.
     pub deaths: u64,
     /// Anti-entropy comparisons of member tables that this member started.
     pub syncs: u64,

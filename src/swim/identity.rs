@@ -4,13 +4,13 @@
 
 use siphasher::sip::SipHasher13;
 
-/// Orders the updates about one member: a higher incarnation overrides a lower one. It grows when the member restarts,
-/// refutes an accusation or changes its metadata.
+/// A version number for a member's state. An update with a higher incarnation overrides one with a lower incarnation. A
+/// member raises its incarnation when it restarts, refutes an accusation or changes its metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Incarnation {
     /// How many times the member has started; compared before `refutation`.
     pub boot_count: u32,
-    /// Starts at 0 with each start of the member, and grows with each refutation or metadata change.
+    /// Number of refutations and metadata changes since the member last started.
     pub refutation: u32,
 }
 
@@ -60,7 +60,7 @@ impl Status {
     }
 }
 
-/// The id of a member: a hash of its name, which is the same on every node. 0 stands for no member.
+/// A member's id. It is a hash of the member's name, so every node computes the same id. The id 0 means "no member".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(super) struct Id(pub u64);
 

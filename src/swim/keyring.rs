@@ -20,11 +20,11 @@ use super::Encryption;
 const KEYS_MAX: usize = 4;
 const SECRET_BYTES_MIN: usize = 16;
 const CLUSTER_BYTES_MAX: usize = 255;
-/// The cipher key is the MAC of this label. Every datagram is longer than the label, so no datagram's tag has the same
-/// MAC input. A tag therefore cannot reveal the cipher key.
+/// The label from which the cipher key is derived: the key is the MAC of this label. Datagram tags use the same MAC,
+/// but their input is always longer than the label. So no tag can reveal the cipher key.
 const CIPHER_LABEL: &[u8] = b"cipher key";
 
-/// Length of a datagram's tag in bytes: half of what HMAC-SHA256 yields, as RFC 2104 allows.
+/// Length of a datagram's tag in bytes. The HMAC-SHA256 output is truncated to half its length, as RFC 2104 allows.
 pub(super) const TAG_BYTES: usize = 16;
 
 /// The gossip keys of a cluster. Incoming datagrams may use any key; outgoing datagrams use the primary key.
@@ -64,7 +64,7 @@ pub enum KeyError {
     /// No key with this id is installed.
     #[error("key {0} is not installed")]
     Unknown(u8),
-    /// The key with this id seals outgoing datagrams, so it cannot be removed.
+    /// The key with this id is the primary (sending) key and cannot be removed.
     #[error("key {0} is in use: use another one first")]
     InUse(u8),
 }
@@ -110,7 +110,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Seals all further datagrams with the installed key `id`.
+    /// Makes the installed key `id` the primary key, which seals all outgoing datagrams from now on.
     pub fn use_key(&mut self, id: u8) -> Result<(), KeyError> {
         let place = self.find(id).ok_or(KeyError::Unknown(id))?;
         self.keys.swap(0, place);

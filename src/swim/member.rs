@@ -33,18 +33,18 @@ pub(super) struct Member {
     pub relays: RelayAllowance,
 }
 
-/// The state of the datagram exchange with one run of a peer's process.
+/// The sequence numbers and handshake state for one peer. A new session begins when the peer restarts.
 #[derive(Debug, Default)]
 pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether a datagram has arrived from the peer. Until then, the peer may not know this member and may need to
-    /// reply with a handshake challenge. A reply to an unknown sender must not be longer than the request, so datagrams
-    /// to the peer are padded to the length of a challenge while this is `false`.
+    /// Whether a datagram has arrived from the peer. While this is `false`, datagrams to the peer are padded to the
+    /// length of a handshake challenge. The peer may not know this member yet and would then reply with a challenge. To
+    /// prevent amplification, it only does so if the request was at least as long.
     pub heard: bool,
-    /// Whether the peer must pass a new challenge to prove that its datagrams are not replays. This is needed if the
-    /// peer was removed from the member table earlier, because its replay window was discarded then.
+    /// Whether the peer must pass a new challenge to prove that its datagrams are not replays. This applies to a peer
+    /// that was once removed from the member table, since removal discards its replay window.
     pub doubted: bool,
 }
 
@@ -62,8 +62,8 @@ impl Member {
     }
 }
 
-/// Encodes the member's full record with the given `status`. The status must not be [`Status::Dead`], because a death
-/// is sent as a short update without a record.
+/// Encodes the member's full record with the given `status`, which must not be [`Status::Dead`]. Deaths use a shorter
+/// encoding that has no record.
 pub(super) fn put_record(out: &mut Vec<u8>, member: &Member, status: Status) {
     out.push(match status {
         Status::Alive => 1,

@@ -1,4 +1,4 @@
-//! The table of members. It also keeps their probing order, and hashes for comparing two tables.
+//! The member table. It also keeps the probe order, and the hashes that peers use to compare their tables.
 //!
 //! This module runs on the control core and is pure. The first entry is this member itself.
 
@@ -24,7 +24,7 @@ pub(super) struct Members {
     order: Vec<Slot>,
     /// Index in `order` of the next member to probe.
     next: usize,
-    /// For each anti-entropy bucket, the sum of its live members' digests.
+    /// One hash per bucket of the table, for anti-entropy. Each is the sum of the digests of the bucket's live members.
     hashes: [u32; BUCKETS],
     /// `(time, table index, id)` of each member that died or left, oldest first. An entry is stale if its member is
     /// live again or was removed from the table.
@@ -113,8 +113,7 @@ impl Members {
         self.hashes[bucket] = self.hashes[bucket].wrapping_sub(digest);
     }
 
-    /// Changes a member's incarnation or status, and keeps the hashes, the order
-    /// of probing and the tombstones up to date.
+    /// Changes a member's incarnation or status, and keeps the hashes, the probe order and the tombstones up to date.
     pub(super) fn change(&mut self, slot: Slot, now: Instant, change: impl FnOnce(&mut Member)) {
         let was = self.get(slot).status;
         if was.is_live() {
@@ -157,8 +156,7 @@ impl Members {
         }
     }
 
-    /// Adds a live member at a random place in the order of probing. Returns
-    /// `None` if the table is full of live members.
+    /// Adds a live member at a random position in the probe order. Returns `None` if the table is full of live members.
     pub(super) fn add(
         &mut self,
         now: Instant,
@@ -215,8 +213,8 @@ impl Members {
         }
     }
 
-    /// Returns when the oldest tombstone was created. A tombstone records that a member died or left. It may be stale,
-    /// because the member may be live again.
+    /// Returns the time of the oldest tombstone (a record that a member died or left). That member may have become live
+    /// again since.
     pub(super) fn oldest_tombstone(&self) -> Option<Instant> {
         self.tombstones.front().map(|(since, _, _)| *since)
     }

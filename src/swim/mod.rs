@@ -40,19 +40,20 @@
 //!
 //! There are seven [`Extensions`] beyond SWIM and Lifeguard, each of which can be switched off in an experiment:
 //!
-//! - *Fresh timer.* When a suspect is suspected again under a later incarnation, the timer of the suspicion restarts.
-//! - *Reassertion.* An accusation of an outdated incarnation is answered with the member's current state.
-//! - *Evidence.* A suspect's own datagrams restart the timer of the suspicion.
-//! - *Stalls.* Time in which this process was stalled counts neither for probes nor for suspicions.
+//! - *Fresh timer.* A member's suspicion timer restarts when the member is suspected again at a higher incarnation.
+//! - *Reassertion.* If an update calls a member suspect or dead at an outdated incarnation, the receiver gossips the
+//!   member's current state.
+//! - *Evidence.* A datagram from a suspect restarts its suspicion timer.
+//! - *Stalls.* Time in which this process was stalled does not count towards probe or suspicion timeouts.
 //! - *Fair health.* Lifeguard slows down a member whose probes fail. When many members crash at
 //!   once, that would slow down all live members. So a failed probe does not count against the prober
 //!   if most relays cannot reach the target either. Also, suspects are not chosen as relays.
 //! - *Second opinions.* The suspicion timeout is short once three other members confirm the suspicion. In a large
 //!   cluster, regular probes take long to provide those confirmations. So each member that learns of a suspicion may
-//!   probe the suspect immediately; on average, six members do. In exchange, a member that has accused a suspect skips
-//!   it in its regular probes.
-//! - *Silence.* A member that receives nothing, although there are at least two others, assumes that the fault is
-//!   local. Its probes accuse nobody and its suspicion timers pause, for up to the maximum suspicion timeout.
+//!   probe the suspect immediately; on average, six members do. To offset this extra traffic, regular probes skip
+//!   suspects that the prober has already accused.
+//! - *Silence.* If a member has at least two peers and hears from none, it assumes that the fault is local. It then
+//!   raises no suspicions and pauses its suspicion timers, for up to the maximum suspicion timeout.
 //!
 //! benches/README.md has measurements of each extension's effect.
 //!
@@ -114,5 +115,5 @@ const GREETED_MAX: usize = 256;
 /// as packet loss.
 const OUTBOX_DATAGRAMS_MAX: usize = 8192;
 /// Maximum number of boot ids (random, one per process start) kept for members that were removed from the table. A
-/// sender with such an id must pass a new challenge, because its datagrams may be replays.
+/// sender with one of these ids must pass a new challenge, because its datagrams may be replays.
 const RETIRED_MAX: usize = 1024;

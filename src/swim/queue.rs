@@ -1,8 +1,8 @@
 //! The queue of membership updates to gossip, with at most one entry per member. Entries that were sent the fewest
 //! times come first. Ties go to the newest entry.
 //!
-//! This module runs on the control core and is pure. The queue is a binary heap with an index of the members' entries,
-//! so adding, replacing and taking an entry costs O(log n). Once it has grown, it allocates nothing.
+//! This module runs on the control core and is pure. The queue is a binary heap, plus an index from each member to its
+//! heap position. Adding, replacing or taking an entry costs O(log n). The queue allocates only when it grows.
 
 use std::cmp::Reverse;
 

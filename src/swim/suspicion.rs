@@ -54,7 +54,7 @@ impl Suspicion {
         self.accusers[self.count - 1]
     }
 
-    /// Whether enough members have confirmed the suspicion to make it as short as possible.
+    /// Whether the suspicion has enough confirmations for its timeout to be at the minimum.
     pub(super) fn is_confirmed(&self, limits: &Limits) -> bool {
         self.count > limits.confirmations as usize
     }
@@ -69,7 +69,8 @@ impl Suspicion {
         self.accusers[..self.count].iter().any(|accuser| *accuser != own && *accuser != Id::NOBODY)
     }
 
-    /// Restarts the timer, because the suspect sent a datagram. Returns `false` once that has happened too often.
+    /// Restarts the timer, because the suspect sent a datagram. After `VETOES_MAX` restarts, returns `false` and leaves
+    /// the timer alone.
     pub(super) fn veto(&mut self, now: Instant, limits: &Limits) -> bool {
         if self.vetoes >= VETOES_MAX {
             return false;
@@ -80,7 +81,7 @@ impl Suspicion {
         true
     }
 
-    /// Extends the deadline by the length of a process stall or of a period without incoming datagrams.
+    /// Extends the deadline by `by`, the time for which this process was stalled or received no datagrams.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.started = self.started + by;
         self.deadline = self.deadline + by;

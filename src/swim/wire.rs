@@ -106,7 +106,8 @@ pub(super) enum News<'a> {
     Left { id: Id, incarnation: Incarnation },
 }
 
-/// A member's self-announced data, and its status in the sender's member table: alive, suspect or left.
+/// The data that a member has announced about itself. The record also gives the member's status as the sender sees it:
+/// alive, suspect or left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     pub name: &'a str,

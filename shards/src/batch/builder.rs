@@ -53,8 +53,8 @@ impl BatchBuilder {
         self
     }
 
-    /// Sets the batch's compressed records to `body` and its record count to `records`. Neither is validated, which
-    /// allows building invalid batches.
+    /// Uses `body` as the batch's already compressed records, and `records` as the record count. Neither is validated,
+    /// so a test can build an invalid batch.
     #[must_use]
     pub fn compressed(mut self, codec: Compression, timestamp_ms: i64, records: u32, body: &[u8]) -> Self {
         self.set_codec(codec);

@@ -7,14 +7,14 @@ use super::{Compression, UNPACKED_BYTES_MAX, parse_header};
 /// The highest compression ratio that counts as ordinary. Bytes decompressed beyond this ratio count as `Excess`.
 pub(super) const UNPACKED_PER_BYTE_MAX: usize = 256;
 
-/// A running total of excess decompressed bytes. A batch's excess is the amount by which its decompressed size exceeds
-/// `UNPACKED_PER_BYTE_MAX` times its compressed size.
+/// A running total of the bytes that were decompressed beyond the ordinary ratio. Each batch adds
+/// `decompressed size - UNPACKED_PER_BYTE_MAX * compressed size`, if that is positive.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Excess(usize);
 
 impl Excess {
-    /// Whether validating `records` would decompress a batch, and so could add to an `Excess`. `reads_records` is set
-    /// if the topic's settings require reading the records of every batch.
+    /// Whether validating `records` would decompress any batch, which could increase the total. `reads_records` is true
+    /// if the topic's settings make the leader inspect every record.
     pub(crate) fn may_grow_by(mut records: &[u8], reads_records: bool) -> bool {
         while let Ok(header) = parse_header(records) {
             let is_compressed = header.attributes.compression() != Some(Compression::None);
@@ -30,7 +30,7 @@ impl Excess {
         self.0 += unpacked.len().saturating_sub(batch.len().saturating_mul(UNPACKED_PER_BYTE_MAX));
     }
 
-    /// Whether this total exceeds `earlier`, a previous copy of it, by more than `UNPACKED_BYTES_MAX`.
+    /// Whether the total has grown by more than `UNPACKED_BYTES_MAX` since the snapshot `earlier`.
     pub(crate) fn is_too_large(self, earlier: Self) -> bool {
         self.0 - earlier.0 > UNPACKED_BYTES_MAX
     }

@@ -1,7 +1,7 @@
 //! Searches a stored batch for a timestamp, or for its largest timestamp. Pure.
 //!
-//! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. If decompression fails, or if no record has the
-//! header's max timestamp, a search may return a fallback result. Each function documents its own fallback.
+//! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. A search may return an approximate result if
+//! decompression fails, or if the header's max timestamp matches no record. See each function for details.
 
 use super::{BatchHeader, Excess, UNPACKED_BYTES_MAX, plain_records, record};
 use crate::ids::Offset;
@@ -15,8 +15,8 @@ pub struct Found {
     pub timestamp_ms: i64,
 }
 
-/// Limits how much of a batch is decompressed to find its largest timestamp, as a multiple of the batch's size. At
-/// least [`TIMED_BYTES_MIN`] bytes are always allowed. The limit keeps a decompression bomb from stalling the shard.
+/// The search for a batch's largest timestamp decompresses at most this many bytes per stored byte, so that a
+/// decompression bomb cannot stall the shard. Even a small batch may decompress to [`TIMED_BYTES_MIN`] bytes.
 const TIMED_BYTES_PER_BYTE: usize = 64;
 const TIMED_BYTES_MIN: usize = 1024 * 1024;
 
@@ -47,9 +47,9 @@ pub(super) fn max_timestamp_counted(header: &BatchHeader, batch: &[u8], excess: 
 /// Searches the stored `batch`, starting at offset `from`, for the first record with a timestamp of at least
 /// `timestamp_ms`. `None` means that all timestamps in the batch are smaller, or that compaction left no record.
 ///
-/// If the header's max timestamp is large enough but no record matches, the result falls back to the batch's first
-/// offset at or after `from`. A consumer that starts there misses nothing. The fallback carries the first record's
-/// timestamp, or the max timestamp if compaction has changed the batch.
+/// The header's max timestamp may be large enough although no record matches. The result is then the batch's first
+/// offset at or after `from`, so a consumer that starts there misses nothing. That result has the first record's
+/// timestamp, or the batch's max timestamp if compaction has changed the batch.
 pub fn first_at_or_after(
     header: &BatchHeader,
     batch: &[u8],

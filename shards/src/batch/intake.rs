@@ -8,8 +8,7 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// Lower bound on the decompression budget of one append, in bytes. Up to this total size, any compression ratio is
-/// allowed.
+/// The batches of one append may always decompress to this many bytes in total, whatever their compression ratio.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 

@@ -67,8 +67,8 @@ pub const OUTSIDE_CRC_BYTES: usize = 21;
 pub const PATCHED_PREFIX_BYTES: usize = 16;
 /// Largest number of batches that a produce request may have for one partition. Real clients send one.
 pub const RECORD_SET_BATCHES_MAX: usize = 1024;
-/// Limit on the decompressed size of records, in bytes. In a produce request to a compacted topic, it applies to all of
-/// a partition's batches together. In compaction and timestamp searches, it applies to each batch.
+/// Limit on the decompressed size of records, in bytes. Compaction and timestamp searches apply the limit to each
+/// batch. A produce request to a compacted topic has one such limit per partition, shared by that partition's batches.
 pub const UNPACKED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 const MAGIC_AT: usize = 16;
@@ -146,8 +146,8 @@ impl Attributes {
         Self(self.0 | Self::DELETE_HORIZON)
     }
 
-    /// Returns the attributes for a batch whose records were all removed:
-    /// the same attributes, but without compression and delete horizon.
+    /// Returns these attributes with the codec and the delete horizon flag cleared, for a batch that has lost all its
+    /// records.
     #[must_use]
     pub fn without_records(self) -> Self {
         Self(self.0 & !(Self::CODEC | Self::DELETE_HORIZON))
@@ -227,8 +227,8 @@ impl BatchHeader {
         Offset::from_wire(self.base_offset)
     }
 
-    /// Returns when compaction may remove the tombstones of this batch, in ms
-    /// since the epoch (KIP-534). `None` means that this time is not set yet.
+    /// Returns the time after which compaction may remove this batch's tombstones (KIP-534), in ms since the epoch.
+    /// `None` means that no such time is set yet.
     pub fn delete_horizon_ms(&self) -> Option<i64> {
         self.attributes.has_delete_horizon().then_some(self.base_timestamp_ms)
     }
@@ -416,8 +416,8 @@ impl<'a> Batches<'a> {
             .fold(self.first.max_timestamp_ms, |max_ms, header| max_ms.max(header.max_timestamp_ms))
     }
 
-    /// Returns the batch's header if an idempotent producer sent it, otherwise `None`. An idempotent producer's record
-    /// set always has exactly one batch ([`validate_produced`]).
+    /// Returns the first batch's header if an idempotent producer sent it, otherwise `None`. Such a producer may send
+    /// only one batch per partition and request ([`validate_produced`]).
     pub fn idempotent(&self) -> Option<&BatchHeader> {
         self.first.producer.is_some().then_some(&self.first)
     }
@@ -466,8 +466,8 @@ pub(crate) fn validate_counted<'a>(
     Ok(batches)
 }
 
-/// Checks the first batch in `bytes`. If records are decompressed to check their keys, their size is subtracted from
-/// the remaining budget, `unpacked_bytes_max`.
+/// Checks the first batch in `bytes`. `unpacked_bytes_max` is the remaining decompression budget. Decompressing records
+/// to check their keys uses up that budget.
 fn validate_one(
     bytes: &[u8],
     limits: Limits,
@@ -538,7 +538,7 @@ fn validate_one(
 /// its leader epoch. The CRC stays valid, because it covers neither field.
 ///
 /// # Panics
-/// If `batch`, which must be one whole batch, is shorter than its header.
+/// If `batch` is shorter than a header. The caller must pass exactly one whole batch.
 pub fn put_patched(out: &mut BytesMut, batch: &[u8], base: Offset, epoch: LeaderEpoch) {
     assert!(batch.len() >= HEADER_BYTES, "a batch is at least its header");
     let mut prefix = [0; PATCHED_PREFIX_BYTES];

@@ -1,13 +1,12 @@
 //! Reads the decompressed records of a batch without copying them.
 //!
-//! A record consists of these fields, in which varints are zigzag-coded:
+//! A record has the following fields. All varints are zigzag-coded.
 //!
-//! - its length (varint) and its attributes (1 byte)
+//! - length (varint) and attributes (1 byte)
 //! - timestamp delta (varlong) and offset delta (varint)
-//! - key: its length (varint, -1 for none) and its bytes
-//! - value: like the key
-//! - headers: their number (varint), and for each header a key
-//!   (length varint, not negative) and a value like the record's
+//! - key: length (varint, -1 for null), then the bytes
+//! - value: encoded like the key
+//! - headers: a count (varint), then each header's key and value, encoded as above. A header's key cannot be null.
 
 use bytes::BufMut;
 
@@ -90,8 +89,8 @@ impl<'a> Cursor<'a> {
         Some((timestamp_delta, offset_delta, record))
     }
 
-    /// Checks that the rest of a record consists of exactly a key,
-    /// a value and headers. Returns whether the record has a key.
+    /// Checks that the unread bytes hold a key, a value and headers, and nothing more. Returns whether the key is
+    /// non-null.
     #[inline(always)]
     fn check_fields(mut self) -> Option<bool> {
         let key_len = self.varint::<32>()?;
@@ -119,8 +118,8 @@ fn unzigzag(value: u64) -> i64 {
     (value >> 1).cast_signed() ^ -((value & 1).cast_signed())
 }
 
-/// Checks that `records` are exactly `count` well-formed records with the offset
-/// deltas 0, 1, and so on, each with a key if `keys_required`.
+/// Checks that `records` holds exactly `count` well-formed records, with offset deltas 0, 1, 2 and so on. If
+/// `keys_required` is set, every record must also have a key.
 pub(super) fn check_all(records: &[u8], count: u32, keys_required: bool) -> Result<(), BatchError> {
     let mut left = Cursor(records);
     let mut key_missing = false;
@@ -188,8 +187,10 @@ impl<'a> Record<'a> {
 
 /// Iterates over the records of a stored batch, in which compaction may have left gaps.
 ///
-/// The records must be well-formed, and their count must match the header. Their offset deltas must ascend and not
-/// exceed the header's last offset delta. Otherwise the iterator returns an error and then ends.
+/// The iterator returns an error, and then ends, in these cases:
+/// - a record is malformed
+/// - the number of records differs from the count in the header
+/// - an offset delta does not ascend, or exceeds the header's last offset delta
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
     left: &'a [u8],

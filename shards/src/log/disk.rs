@@ -3,10 +3,12 @@
 //! This module is pure. Operations of one shard may complete in any order. Where order matters, the log waits for one
 //! operation to complete before it issues the next.
 //!
-//! A shard uses two folders. Its own folder holds the checkpoint and the journal files. Journal files are preallocated,
-//! and written in whole sectors with direct I/O. All shards of the node share the `partitions` folder, which has one
-//! folder for each partition. A partition's folder holds its segments and their indexes, which grow by buffered writes
-//! of any length:
+//! A shard stores its files in two places:
+//!
+//! - `journal-<shard>` holds the shard's checkpoint and its journal (write-ahead log). Journal files are preallocated,
+//!   and written in whole sectors with direct I/O.
+//! - `partitions` is shared by all shards of the node. It has one folder per partition, which holds the partition's
+//!   segments and their indexes. These files grow by buffered writes of any length.
 //!
 //! ```text
 //! journal-<shard>/0000000000000001.journal
@@ -50,8 +52,8 @@ impl FileNo {
     }
 }
 
-/// The generation bit that marks an [adopted](super::adopted) segment, which is a hard link to a journal file. The
-/// other bits identify that file.
+/// The flag in `SegmentName::generation` that marks an [adopted](super::adopted) segment, which is a hard link to a
+/// journal file. The other 31 bits are then a checksum that identifies the journal file.
 pub const ADOPTED: u32 = 1 << 31;
 
 /// Identifies a segment by its partition, its base offset and its compaction generation.
@@ -173,8 +175,8 @@ pub enum DiskOp {
         /// Size of the new file, in bytes.
         size: u64,
     },
-    /// Like [`DiskOp::Prepare`], but allocates the blocks without writing them. The file is ready much sooner, but
-    /// small writes to its unwritten blocks take longer.
+    /// Creates a journal file like [`DiskOp::Prepare`], but does not zero-fill the allocated blocks. The file is ready
+    /// much sooner, but small writes to its unwritten blocks take longer.
     Allocate {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -199,9 +201,9 @@ pub enum DiskOp {
     Return {
         /// Identifies the operation in its completion event.
         op: OpNo,
-        /// The deleted segment whose file is reused.
+        /// The segment to move. It has already been deleted from its partition's log.
         segment: SegmentName,
-        /// The file's original journal file number, which it gets back. No journal file with this number may exist.
+        /// The number that the file had in the journal and now gets again. No journal file with this number may exist.
         to: FileNo,
         /// Size that the file must have, in bytes.
         size: u64,
@@ -220,9 +222,10 @@ pub enum DiskOp {
     /// Writes `parts` one after the other into a journal file, beginning at `position`. The parts are contiguous in
     /// memory. Their start address and their total length are multiples of [`SECTOR`].
     ///
-    /// With `sync`, the bytes of this write are durable when [`DiskEvent::Written`] arrives, but those of earlier
-    /// writes may not be. On a copy-on-write file system, even overwriting needs free space. If the disk is full, the
-    /// write completes with [`DiskEvent::Unwritten`].
+    /// If `sync` is set, this write is durable when [`DiskEvent::Written`] arrives. Earlier writes may not be.
+    ///
+    /// If the disk is full, the write completes with [`DiskEvent::Unwritten`]. This can happen even in a preallocated
+    /// file, because a copy-on-write file system needs free space to overwrite blocks.
     Write {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -235,10 +238,12 @@ pub enum DiskOp {
         /// Whether the write must be durable before it completes.
         sync: bool,
     },
-    /// Writes `parts` one after the other into a segment or an index, beginning at `position`, through the page cache.
-    /// There are at most [`PUT_PARTS_MAX`] parts, and they need no alignment. A missing file is created, and so is its
-    /// folder. When [`DiskEvent::Written`] arrives, neither the bytes nor the file's name are durable yet. If
-    /// `position` lies past the end of the file, zeros fill the gap.
+    /// Writes `parts` consecutively into a segment or an index at `position`, through the page cache.
+    ///
+    /// - There are at most [`PUT_PARTS_MAX`] parts, and they need no alignment.
+    /// - The file and its folder are created if they are missing.
+    /// - If `position` lies past the end of the file, zeros fill the gap.
+    /// - When [`DiskEvent::Written`] arrives, neither the bytes nor the file's name are durable yet.
     Put {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -249,8 +254,8 @@ pub enum DiskOp {
         /// The buffers to write, in order.
         parts: Vec<Bytes>,
     },
-    /// Syncs `file`. This covers the writes that completed before this operation was issued, and the file's length, but
-    /// not its directory entry.
+    /// Makes `file` durable, including its length but not its directory entry. The sync covers only the writes that
+    /// completed before it was issued.
     Sync {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -371,8 +376,8 @@ pub enum DiskEvent {
         /// `Ok` means that all bytes were written. Only a write with `sync` is also known to be durable.
         result: Result<(), DiskError>,
     },
-    /// The disk had no space for a [`DiskOp::Write`]. Any part of the write may still have reached the file, and may or
-    /// may not be durable. The event returns the write's `parts`, so that the same write can be retried.
+    /// A [`DiskOp::Write`] failed because the disk is full. Some of its bytes may have reached the file, and may even
+    /// be durable. The event hands back `parts`, so that the write can be retried.
     Unwritten {
         /// The number of the completed operation.
         op: OpNo,

@@ -1,9 +1,9 @@
 //! The log of one shard: a pure state machine that issues [`disk`] operations and handles their results.
 //!
-//! Owned by its shard. The entry point is [`storage`], which the shard calls. That module appends to the [`journal`],
-//! copies batches into the partitions' [`segment`] files, writes a [`checkpoint`], reads through [`reader`] and
-//! compacts with [`compaction`]. High-volume partitions skip the copy: full journal files are hard-linked as their
-//! segments ([`adopted`]).
+//! The shard owns the log, and [`storage`] is the entry point. That module appends to the [`journal`], copies batches
+//! into the partitions' [`segment`] files, writes a [`checkpoint`], reads through [`reader`] and compacts with
+//! [`compaction`]. High-volume partitions skip the copy: full journal files are hard-linked as their segments
+//! ([`adopted`]).
 //!
 //! The table lists the versions of the on-disk formats. The last column names the commit that introduced each version.
 //! Files written by that commit or a later one stay readable in all later releases. A new format version needs a new
@@ -36,8 +36,8 @@ use disk::{DiskError, FileName, FileNo};
 
 use crate::ids::{Offset, PartitionId};
 
-/// Identifies a log within its shard. Slots are not reused while the process runs, so a deleted log's slot never refers
-/// to another log.
+/// Identifies a partition's log within its shard. A slot is never reused while the process runs, even after its log is
+/// deleted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Slot(pub u32);
 
@@ -73,11 +73,11 @@ pub enum Note {
     Dropped,
 }
 
-/// Why a shard cannot continue. Its process ends with the exit status for storage failures.
+/// The reason why a shard cannot continue. The process then ends with the exit status for storage failures.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FatalReason {
-    /// The program that embeds the node cancelled the shard's task while the node was running.
+    /// The application that embeds this node cancelled the shard's task while the node was running.
     #[error(
         "the program cancelled the shard's task while the node was running; stop the node before its executors"
     )]

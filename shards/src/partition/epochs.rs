@@ -1,8 +1,8 @@
-//! The leader-epoch cache of one partition: where each leader's records begin. Pure.
+//! The leader-epoch cache of one partition: the offset at which each leader's records begin. This module does no I/O.
 //!
-//! The cache gives the end offset of each leader epoch. A follower uses that offset to find where its
-//! log diverges from the leader's. A consumer uses it to detect a truncation of records that it has
-//! already read (KIP-101, KIP-279, KIP-320).
+//! The cache gives the end offset of each leader epoch. A follower uses that offset to find where its log diverges from
+//! the leader's. A consumer uses it to detect a truncation of records that it has already read (KIP-101, KIP-279,
+//! KIP-320).
 
 use crate::ids::{LeaderEpoch, Offset};
 use crate::mail::EpochEnd;

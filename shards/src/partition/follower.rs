@@ -1,7 +1,7 @@
 //! The follower role of a replica: its position, the batches that it accepts, and where it truncates its log. Pure.
 //!
-//! A follower truncates by leader epochs and never to its high watermark, because
-//! committed records may lie above its high watermark (KAFKA-6361, KIP-101).
+//! A follower uses leader epochs to find where to truncate. It never truncates to its high watermark, because committed
+//! records may lie above that offset (KAFKA-6361, KIP-101).
 
 #[doc(hidden)]
 pub use self::{AppliedEnds as Learnt, Truncation as Mend};
@@ -64,7 +64,7 @@ pub enum Truncation {
     },
 }
 
-/// What changed in a follower's state when its leader announced a high watermark and a log start.
+/// The result of applying the leader's high watermark and log start offset to a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppliedEnds {
     /// Whether the high watermark moved.
@@ -89,8 +89,9 @@ impl Partition {
         (end, last.flatten())
     }
 
-    /// Returns where to truncate after the leader has reported a divergence (rule R20). `epoch` is the leader's largest
-    /// epoch at or below the follower's last epoch. `end` is the offset at which `epoch` ends in the leader's log.
+    /// Returns where to truncate after the leader has reported a divergence (rule R20). The leader reports:
+    /// - `epoch`: the newest epoch in the leader's log that is no newer than the follower's last epoch
+    /// - `end`: the offset at which `epoch` ends in the leader's log
     pub fn truncation_for_divergence(&self, epoch: LeaderEpoch, end: Offset) -> Truncation {
         let own = self.epochs.end_of(epoch, self.ends.log);
         let end = match own {
@@ -103,12 +104,12 @@ impl Partition {
         Truncation::Cut { end: end.clamp(self.log_start, self.ends.log) }
     }
 
-    /// Returns how to truncate after the leader has reported the follower's log end offset as out of range (rule R24).
-    /// Either that offset lies outside the leader's log, which spans `start` to `end`, or the two logs share no leader
-    /// epoch.
+    /// Returns how to truncate after the leader has refused a subscription as out of range (rule R24). The leader's log
+    /// spans `start` to `end`. The refusal means that the follower's log ends outside this range, or that the two logs
+    /// share no leader epoch.
     ///
-    /// An empty log that begins after `end` is truncated to `end`. Any other log is emptied and restarts at `start` or
-    /// at its current log start, whichever is later.
+    /// If the follower's log is empty and begins after `end`, it is truncated to `end`. Otherwise it is emptied, and
+    /// restarts at `start` or at its current log start, whichever is later.
     pub fn truncation_for_range(&self, start: Offset, end: Offset) -> Truncation {
         if self.ends.log == self.log_start && self.ends.log > end {
             return Truncation::Cut { end };
@@ -119,9 +120,9 @@ impl Partition {
     /// Checks that a batch from the leader continues this log.
     /// Returns the base offset and the leader epoch of the batch.
     ///
-    /// The base offset may be below the log end offset only if this log is empty and starts inside the batch. That
-    /// happens when the leader has deleted the batch's first records. The caller must then truncate the log to the base
-    /// offset before it appends the batch.
+    /// Normally the batch must begin at the log end offset. The exception is an empty log whose start offset falls in
+    /// the middle of the batch, because the leader has deleted the batch's first records. The caller must then truncate
+    /// the log to the base offset before it appends the batch.
     ///
     /// # Errors
     /// [`Misfit`] says why the batch does not continue this log.

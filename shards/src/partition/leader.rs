@@ -15,14 +15,15 @@ use crate::transaction::Stamp;
 #[derive(Debug)]
 pub(super) struct Leader {
     pub epoch: LeaderEpoch,
-    /// The offset at which this epoch's records begin (rule R3). Until the high watermark has reached it, the leader
-    /// does not know which records earlier leaders committed (rule R16).
+    /// The offset at which this epoch's records begin (rule R3). While the high watermark is below this offset, the
+    /// leader does not know which records were committed by earlier leaders (rule R16).
     pub epoch_start: Offset,
     pub in_sync: InSync,
     /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
     /// the transaction's commit or abort marker is appended.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
-    /// The logical timestamp of each producer's last transaction marker in this leader epoch.
+    /// The logical timestamp of each producer's last commit or abort marker in this leader epoch. The leader uses it to
+    /// ignore delayed verifications and marker requests.
     pub marked: BTreeMap<ProducerId, Stamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,
@@ -148,8 +149,8 @@ impl Partition {
         }
     }
 
-    /// Handles a definite refusal: drops the pending ISR proposal if it was based on `partition_epoch`. Then advances
-    /// the high watermark if possible.
+    /// Handles the controller's definite refusal of an ISR proposal. Drops the pending proposal if it was based on
+    /// `partition_epoch`, then advances the high watermark if possible.
     pub fn on_isr_refused(&mut self, now: Instant, partition_epoch: crate::ids::PartitionEpoch) {
         if let Role::Leader(leader) = &mut self.role {
             leader.in_sync.on_refused(now, partition_epoch);
@@ -222,8 +223,10 @@ impl Partition {
         Ok(self.high_watermark)
     }
 
-    /// Checks that a timestamp search covered all records committed by earlier leaders. `below` is the high watermark
-    /// at the start of the search. If the check fails, an empty search result does not prove that no record matches.
+    /// Checks that all records committed by earlier leaders lie before the offset `below`.
+    ///
+    /// For a search by timestamp, `below` is the high watermark when the search started. If the check fails, the search
+    /// may have missed committed records, so an empty result cannot be trusted.
     ///
     /// # Errors
     /// [`PartitionError::OffsetNotAvailable`] if `below` lies before the start of this leader epoch (rule R16);

@@ -29,8 +29,8 @@ use waiters::Waiters;
 
 #[derive(Debug)]
 enum Role {
-    /// The replica is offline. Its partition has no leader, is assigned to other nodes, or has not been
-    /// assigned since recovery.
+    /// The replica is offline: the partition has no leader, or it is assigned only to other nodes, or no assignment has
+    /// arrived since recovery.
     None,
     Leader(Leader),
     Follower(Follower),
@@ -59,7 +59,8 @@ pub struct Partition {
     pub(crate) bytes_written: u64,
     /// The produce and fetch requests that wait for the high watermark to advance.
     pub waiters: Waiters,
-    /// Follower subscriptions, for embedding programs that implement replication themselves. A shard leaves this empty.
+    /// The followers' subscriptions. Only programs that embed this crate and implement their own replication use this
+    /// field. A shard leaves it empty.
     pub audience: Audience,
 }
 
@@ -176,8 +177,8 @@ impl Partition {
         &self.config
     }
 
-    /// Applies an [`Assignment`], which is committed metadata, to
-    /// the replica's role and settings. The log does not change.
+    /// Updates the replica's role and settings from an [`Assignment`], the partition's committed metadata. The log does
+    /// not change.
     pub fn assign(&mut self, now: Instant, assignment: &Assignment) -> Assigned {
         assert_eq!(assignment.partition, self.id, "an assignment went to another partition");
         if assignment.partition_epoch < self.partition_epoch {
@@ -244,8 +245,8 @@ impl Partition {
         state.ledger.clone_from(&self.ledger);
     }
 
-    /// Applies a batch that recovery found in the journal. If `is_noted` is set, the restored state (leader epochs,
-    /// producers, high watermark) already includes the batch, and only the log end offset changes.
+    /// Replays a batch from the journal during recovery. `is_noted` means that the checkpoint's leader epochs,
+    /// producers and high watermark already reflect the batch. In that case only the log's end offsets change.
     pub fn replay(&mut self, now: Instant, header: &BatchHeader, base: Offset, is_noted: bool) {
         if !is_noted {
             // A checkpoint that was made while this replica led contains the
@@ -278,8 +279,8 @@ impl Partition {
         self.trim_ledger();
     }
 
-    /// Applies a truncation that recovery found in the journal. `is_noted` means that the
-    /// restored leader epochs, producers and high watermark already reflect the truncation.
+    /// Replays a truncation from the journal during recovery. `is_noted` means that the checkpoint's leader epochs,
+    /// producers and high watermark already reflect the truncation.
     pub fn replay_cut(&mut self, end: Offset, is_noted: bool) {
         if is_noted {
             self.ends = Ends { log: self.ends.log.min(end), flushed: self.ends.flushed.min(end) };
@@ -293,8 +294,8 @@ impl Partition {
         self.replay_start(start, false);
     }
 
-    /// Applies a new log start that recovery found in the journal. `is_noted` means that the restored transaction state
-    /// already reflects the new log start.
+    /// Replays a change of the log start offset from the journal during recovery. `is_noted` means that the
+    /// checkpoint's transaction state already reflects the change.
     pub fn replay_start(&mut self, start: Offset, is_noted: bool) {
         self.log_start = self.log_start.max(start);
         // A log that ended before `start` is now empty and continues at `start`.
@@ -385,10 +386,10 @@ impl Partition {
     /// Checks that a consumer may fetch at offset `from`. Returns the high watermark, which is the limit of the read. A
     /// follower serves the fetch only if `from_follower` is set (KIP-392).
     ///
-    /// A record that a follower has served stays readable. A follower truncates only where its log diverges from the
-    /// leader's, and every leader has all previously committed records. So only an unclean election can truncate below
-    /// an announced high watermark. After such an election, a consumer's offset may lie beyond the end of a follower's
-    /// log. The consumer must then ask the leader, which alone knows where the log ends.
+    /// Reading from a follower is safe, because it serves only committed records. Every leader has these records, so
+    /// the follower never has to truncate them. The exception is an unclean election, after which a consumer's offset
+    /// may lie beyond the end of a follower's log. The consumer must then ask the leader, because only the leader knows
+    /// where the log ends.
     ///
     /// # Errors
     /// - [`PartitionError::OffsetOutOfRange`] if `from` lies outside the log
@@ -438,7 +439,8 @@ impl Partition {
         self.leader().ok().map(|leader| leader.epoch)
     }
 
-    /// Checks that this replica leads, and that the client's leader epoch is the replica's (rule R4).
+    /// Checks that this replica leads, and that the client's leader epoch `current`, if given, matches the replica's
+    /// epoch (rule R4).
     pub fn check_epoch(&self, current: Option<LeaderEpoch>) -> Result<(), PartitionError> {
         compare_epochs(current, self.leader()?.epoch)
     }
@@ -454,8 +456,8 @@ impl Partition {
         self.epochs.end_of(asked, self.ends.log)
     }
 
-    /// Returns the end of a leader epoch by the rules that Kafka clients
-    /// expect. Followers rely on [`Self::end_of_epoch`] instead.
+    /// Returns the end of leader epoch `asked` as Kafka clients expect it. This differs from [`Self::end_of_epoch`],
+    /// which followers use, only if `asked` is older or newer than all known epochs.
     pub fn end_of_epoch_for_client(&self, asked: LeaderEpoch) -> Option<EpochEnd> {
         self.epochs.end_for_client(asked, self.ends.log)
     }

@@ -1,8 +1,10 @@
 //! The idempotent producer state of one partition, used to detect duplicate and out-of-order batches.
 //!
 //! This module is pure, and reads only batch headers, never records. The partition's shard owns the state. A checkpoint
-//! saves it, and recovery replays the batches after the checkpoint. For each batch that can still be truncated, an undo
-//! log keeps the producer's state from before the batch. A truncation rolls the producers back from this undo log.
+//! saves the state, and recovery replays the batches after the checkpoint.
+//!
+//! An undo log makes it possible to roll the state back when the log is truncated. For each batch that can still be
+//! truncated, the undo log keeps the producer's state from before that batch.
 //!
 //! The rules are those of KIP-98, KIP-360 and Apache Kafka's `ProducerStateManager`. Kafka has no undo log, and instead
 //! rereads the log after a truncation.
@@ -25,8 +27,7 @@ pub const EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 /// that has been idle the longest is evicted.
 pub const PRODUCERS_MAX: usize = 10_000;
 /// Capacity of the undo log, in batches. An entry takes about 120 bytes. If a truncation removes more batches than
-/// this, a producer's recent batches may be forgotten. Only that producer's next expected sequence number is then
-/// known.
+/// this, the partition may forget a producer's recent batches, and keep only its next expected sequence number.
 pub const UNDO_MAX: usize = 1_024;
 
 /// The granularity of idle times. It is coarse so that a busy producer's entry in the `by_idleness` index is not
@@ -51,7 +52,7 @@ pub enum Check {
 pub struct Producers {
     // This map is ordered and not hashed, because clients choose the ids that they send.
     by_id: BTreeMap<ProducerId, Producer>,
-    /// All producers, ordered by the time at which they were last registered as active (`Producer::noted`).
+    /// All producers, ordered by the time of their last activity (`Producer::noted`), oldest first.
     by_idleness: BTreeSet<(Instant, ProducerId)>,
     /// The undo log: the producer state before each recent batch, in offset order.
     undo: VecDeque<Undo>,
@@ -181,7 +182,8 @@ impl Producers {
         self.by_id.contains_key(&id)
     }
 
-    /// Returns each producer with its epoch, its last sequence number, and the time of its last batch to within a second.
+    /// Returns `(id, epoch, last sequence number, time of last batch)` for each producer. The time is accurate to one
+    /// second.
     pub(super) fn last_batches(
         &self,
     ) -> impl Iterator<Item = (ProducerId, ProducerEpoch, Sequence, Instant)> {
@@ -230,10 +232,10 @@ impl Producers {
     /// Undoes the batches at or after `end`, the new end of the log.
     /// Producers that have no batch before `end` are forgotten.
     ///
-    /// If the truncation goes deeper than the undo log, a producer's earlier state may be unknown. The producer must
-    /// then resend its truncated batches, starting with the oldest one that the partition still remembered. It cannot
-    /// start earlier, because older batches are no longer in flight. It must not start later, because the skipped
-    /// batches would be lost.
+    /// If the truncation removes more batches than the undo log holds, a producer's earlier state may be lost. The
+    /// partition then expects the producer to resend, starting with the oldest of its remembered batches (at most
+    /// `BATCHES_KEPT`). Older batches are no longer in flight, so the producer cannot resend them. Starting with a
+    /// later batch would leave a gap.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {

@@ -1,8 +1,9 @@
 //! The transaction rules of a replica: its last stable offset, and which batches and markers a leader accepts. Pure.
 //!
-//! A batch may open a transaction only after the coordinator has verified that transaction. So the coordinator knows
-//! every open transaction, and will end it with a marker. Verifications and marker requests are valid for one leader
-//! epoch only. Within that epoch, they are ordered by logical timestamps ([`Stamp`]).
+//! A batch may open a transaction only after verification: the coordinator must confirm that the partition belongs to
+//! the transaction. This ensures that the coordinator knows every open transaction, and will end it with a commit or
+//! abort marker. Verifications and marker requests are valid for one leader epoch only. Within that epoch, they are
+//! ordered by logical timestamps ([`Stamp`]).
 
 use std::collections::BTreeMap;
 
@@ -80,9 +81,11 @@ impl Partition {
             && !self.is_fenced(producer)
     }
 
-    /// Registers a batch that waits for the coordinator's verification. If its producer is unknown and the batch has
-    /// sequence 0, the leader then requires that producer's first append to have sequence 0. If `begins_at_zero` is
-    /// set, this rule applies regardless of the batch's sequence (KIP-890).
+    /// Registers a batch that waits for the coordinator's verification, so that later batches cannot overtake it.
+    ///
+    /// Normally an unknown producer may begin at any sequence number. If its first batch failed, a later batch could
+    /// then be accepted out of order. To prevent this, the leader requires an unknown producer to begin at sequence 0
+    /// if `batch` has sequence 0, or if `begins_at_zero` is set (KIP-890).
     ///
     /// Without the rule, an unknown producer may begin at any sequence. If its first batch failed, a later batch could
     /// then be accepted out of order.
@@ -125,8 +128,8 @@ impl Partition {
         }
     }
 
-    /// Returns the logical timestamp of the producer's last transaction marker. The stamp's `serial` is 0 if an earlier
-    /// leader wrote the marker.
+    /// Returns the logical timestamp of the producer's last transaction marker. If an earlier leader wrote the marker,
+    /// only the coordinator epoch is known, and the stamp's `serial` is 0.
     fn last_stamp(&self, id: ProducerId) -> Stamp {
         let own = self.leader().ok().and_then(|leader| leader.marked.get(&id).copied());
         let stored =
@@ -134,9 +137,9 @@ impl Partition {
         own.or(stored).unwrap_or_default()
     }
 
-    /// Applies a successful verification, which allows `producer` to open a transaction. Does nothing and returns
-    /// `false` unless `stamp` is newer than the producer's last marker. The verification must have been requested in
-    /// the current leader epoch.
+    /// Allows `producer` to open a transaction after the coordinator has verified it. The verification must have been
+    /// requested in the current leader epoch. Returns `false` and does nothing if the verification is stale, that is,
+    /// if `stamp` is no newer than the producer's last marker.
     pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
         if is_current && let Role::Leader(leader) = &mut self.role {

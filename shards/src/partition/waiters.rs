@@ -35,7 +35,8 @@ pub struct Waiters {
     /// Pending produce requests, ordered by `end`. New appends arrive in that order; only a retry of an earlier batch
     /// may need to be inserted before the tail.
     produces: VecDeque<Waiter>,
-    /// When the timer for produce timeouts fires, if one is set. It is not cancelled when the requests complete.
+    /// The deadline of the timer for produce timeouts, if one is set. The timer is not cancelled when the requests
+    /// complete.
     armed: Option<Instant>,
     watches: Vec<Watch>,
     /// Pending `read_committed` fetch requests, which wait for the last stable offset to advance.
@@ -103,7 +104,7 @@ impl Waiters {
         Self::wake(&mut self.watches, high_watermark, tell);
     }
 
-    /// Like [`Self::readable`], for the fetch requests that wait for the last stable offset.
+    /// Works like [`Self::readable`], but for the fetch requests that wait for the last stable offset.
     pub fn stable(&mut self, last_stable: Offset, tell: impl FnMut(ReplyTo)) {
         Self::wake(&mut self.stable_watches, last_stable, tell);
     }

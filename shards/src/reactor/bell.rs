@@ -1,15 +1,16 @@
 //! The sleep and wake protocol between cores. A sender wakes the
 //! receiver only if the receiver has announced that it sleeps.
 //!
-//! Each receiving core has one `Bell`, a sleep flag that all its senders share. The receiver sets `asleep`, executes a
-//! fence, and checks all its message rings once more. It parks only if they are empty. A sender pushes, executes a
-//! fence, and wakes the receiver if `asleep` is set. That sender also clears the flag, so that no other sender wakes
-//! the receiver again.
+//! Each receiving core has one `Bell`, which holds the flag `asleep`. All senders to that core share the flag.
+//! - The receiver sets `asleep`, executes a fence, and checks all its message rings once more. It parks only if they
+//!   are empty.
+//! - A sender pushes a message, executes a fence, and reads `asleep`. If the flag is set, the sender clears it and
+//!   wakes the receiver. Clearing the flag keeps other senders from waking the receiver again.
 //!
-//! No wake-up is lost, because one of the two fences comes first in their total order. So either the receiver's second
-//! check sees the pushed message, or the sender sees that `asleep` is set.
+//! No wake-up is lost, because both fences are `SeqCst`, so one of them comes first. If the sender's fence is first,
+//! the receiver's check sees the message. If the receiver's fence is first, the sender sees that `asleep` is set.
 //!
-//! Tests compile this file a second time under loom (`bell_under_loom.rs`), so it takes its atomics from `super::sync`.
+//! This file imports its atomics from `super::sync`, so that `bell_under_loom.rs` can substitute loom's atomics.
 
 use super::sync::{AtomicBool, Ordering, fence};
 
@@ -37,8 +38,8 @@ impl Bell {
         self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns whether the receiver may park. The receiver calls this before it parks. `empty` must return whether all
-    /// of the receiver's rings are empty. Once this method has returned `true`, the first sender that pushes a message
+    /// Announces that the receiver is about to park, and returns whether it may do so. The callback `empty` must report
+    /// whether all of the receiver's rings are empty. After a result of `true`, the first sender that pushes a message
     /// will wake the receiver.
     #[must_use = "parking without leave loses wake-ups"]
     pub fn may_sleep(&self, empty: impl FnOnce() -> bool) -> bool {

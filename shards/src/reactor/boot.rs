@@ -1,7 +1,7 @@
 //! Starts the shards of a process: binds their sockets, pins their threads, and connects all cores by message queues
-//! (mailboxes). The control core gets its ends of these mailboxes.
+//! (mailboxes). The caller gets the control core's ends of the mailboxes.
 //!
-//! [`start`] waits until every shard is set up. If one of them fails, it returns the first error and leaves no shard
+//! [`start`] waits until every shard is set up. If a shard fails, `start` returns the first error and leaves no shard
 //! running. Any thread can act as the control core: all it has to do is sleep on [`Shards::doorbell`], an eventfd.
 
 #![expect(clippy::disallowed_methods, reason = "driver: waits for a port that is being given back")]
@@ -34,7 +34,7 @@ use crate::shard::Machine;
 const PORT_TRIES: u32 = 100;
 const PORT_RETRY: Duration = Duration::from_millis(30);
 
-/// Number of messages that fit in the queue from a shard to the control core, and in the queue back.
+/// The capacity, in messages, of each of the two queues between a shard and the control core.
 const CONTROL_SLOTS: usize = 1024;
 
 /// How long to wait for a cancelled shard to exit. The shard itself waits at most 5 s for its in-flight I/O.
@@ -78,8 +78,8 @@ pub enum Executors {
     None,
     /// Each shard has a thread with a glommio executor. This needs the feature `glommio`.
     Glommio,
-    /// The callback passes each shard to a glommio executor of the embedding program. The executor must not run
-    /// on the thread that starts the shards.
+    /// The embedding program runs the shards on its own glommio executors. The callback receives each shard, and must
+    /// pass it to an executor. That executor must not run on the thread that starts the shards.
     #[cfg(feature = "glommio")]
     Hosted(Arc<dyn Fn(super::glommio::HostedShard) + Send + Sync>),
 }
@@ -124,8 +124,10 @@ pub struct Shards<F: Front> {
     /// The addresses on which each shard listens, indexed by shard. They are in the order
     /// of [`ShardSetup::listen`], and port 0 is replaced by the port that was bound.
     pub addresses: Vec<Vec<SocketAddr>>,
-    /// The eventfd that the control core sleeps on. When it becomes readable, call `up` and `drain` on it, then check
-    /// all links and [`Self::try_exit`]. Call [`Self::may_sleep`] before sleeping again.
+    /// The eventfd that the control core sleeps on. When it becomes readable, the control core must:
+    /// 1. call `Doorbell::up` and `Doorbell::drain`
+    /// 2. check all links for messages, and call [`Self::try_exit`]
+    /// 3. call [`Self::may_sleep`] before it sleeps again
     pub doorbell: Arc<Doorbell>,
     exits: Exits,
     threads: Vec<JoinHandle<()>>,
@@ -146,7 +148,7 @@ impl Drop for Exits {
     }
 }
 
-/// The control core's ends of the two message queues between it and one shard.
+/// The control core's link to one shard: a message queue in each direction.
 pub struct ControlLink<F: Front> {
     /// The shard at the other end of the link.
     pub shard: ShardId,
@@ -194,14 +196,14 @@ impl<F: Front> Shards<F> {
         self.doorbell.may_sleep(|| self.links.iter().all(ControlLink::is_empty))
     }
 
-    /// Returns a shard that has ended, and how it ended, or `None` if no further shard has ended. Each exit wakes the
-    /// control core through `doorbell`.
+    /// Returns the id and exit status of the next shard that has ended, or `None` if there is no new exit. Each exit
+    /// wakes the control core through `doorbell`.
     pub fn try_exit(&mut self) -> Option<(ShardId, ShardExit)> {
         self.exits.channel.try_recv().ok()
     }
 
-    /// Enables cancel-on-drop: when the returned value is dropped, the running shards end as in a crash, and free their
-    /// ports and files. Use this if the process keeps running after its node has failed.
+    /// Enables cancel-on-drop. Dropping the returned value then stops the running shards at once, without flushing, and
+    /// frees their ports and files. Use this if the process keeps running after its node has failed.
     #[must_use]
     pub fn cancelled_on_drop(mut self) -> Self {
         self.exits.tied.clone_from(&self.gates);

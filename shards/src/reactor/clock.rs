@@ -1,6 +1,7 @@
-//! The clocks of the drivers. All cores read the same monotonic clock, because deadlines are passed between cores.
-//! Record ages are measured by the wall clock. Drivers reread it regularly, because an operator or NTP may set it while
-//! the node runs.
+//! The monotonic clock and the wall clock, as the I/O drivers read them.
+//!
+//! All cores read the same monotonic clock, because deadlines are passed between cores. The wall clock measures the age
+//! of records. Drivers reread the wall clock regularly, because an operator or NTP may set it while the node runs.
 
 use std::time::Duration;
 

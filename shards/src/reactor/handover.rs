@@ -1,8 +1,8 @@
 //! What the control core hands to a shard's driver: messages for the shard, and connections to shards of other nodes.
 //!
-//! The control core sets up all connections between shards, over the single node-to-node port. It resolves names, dials
-//! or accepts, and authenticates both ends. Then it hands the socket to the shard, which becomes the sole owner. So a
-//! shard never waits for name resolution and never talks to an unauthenticated peer.
+//! The control core sets up all connections between shards, over the single node-to-node port. It resolves host names,
+//! opens or accepts the connection, and authenticates both ends. Then it hands the socket to the shard, which becomes
+//! the sole owner. So a shard never waits for name resolution and never talks to an unauthenticated peer.
 
 use std::fmt;
 use std::os::fd::OwnedFd;
@@ -22,14 +22,14 @@ pub enum ToDriver<F: Front> {
     Control(ToShard<F>),
     /// An authenticated peer connection that the driver takes over.
     Adopt(Adopted),
-    /// An authenticated peer connection on which the driver first makes a TLS handshake.
+    /// An authenticated peer connection that the driver takes over, starting with a TLS handshake.
     AdoptTls(Adopted, Tls),
     /// An authenticated connection on which another node acts as a client. The connection's listener index is
     /// [`crate::ids::ConnId::NODES`].
     AdoptClient {
-        /// The stream socket. All further bytes on it are the shard's traffic.
+        /// The stream socket. From now on, only the shard reads and writes it.
         socket: OwnedFd,
-        /// If set, the driver first runs a TLS handshake with these settings.
+        /// The settings for a TLS handshake that the driver runs first, or `None` for a connection without TLS.
         tls: Option<Tls>,
     },
     /// New TLS settings of a listener, see [`Front::has_tls`].
@@ -39,7 +39,7 @@ pub enum ToDriver<F: Front> {
         /// The certificate to present, and the CAs against which client certificates are verified.
         tls: Arc<ListenerTls>,
     },
-    /// The shard's dial request failed.
+    /// The control core could not open a peer connection that the shard had requested.
     DialFailed {
         /// The node that was dialed.
         node: NodeId,
@@ -64,8 +64,8 @@ impl<F: Front> fmt::Debug for ToDriver<F> {
 /// [`crate::shard::PeerInput::Opened`] for the meaning of the fields.
 #[derive(Debug)]
 pub struct Adopted {
-    /// The stream socket, after the handshake. All further bytes in both directions are the shards' traffic. The
-    /// socket may be blocking or non-blocking; the driver sets the mode that it needs.
+    /// The stream socket, after the authentication handshake. From now on, it carries only traffic between the two
+    /// shards. The socket may be blocking or non-blocking; the driver sets the mode that it needs.
     pub socket: OwnedFd,
     /// The node at the other end.
     pub node: NodeId,

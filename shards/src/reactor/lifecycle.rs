@@ -152,8 +152,8 @@ impl Drop for ExitReporter {
     }
 }
 
-/// Pins the calling thread, which is the shard's, to a core. The core must be in the
-/// CPU set of the process. The affinity that the thread has inherited does not matter.
+/// Pins the calling shard thread to `core`. The core must be in the CPU set of the process, but need not be in the
+/// affinity mask that the thread inherited.
 pub(super) fn pin(shard: ShardId, core: usize) -> Result<(), StartError> {
     let mut wanted = CpuSet::new();
     if core < CpuSet::MAX_CPU {

@@ -19,8 +19,8 @@ use super::bell::Bell;
 #[error("the mailbox is full: its core does not keep up; try again later")]
 pub struct Full<T>(pub T);
 
-/// Lets a receiving core sleep until a sender wakes it. It holds the core's sleep flag, and an eventfd for senders that
-/// wake the core by a system call.
+/// Lets a receiving core sleep until a sender wakes it. A doorbell holds the core's sleep flag, and an eventfd that
+/// senders can write to wake the core.
 #[derive(Debug)]
 pub struct Doorbell {
     bell: Bell,

@@ -1,7 +1,7 @@
 //! The drivers: threads pinned to cores, the mailboxes between them, and the io_uring loop that drives one shard.
 //!
-//! A driver owns sockets, files, timers and rings, and contains no protocol logic. It only executes the outputs of its
-//! [`crate::shard::Machine`].
+//! A driver owns sockets, files, timers and rings, and contains no protocol logic. It only performs the I/O that the
+//! shard's state machine ([`crate::shard::Machine`]) requests.
 
 mod bell;
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Lets other threads of this process use a shard's partitions without a socket.
 //!
 //! A thread sends operations through a [`Visitor`]. Each answer is passed to a callback, which runs on the shard's
-//! thread and can wake the waiting thread directly. The shard treats the operations as messages from the reserved
-//! shard [`OUTSIDE`].
+//! thread and can wake the waiting thread directly. To the shard, the operations look like messages from another shard,
+//! whose id is the reserved value [`OUTSIDE`].
 
 #![expect(clippy::disallowed_types, reason = "driver: a lock for the start and the end of visitors")]
 
@@ -49,7 +49,7 @@ enum Message {
 pub(super) enum FromOutside {
     Mail(ShardMail),
     Observe(OnObserved),
-    /// Wakes the embedding program's in-process session by passing it an empty frame.
+    /// A request to wake the shard's in-process session, see `Gate::knock`.
     Knock,
     /// The shard has to end at once, as in a crash.
     Cancel,
@@ -60,7 +60,8 @@ struct Door {
     doorbell: Arc<Doorbell>,
     last: AtomicU64,
     has_ended: AtomicBool,
-    /// The result callbacks of all in-process clients, which are notified when the shard ends.
+    /// The callbacks of all in-process clients. They are kept here so that each client can be notified when the shard
+    /// ends.
     inside: Mutex<Vec<Weak<dyn Answers>>>,
 }
 
@@ -85,7 +86,7 @@ impl Gate {
         }))
     }
 
-    /// Registers an in-process client, whose operation results are delivered to `answers`.
+    /// Registers an in-process client. The results of its operations are delivered to `answers`.
     pub fn enter(&self, answers: Arc<dyn Answers>) -> Visitor {
         let conn = ConnId(self.0.last.fetch_add(1, Ordering::Relaxed));
         let mut inside = self.0.inside.lock().unwrap_or_else(PoisonError::into_inner);
@@ -97,15 +98,16 @@ impl Gate {
         visitor
     }
 
-    /// Wakes the embedding program's in-process session by passing it an empty frame, see
-    /// [`Front::has_inside`](crate::front::Front::has_inside).
+    /// Wakes the shard's in-process session, through which the embedding program acts as a client. The session receives
+    /// an empty request frame. See [`Front::has_inside`](crate::front::Front::has_inside).
     pub fn knock(&self) {
         self.0.messages.push(Message::Knock);
         self.0.doorbell.ring();
     }
 
-    /// Requests a detailed view of the shard's state. The shard also samples append latencies for the next few seconds.
-    /// `reply` runs on the shard's thread, so it must not block. `reply` is never called if the shard has ended.
+    /// Requests a detailed snapshot of the shard's state, which is passed to `reply`. The request also makes the shard
+    /// sample append latencies for the next few seconds. `reply` runs on the shard's thread, so it must not block. It
+    /// is never called if the shard has ended.
     pub fn observe(&self, reply: impl FnOnce(Observation) + Send + 'static) {
         self.0.messages.push(Message::Observe(Box::new(reply)));
         self.0.doorbell.ring();
@@ -163,7 +165,7 @@ impl Drop for Visitor {
     }
 }
 
-/// The shard's side of its [`Gate`].
+/// The receiving end of a [`Gate`]. The shard uses it to take messages from other threads and to answer them.
 pub(super) struct Visitors {
     gate: Gate,
     inside: Map<ConnId, Arc<dyn Answers>>,
@@ -178,8 +180,8 @@ impl Visitors {
         self.gate.0.messages.is_empty()
     }
 
-    /// Returns the next input. An in-process client's operation appears as a message from the
-    /// reserved shard [`OUTSIDE`].
+    /// Returns the next input from another thread. An in-process client's operation appears as a message from the
+    /// reserved shard id [`OUTSIDE`].
     fn next(&mut self) -> Option<FromOutside> {
         loop {
             match self.gate.0.messages.pop()? {

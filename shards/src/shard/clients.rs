@@ -23,7 +23,7 @@ pub(super) struct Clients<F: Front> {
     /// Total number of response bytes not yet sent, over all clients.
     unsent_bytes: usize,
     closed: BTreeMap<CloseReason, u64>,
-    /// Whether the shard has received a metadata snapshot from which clients can be served.
+    /// Whether the shard has received enough cluster metadata to serve clients.
     is_ready: bool,
     /// `(deadline, connection)` for each client that connected before the shard was ready, in arrival order.
     early: VecDeque<(Instant, ConnId)>,
@@ -186,8 +186,8 @@ impl<F: Front> Shard<F> {
         self.go_on(conn);
     }
 
-    /// Handles the client's queued frames until none is left or the client reaches a backpressure limit. Then pauses
-    /// receiving if the client is at a limit, and resumes it otherwise.
+    /// Handles the client's queued frames until none is left or the client reaches a backpressure limit. Then tells the
+    /// driver to pause receiving if the client is at a limit, or to resume receiving if not.
     fn go_on(&mut self, conn: ConnId) {
         loop {
             let may = self.may_take(conn);
@@ -242,8 +242,8 @@ impl<F: Front> Shard<F> {
         self.go_on(conn);
     }
 
-    /// Passes each queued result of a partition operation to the session that submitted the operation. The loop
-    /// terminates, because a session submits only a bounded number of further operations for each answer.
+    /// Passes the queued results of partition operations to the sessions that submitted them. A session may react by
+    /// submitting more operations, but only a bounded number, so the loop terminates.
     pub(super) fn deliver(&mut self) {
         while let Some((conn, token, answer)) = self.replicas.answers.pop_front() {
             if conn == CONTROL {

@@ -5,8 +5,8 @@ use std::time::Duration;
 /// Memory limits for all client connections of a shard together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardMemory {
-    /// The memory limit for large requests, which count from their first byte until they are handled. At the limit,
-    /// further large requests wait.
+    /// The memory limit for large requests. A request counts against it from its first byte until the request is
+    /// handled. At the limit, further large requests wait.
     pub requests_bytes_max: usize,
     /// The limit on unsent response bytes. Above it, a client gets its next response only
     /// after its earlier responses are sent.
@@ -23,30 +23,34 @@ impl Default for ShardMemory {
 /// Limits and delays of a shard's replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationConfig {
-    /// A follower leaves the ISR if it has not been caught up for longer than this. The default is below Kafka's 30 s,
-    /// so that an unresponsive follower leaves the ISR before a waiting produce request reaches its 30 s timeout. The
-    /// lower value is possible because the leader streams records, and so notices a stopped follower sooner than if
-    /// followers polled.
+    /// A follower leaves the ISR if it has not been caught up for longer than this.
+    ///
+    /// The default is below Kafka's 30 s, so that an unresponsive follower leaves the ISR before produce requests reach
+    /// their 30 s timeout. A lower value is safe here because the leader pushes records instead of waiting for fetches.
+    /// It therefore notices a stopped follower sooner.
     pub lag_max: Duration,
-    /// The number of record bytes that a leader may have in flight to this shard on one stream.
-    /// A batch that exceeds the remaining credit is still sent, as long as some credit is left.
+    /// The flow-control credit of one replication stream: how many record bytes a leader may have in flight to this
+    /// shard. As long as any credit is left, the leader may send a whole batch, even if the batch exceeds the credit.
     pub stream_credit_bytes: u32,
-    /// The limit on one stream's queued bytes that the kernel has not accepted yet. Above it, the stream stops sending.
+    /// The limit on a stream's send queue: the bytes that the kernel has not accepted yet. Above the limit, no more
+    /// records are queued.
     pub unsent_bytes_max: usize,
     /// The round-robin quantum: the record bytes sent for one partition before the next partition is served.
     pub turn_bytes: usize,
-    /// The per-stream limit on in-flight catch-up bytes, which are records sent to followers outside the ISR. Records
-    /// are in flight until the follower acknowledges receiving them or, under `Durability::Fsync`, flushing them.
+    /// The per-stream limit on in-flight bytes of catch-up records, meaning records sent to followers outside the ISR.
+    /// A record is in flight until the follower acknowledges it: on receipt, or after a flush under
+    /// `Durability::Fsync`.
     ///
-    /// The limit protects produce latency: in a follower's journal, new records queue behind catch-up records. At the
-    /// limit, each follower outside the ISR is still served occasionally. Each of these sends is limited to a quarter
-    /// of this value, and to `turn_bytes`. For a follower whose lag does not shrink, the in-flight limit grows up to
-    /// sixteenfold.
+    /// The limit protects produce latency, because new records queue behind catch-up records in a follower's journal.
+    /// - At the limit, each follower outside the ISR still gets an occasional send.
+    /// - One catch-up send is capped at a quarter of the limit, and at `turn_bytes`.
+    /// - If a follower's lag does not shrink, the limit for that follower grows up to sixteenfold.
     pub catch_up_in_flight_max: usize,
     /// Maximum number of concurrent segment reads per stream. At the limit, followers outside the ISR must wait.
     pub reads_in_flight_max: usize,
     /// The shard-wide rate limit on record bytes sent to followers outside the ISR. With `None`, these followers get
-    /// the capacity that in-sync followers leave unused. They get more if their lag does not shrink.
+    /// the capacity that in-sync followers leave unused. In that case, a follower's share grows if its lag does not
+    /// shrink.
     pub catch_up_bytes_per_second: Option<u64>,
     /// How long a leader may delay a high watermark update, so that the update can be sent along with records.
     pub watermark_delay: Duration,

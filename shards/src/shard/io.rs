@@ -1,7 +1,8 @@
 //! The inputs and outputs of a shard: the contract between [`super::Shard`] and its drivers.
 //!
-//! A driver reads completions, turns them into a batch of inputs, hands each to `handle`, then drains
-//! `poll_output` and sleeps until the next completion or `poll_timeout`. The simulator is such a driver.
+//! A driver turns I/O completions into a batch of inputs and passes each input to `handle`. It then drains
+//! `poll_output`, and sleeps until the next completion or the `poll_timeout` deadline. The simulator is one such
+//! driver.
 
 use std::net::SocketAddr;
 
@@ -65,9 +66,9 @@ pub enum ClientInput {
 
 /// Events of peer connections, which link shards of different nodes. Failed connection attempts are reported too.
 ///
-/// Peer streams use the client framing ([`crate::frame`]), with [`crate::stream::FRAME_BYTES_MAX`] as the size limit.
-/// Peers and clients share one space of connection ids and one set of outputs. A shard gets a peer connection only
-/// after authentication, so it never sees an unauthenticated peer.
+/// Peer connections use the same framing as client connections ([`crate::frame`]), with
+/// [`crate::stream::FRAME_BYTES_MAX`] as the size limit. Both kinds share one connection id space and the same `Output`
+/// variants. The driver authenticates a peer before it hands the connection to the shard.
 #[derive(Debug)]
 pub enum PeerInput {
     /// An authenticated connection to a shard of another node is ready for use.
@@ -125,8 +126,8 @@ pub enum Output<F: Front> {
         /// The operation or answer to deliver.
         mail: ShardMail,
     },
-    /// Sends the parts in order to a client or a peer. The parts already include the length prefixes of their frames.
-    /// [`ClientInput::Sent`] or [`PeerInput::Sent`] confirms the bytes, in pieces as the kernel accepts them.
+    /// Sends `parts` in order to a client or a peer. The parts already include the length prefixes of their frames. As
+    /// the kernel accepts the bytes, the driver reports progress with [`ClientInput::Sent`] or [`PeerInput::Sent`].
     Send {
         /// The connection to write to.
         conn: ConnId,

@@ -1,8 +1,8 @@
-//! The state machine of one core: its partitions, their logs, and its connections. Pure.
+//! The state machine of one core: its partitions, their logs, and its connections. It does no I/O.
 //!
-//! The shard owns all of this state, so that none of it is locked or shared. Read its parts in this order: `clients.rs`
-//! (client sessions), `replicas/` (partitions and their operations), and `replication/` (streams to other nodes). Each
-//! part has its own state, timers and outputs, and borrows what it needs from the others.
+//! The shard owns this state exclusively, so it needs no locks. Read the submodules in this order: `clients.rs` (client
+//! sessions), `replicas/` (partitions and their operations), and `replication/` (streams to other nodes). Each
+//! submodule has its own state, timers and outputs, and borrows what it needs from the others.
 //!
 //! A driver passes a batch of inputs one by one, and then drains the outputs. Disk operations are output last, so that
 //! one flush covers all appends in the batch.
@@ -47,9 +47,9 @@ pub trait Machine {
     /// The client protocol that the state machine serves.
     type Front: Front;
 
-    /// Reports that the wall clock reads `wall_ms` (ms since the epoch) at the monotonic time `now`. A
-    /// driver calls this before the first input, and at least every [`WALL_CLOCK_EVERY`] while it runs,
-    /// because the wall clock may be set at any time.
+    /// Tells the state machine that the wall clock reads `wall_ms` (Unix time in ms) at the monotonic time `now`. A
+    /// driver calls this before the first input. Because the wall clock can jump, the driver repeats the call at least
+    /// every [`WALL_CLOCK_EVERY`].
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         let _ = (now, wall_ms);
     }
@@ -82,7 +82,8 @@ pub trait Machine {
         false
     }
 
-    /// Whether the driver opens a session for the embedding program, see [`Front::has_inside`].
+    /// Whether the driver opens an in-process client session for the program that embeds the engine. See
+    /// [`Front::has_inside`].
     fn has_inside(&self) -> bool {
         false
     }
@@ -107,8 +108,8 @@ pub struct ShardConfig {
     pub shard: ShardId,
     /// Settings of the shard's journal and partition logs.
     pub storage: StorageConfig,
-    /// The limit on response bytes that are queued for one client and not yet accepted by the kernel. Above it, the
-    /// client's further requests wait.
+    /// Maximum number of unsent response bytes per client. While a client is over this limit, its further requests
+    /// wait.
     pub unsent_bytes_max: usize,
     /// Maximum number of in-flight requests per connection. Further requests wait.
     pub in_flight_max: usize,
@@ -125,13 +126,14 @@ impl ShardConfig {
     }
 }
 
-/// The reserved connection id that routes answers to the control core. No client connection has this id.
+/// A reserved connection id that stands for the control core: answers addressed to this id go there. No client
+/// connection has this id.
 const CONTROL: ConnId = ConnId(u64::MAX);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
     Session(ConnId, Token),
-    /// A client has timed out waiting for the node to be ready.
+    /// A client connected before the node was ready, and has now waited too long. Its connection is closed.
     Early,
     /// The shutdown deadline has passed. Connections that are still open are closed.
     Stop,
@@ -164,7 +166,8 @@ enum Stop {
     Done,
 }
 
-/// Exposes the client protocol's metadata snapshot as `Topics`, so that protocol-independent code can use it.
+/// An adapter that implements `Topics` for the client protocol's metadata snapshot. It lets protocol-independent code
+/// look up topic names and partition owners.
 struct Seen<F: Front>(F::View);
 
 impl<F: Front> Topics for Seen<F> {

@@ -15,7 +15,7 @@ pub trait Message: Sized {
     fn read(kind: u8, fields: &mut Fields<'_>) -> Result<Self, StreamError>;
 }
 
-/// Iterates over the messages of one frame, and ends after the first one that cannot be read.
+/// Iterates over the messages of one frame. Iteration stops after the first decoding error.
 #[derive(Debug)]
 pub struct Messages<'a, M> {
     fields: Fields<'a>,
@@ -34,7 +34,7 @@ impl<'a, M> Messages<'a, M> {
         Self { fields: Fields { frame, at: position.min(frame.len()) }, failed: false, kind: PhantomData }
     }
 
-    /// Returns where in the frame the next message begins.
+    /// Returns the byte position of the next message in the frame.
     pub fn position(&self) -> usize {
         self.fields.at
     }

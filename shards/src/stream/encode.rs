@@ -10,10 +10,10 @@ use crate::ids::{LeaderEpoch, ShardId};
 /// Collects messages into one frame. Record bytes are not copied.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    /// The completed parts of the frame. `parts[0]` is an empty placeholder for `first` until the frame is complete.
+    /// The completed parts of the frame. `parts[0]` stays empty until `take` moves the buffer `self.first` there.
     parts: Vec<Bytes>,
-    /// The first part of a frame that has several parts. It stays mutable so that the frame's length can be filled in
-    /// at the end.
+    /// The first part of a multi-part frame. This part starts with the length field, so it stays mutable until the
+    /// frame is complete.
     first: Option<BytesMut>,
     /// The part that the next message is written to.
     open: BytesMut,

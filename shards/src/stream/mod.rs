@@ -1,12 +1,13 @@
 //! The messages of the replication protocol, and their wire format. A follower's shard speaks this protocol with the
 //! leader's shard on another node. This module does no I/O and has no partition state.
 //!
-//! A stream is a connection that the follower has opened. A frame ([`crate::frame`]) holds a sequence of messages. A
-//! message consists of its kind (one byte) and its fields (big-endian). The first message of each side is its
-//! [`Hello`].
+//! A stream is a connection from a follower to a leader, and carries frames ([`crate::frame`]). Each frame holds a
+//! sequence of messages. A message consists of its kind (one byte) and its fields (big-endian). Each side sends a
+//! [`Hello`] first.
 //!
-//! The follower chooses a handle for each subscription, and never reuses a handle on the same stream. A late message
-//! for an ended subscription therefore has a stale handle, and is dropped (rule R22 in `shards/README.md`).
+//! A follower subscribes to each partition that it replicates. It identifies each subscription by a number, the handle,
+//! which it never reuses on the same stream. A late message for an ended subscription is therefore recognized by its
+//! stale handle, and dropped (rule R22 in `shards/README.md`).
 //!
 //! ```text
 //! Hello        0   magic u32, version u16, batch_bytes_max u32
@@ -20,6 +21,8 @@
 //! Records     19   handle u32, leader_epoch u32, high_watermark u64, log_start u64, len u32, so many bytes of batches
 //! Watermark   20   handle u32, high_watermark u64, log_start u64
 //! ```
+//!
+//! In `Refused`, `a` and `b` hold the fields of the `Refusal` variant, and are zero if unused.
 //!
 //! Decoding allocates nothing: messages are read one by one in place, and record bytes
 //! share the frame's memory. Nothing that a peer sends can make the decoder panic.
@@ -39,8 +42,8 @@ use crate::mail::ReadEnds;
 pub use decode::{Message, Messages};
 pub use encode::Encoder;
 
-/// Largest frame that a shard accepts from a peer, in bytes. Shards
-/// send far smaller frames, unless a single batch is larger.
+/// Largest frame that a shard accepts from a peer, in bytes. Frames are normally far smaller, but one large batch makes
+/// a large frame.
 pub const FRAME_BYTES_MAX: u32 = 128 * 1024 * 1024;
 
 /// Target frame size, in bytes. A frame is sent once it reaches this size, and the next message begins a new frame.
@@ -87,11 +90,11 @@ pub struct Subscribe {
 pub struct Ack {
     /// The subscription whose progress is reported.
     pub handle: Handle,
-    /// The follower's log start offset. `log_start <= log_end` and `flushed_end <= log_end`.
+    /// The follower's log start offset, which never exceeds `log_end`.
     pub log_start: Offset,
     /// The follower's log end offset, including records that are not flushed yet.
     pub log_end: Offset,
-    /// The follower's log is durable up to this offset.
+    /// The offset up to which the follower's log is durable. It never exceeds `log_end`.
     pub flushed_end: Offset,
 }
 
@@ -107,7 +110,7 @@ pub enum FromFollower {
         /// The subscription to end.
         handle: Handle,
     },
-    /// Reports the follower's progress, from which the leader advances the high watermark.
+    /// Reports the follower's progress. The leader uses these reports to advance the high watermark.
     Ack(Ack),
     /// Allows the leader to send this many more record bytes.
     Credit {
@@ -125,7 +128,7 @@ pub enum Refusal {
     FencedEpoch,
     /// The follower's leader epoch is newer than the leader's.
     UnknownEpoch,
-    /// The leader does not know the follower as a replica, or the request comes from an earlier
+    /// The follower is not in the leader's replica set for the partition, or the request comes from an earlier
     /// incarnation of the follower's node.
     NotReplica,
     /// The refusal is temporary: the node is stopping, has no leadership lease, or could not read its log.
@@ -135,8 +138,8 @@ pub enum Refusal {
         /// The shard that the follower should connect to for this partition.
         shard: ShardId,
     },
-    /// The follower's log end offset lies outside the leader's log (`start` to `end`),
-    /// or the two logs share no leader epoch.
+    /// The follower's log end offset is outside the leader's offset range, or the two logs have no leader epoch in
+    /// common.
     OutOfRange {
         /// The leader's log start offset.
         start: Offset,
@@ -217,7 +220,7 @@ pub enum StreamError {
         "the peer speaks version {0} of this protocol, and this node {VERSION}; run the same release on all nodes"
     )]
     Version(u16),
-    /// A message has an invalid value, which the text describes.
+    /// A message contains an invalid value. The string describes the problem.
     #[error("the message has an invalid value: {0}")]
     Impossible(&'static str),
 }

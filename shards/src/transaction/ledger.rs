@@ -1,8 +1,8 @@
-//! The open and the aborted transactions of one log. Pure.
+//! Tracks the open and the aborted transactions of one log. This module does no I/O.
 //!
-//! The ledger is derived from the log's batches alone. Batches go through [`Ledger::record`] on leaders, on followers,
-//! during journal replay, and during a rebuild from segments. A checkpoint stores the result. A log without
-//! transactions has no ledger.
+//! The ledger is derived from the log's batches alone. Leaders, followers, journal replay and a rebuild from segments
+//! all pass their batches to [`Ledger::record`]. Checkpoints store the resulting ledger. A log without transactions has
+//! no ledger.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,8 +13,7 @@ use super::{Aborted, Outcome, Producer};
 use crate::batch::{BatchHeader, parse_header};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
-/// Maximum number of producers whose last marker is remembered. At this limit, the older half of the entries is
-/// evicted.
+/// Maximum number of producers in `Ledger::fences`. When the limit is reached, the older half is evicted.
 pub(crate) const FENCES_MAX: usize = 10_000;
 
 /// The effect of one transactional batch on a [`Ledger`].
@@ -38,7 +37,7 @@ impl Entry {
     }
 }
 
-/// The producer epoch and the offset of a transaction's first batch.
+/// The start of a transaction: its producer epoch and its first offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Begun {
     pub epoch: ProducerEpoch,
@@ -60,21 +59,22 @@ pub struct Ledger {
     open: BTreeMap<ProducerId, Begun>,
     /// The first offset of each transaction in `open`.
     firsts: BTreeSet<Offset>,
-    /// Transactions that have ended, but whose markers could still be lost in a truncation. Each entry is
-    /// `((producer id, marker offset), start of the transaction)`. Entries are ordered by marker offset.
+    /// Ended transactions whose markers could still be truncated, ordered by marker offset. Each entry is
+    /// `((producer id, marker offset), start of the transaction)`.
     pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
     /// The aborted transactions, by producer and marker offset.
     pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
-    /// Aborted transactions that ended before this offset are forgotten, because their records are deleted.
+    /// The offset below which `aborted` has been pruned. Transactions that ended below it are no longer needed, because
+    /// their records are deleted.
     pub(crate) forgotten: Offset,
-    /// The last marker of each producer, used for fencing. A truncation does not undo these entries. They stay valid
-    /// even if the marker is truncated, because the coordinator persists the epochs before it sends a marker.
+    /// The epochs from each producer's last marker, used for fencing. Truncation does not roll these epochs back,
+    /// because the coordinator persisted them before it sent the marker.
     pub(crate) fences: BTreeMap<ProducerId, Fence>,
 }
 
 impl Ledger {
-    /// Registers the log's next transactional batch. Markers below the offset `settled` are treated as final, because
-    /// only an unclean election can truncate the log that far.
+    /// Applies the log's next transactional batch to the ledger. `settled` is an offset below which only an unclean
+    /// election can truncate the log. Markers below `settled` are treated as final.
     pub fn record(&mut self, entry: Entry, settled: Offset) {
         let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
         let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {
@@ -128,8 +128,7 @@ impl Ledger {
         (begun.first <= base).then_some(Aborted { first: begun.first, producer })
     }
 
-    /// Returns each aborted transaction that has a record or a marker in `batches`. The result is ordered by first
-    /// offset.
+    /// Returns the aborted transactions that have a record or a marker in `batches`, ordered by first offset.
     pub fn aborted_among(&self, batches: &[Bytes]) -> Vec<Aborted> {
         if self.aborted.is_empty() {
             return Vec::new();
@@ -139,10 +138,10 @@ impl Ledger {
         found.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Undoes the batches at or after `end`, the new end of the log.
+    /// Rolls the ledger back after the log was truncated to `end`.
     ///
-    /// A commit marker below the `settled` offset passed to `record` is final, and is not undone. The records of that
-    /// transaction stay readable. This is safe because a coordinator never reverses a decision.
+    /// A commit is not undone if `record` has already treated its marker as final (below `settled`). The transaction's
+    /// remaining records then stay readable, which is safe because a coordinator never reverses a commit.
     pub fn cut(&mut self, end: Offset) {
         self.open.retain(|_, begun| begun.first < end);
         self.firsts.retain(|first| *first < end);
@@ -165,8 +164,8 @@ impl Ledger {
         }
     }
 
-    /// Forgets all transactions, because the log is now empty and continues at `start`. This includes open
-    /// transactions: a follower that skips deleted records may have skipped their markers too.
+    /// Resets the ledger after the log was emptied and restarted at `start`. Open transactions are forgotten too,
+    /// because a follower that skips deleted records may also have skipped the markers that ended those transactions.
     pub fn clear(&mut self, start: Offset) {
         *self = Self { fences: std::mem::take(&mut self.fences), forgotten: start, ..Self::default() };
     }
@@ -185,7 +184,8 @@ impl<'a> CommittedFilter<'a> {
         Self { ahead: aborted, aborting: BTreeSet::new() }
     }
 
-    /// Whether the read's next batch is neither a marker nor aborted. Call it for every batch, in order.
+    /// Whether to deliver this batch to the consumer: false for markers and aborted batches. Call this for every batch
+    /// of the read, in order.
     pub fn delivers(&mut self, header: &BatchHeader) -> bool {
         let Some(producer) = header.transactional() else { return !header.attributes.is_control() };
         let begun = self.ahead.partition_point(|aborted| Some(aborted.first) <= header.base());

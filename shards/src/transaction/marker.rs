@@ -1,4 +1,4 @@
-//! Transaction markers: control batches with one record, in Kafka's format. Pure.
+//! Encodes and parses transaction markers. A marker is a control batch with one record, in Kafka's format.
 //!
 //! The record's key is a 2-byte version and a 2-byte type (0 for abort, 1 for commit). The record's value is a 2-byte
 //! version and the 4-byte coordinator epoch.

@@ -1,4 +1,4 @@
-//! Transactions as partitions see them (KIP-98, KIP-890). Pure.
+//! The partition's side of transactions (KIP-98, KIP-890). This module does no I/O.
 //!
 //! This file has the messages between a partition and the transaction coordinator. [`marker`] is the control batch that
 //! ends a transaction, and [`ledger`] tracks the open and the aborted transactions of one log.
@@ -35,8 +35,8 @@ pub enum Outcome {
 /// A logical timestamp that orders one producer's markers and verifications, even across coordinator changes. A
 /// verification is the coordinator's confirmation that a partition belongs to the producer's ongoing transaction.
 ///
-/// A leader ignores a verification or marker unless its stamp is newer than that of the producer's last marker. So a
-/// delayed verification cannot reopen a transaction that has ended, and a delayed marker cannot end the next
+/// A leader keeps the stamp of each producer's last marker, and ignores any verification or marker whose stamp is not
+/// newer. A delayed verification therefore cannot reopen an ended transaction, and a delayed marker cannot end the next
 /// transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -57,7 +57,8 @@ pub struct Claim {
     pub adds: bool,
 }
 
-/// A leader's request to the coordinator to confirm that a partition is part of a producer's ongoing transaction.
+/// A request from a partition's leader to the transaction coordinator. It asks whether the partition is part of a
+/// producer's ongoing transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verification {
     /// A correlation id, which the response repeats.
@@ -70,11 +71,11 @@ pub struct Verification {
     pub partition: PartitionId,
 }
 
-/// A transactional batch that the node's control plane appends, as opposed to a batch from a produce request.
+/// A transactional batch that comes from the node's own control plane, not from a produce request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// A record batch without sequence numbers. The `Stamp` comes from the coordinator's verification of the batch's
-    /// transaction.
+    /// A record batch without sequence numbers, such as a group's transactional offset commits. The `Stamp` was issued
+    /// by the transaction coordinator when it verified the transaction.
     Records(Stamp, Bytes),
     /// A transaction marker, which commits or aborts the transaction.
     End(Ending),
@@ -84,9 +85,9 @@ pub enum Write {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Ending {
-    /// The coordinator's decision. The marker fences the producer's older epochs.
+    /// A commit or abort decided by the coordinator. Its marker also fences the producer's older epochs.
     Decided(Producer, Outcome, Stamp),
-    /// An abort forced by an operator (KIP-664). The transaction must be open in exactly this producer epoch.
+    /// An abort forced by an operator (KIP-664). The given producer epoch must equal the epoch of the open transaction.
     Forced(Producer),
 }
 

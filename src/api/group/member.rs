@@ -29,7 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_millis(100);
 /// Time limit for retrying a commit.
 const COMMIT_MAX: Duration = Duration::from_secs(30);
-/// Rebalance timeout: how long the program may take to release revoked partitions before it loses them.
+/// Rebalance timeout: how long the program may take to release revoked partitions. After that, the coordinator takes
+/// the partitions away.
 const REBALANCE_MAX: Duration = Duration::from_secs(300);
 /// The special member epoch that a member sends in a heartbeat to leave the group.
 const LEAVES: i32 = -1;
@@ -48,7 +49,7 @@ pub(super) enum Order {
 
 /// A notification from the member thread to the group handle.
 pub(super) enum News {
-    /// Newly assigned partitions, each with its last committed offset.
+    /// Newly assigned partitions, as `(partition, last committed offset)` pairs.
     Take(Vec<(u32, Option<u64>)>),
     GiveUp(Vec<u32>),
     /// These partitions have already been reassigned to other members.
@@ -64,8 +65,8 @@ pub(super) struct Member {
     pub news: events::UnboundedSender<News>,
     membership: Membership,
     coordinator: Option<NodeClient>,
-    /// Timeout of requests to the coordinator. It scales with the heartbeat interval. After a failover, the member must
-    /// give up on the old coordinator before the new coordinator expires the member's session.
+    /// Timeout of requests to the coordinator: twice the heartbeat interval, within fixed bounds. It must be short so
+    /// that, after a coordinator failover, the member reaches the new coordinator within the session timeout.
     timeout: Duration,
     /// When the next heartbeat is due.
     due: Instant,
@@ -163,7 +164,7 @@ impl Member {
         }
     }
 
-    /// Handles a command. For `Leave`, returns the sender to notify once the member has left.
+    /// Handles a command. For `Leave`, returns the reply channel, on which the caller answers after leaving the group.
     fn on_order(&mut self, order: Order) -> Option<oneshot::Sender<Result<()>>> {
         match order {
             Order::GaveUp => self.membership.gave_up(),

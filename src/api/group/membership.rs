@@ -1,8 +1,8 @@
 //! The member's side of partition assignment and revocation (KIP-848). This module does no I/O.
 //!
-//! The coordinator sends the member's target assignment. The member first revokes the partitions
-//! outside the target, waits for the program to release them, and acknowledges the revocation.
-//! Other members get the partitions only after that.
+//! The coordinator sends the member a target assignment. If the member owns partitions that are not in the target, it
+//! asks the program to release them, waits, and then acknowledges the revocation. Only then does the coordinator give
+//! those partitions to other members.
 
 use std::collections::BTreeSet;
 
@@ -55,8 +55,9 @@ impl Membership {
         Some(Step::Take(new))
     }
 
-    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again. Also marks the owned partitions as
-    /// reported to the coordinator, so call this only right after a heartbeat.
+    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again. Call this only right after a
+    /// heartbeat: it clears `is_news`, on the assumption that the coordinator already knows which partitions the member
+    /// owns.
     pub fn put_off(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
         self.is_news = false;
@@ -70,8 +71,8 @@ impl Membership {
         }
     }
 
-    /// Resets the member so that it rejoins the group. Called after the coordinator has given the member's partitions
-    /// to other members. Returns the lost partitions.
+    /// Resets the member so that it rejoins the group, and returns the partitions that it owned. Call this when the
+    /// coordinator has removed the member from the group.
     pub fn lose_all(&mut self) -> Vec<u32> {
         let lost = std::mem::take(self).owned;
         lost.into_iter().collect()

@@ -67,11 +67,11 @@ impl GroupBuilder {
 pub enum GroupEvent {
     /// These partitions were assigned to this member. Reading resumes at their committed offsets.
     Assigned(Vec<u32>),
-    /// These partitions were revoked. Commit before the next call to [`Group::next`], which releases
-    /// them to other members.
+    /// These partitions were revoked. Commit their offsets now: the next call to [`Group::next`] releases the
+    /// partitions to other members.
     Revoked(Vec<u32>),
-    /// These partitions were already reassigned, because this member was considered dead. Records after the last commit
-    /// are processed again.
+    /// These partitions were already reassigned, because the coordinator considered this member dead. Their new owners
+    /// process the records after the last commit again.
     Lost(Vec<u32>),
     /// The next records of one of this member's partitions.
     Records(Records),
@@ -111,7 +111,8 @@ impl Group {
         self.order(|done| Order::Commit { partition, offset, done })
     }
 
-    /// Leaves the group. On completion, this member's partitions have passed to the other members.
+    /// Leaves the group. When the result is ready, the coordinator has freed this member's partitions for the other
+    /// members.
     pub fn leave(self) -> Pending<()> {
         self.order(Order::Leave)
     }

@@ -22,7 +22,7 @@ pub struct Placed {
 #[derive(Debug)]
 pub(super) struct Ticket {
     partition: u32,
-    /// The offset of the batch's first record, or the error. Unset until the batch has completed.
+    /// The offset of the batch's first record, or the error. The cell is empty until the batch has completed.
     outcome: OnceLock<Result<u64>>,
     waiting: SegQueue<Waker>,
 }
@@ -41,8 +41,8 @@ impl Ticket {
     }
 }
 
-/// The acknowledgement of one record: await it, or call [`Delivery::wait`]. The record is delivered even if nobody
-/// waits, and [`Producer::flush`](crate::api::Producer::flush) also reports errors.
+/// The pending acknowledgement of one record: await it, or call [`Delivery::wait`]. Waiting is optional: the record is
+/// sent anyway, and [`Producer::flush`](crate::api::Producer::flush) reports any error.
 #[derive(Clone, Debug)]
 pub struct Delivery {
     ticket: Arc<Ticket>,

@@ -1,8 +1,8 @@
 //! The send queue of one partition: the batch being filled, the queued batches, and the batch in flight.
 //!
-//! This module is pure. Only one batch per partition is in flight, which keeps records in order; records that arrive
-//! meanwhile form the next batch. An idempotent batch keeps its sequence numbers on retry, so the log stores it only
-//! once.
+//! This module does no I/O. To keep records in order, only one batch per partition is in flight. Records that arrive
+//! meanwhile form the next batch. An idempotent batch keeps its sequence numbers on retry, so the log stores the batch
+//! only once.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -38,19 +38,19 @@ struct Flight {
     ticket: Arc<Ticket>,
     /// The deadline for retries.
     until: Instant,
-    /// Whether an earlier, failed attempt may still have written the records to the log.
+    /// Whether an earlier attempt failed with an unknown outcome, so that the records may already be in the log.
     is_doubtful: bool,
 }
 
 /// The producer's next step after a response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// The batch is complete and frees this many bytes of the buffer.
+    /// The batch succeeded or failed for good. The value is the number of bytes freed in the producer's buffer.
     Done(usize),
     /// The batch must be retried after a backoff.
     Again,
-    /// The batch failed, and it is unknown whether its sequence numbers were consumed. The producer needs a new id. The
-    /// value is the number of buffer bytes freed.
+    /// The batch failed, and the producer needs a new producer id because its next sequence number is now uncertain.
+    /// The value is the number of bytes freed in the producer's buffer.
     Lost(usize),
 }
 
@@ -88,7 +88,8 @@ impl Lane {
         }
     }
 
-    /// Adds a record to the last batch or to a new batch. The returned flag is true for a new batch.
+    /// Adds a record to the newest batch, or starts a new batch if the record does not fit. Returns the record's
+    /// `Delivery`, and whether a new batch was started.
     pub fn push(&mut self, record: &Record<'_>, now_ms: i64) -> (Delivery, bool) {
         let len = record.bytes();
         let fits = |last: &Filling| last.writer.bytes() + len <= self.batch_bytes_max;
@@ -112,7 +113,7 @@ impl Lane {
         self.flight.is_none() && self.filling.len() > usize::from(self.lingers_until.is_some())
     }
 
-    /// Delays the last batch until `until`. Returns whether the caller has to set the linger timer.
+    /// Holds the newest batch back until the deadline `until`. Returns whether the caller has to set the linger timer.
     pub fn linger(&mut self, until: Instant) -> bool {
         self.lingers_until = Some(until);
         !std::mem::replace(&mut self.has_alarm, true)
@@ -125,7 +126,7 @@ impl Lane {
         self.lingers_until
     }
 
-    /// Makes the last batch ready to be sent. Returns whether the batch was lingering.
+    /// Makes the newest batch ready to be sent. Returns whether the batch was lingering.
     pub fn end_linger(&mut self) -> bool {
         self.lingers_until.take().is_some()
     }

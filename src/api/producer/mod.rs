@@ -1,8 +1,8 @@
 //! Publishes records from any thread.
 //!
-//! One lock protects the batches that all publishing threads share. A shard that delivers a response must not block on
-//! this lock, so the shard queues the response and then calls `try_lock`. If another thread holds the lock, that thread
-//! has to handle the response. Every lock holder therefore checks the queue before and after unlocking.
+//! All publishing threads share the batches, under one lock. A shard must not block on this lock. To deliver a
+//! response, the shard queues it and then calls `try_lock`. If that fails, the thread that holds the lock has to handle
+//! the response. Every thread therefore checks the queue after it unlocks.
 
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
@@ -155,8 +155,8 @@ impl fmt::Debug for Producer {
 pub struct Full<'a>(pub Record<'a>);
 
 impl Producer {
-    /// Publishes a record, and resolves to its partition and offset once it is acknowledged. Waits for room while the
-    /// buffer is full.
+    /// Publishes a record. The result is the record's partition and offset, available once the record is acknowledged.
+    /// If the buffer is full, the record first waits for room.
     pub fn publish(&self, record: Record<'_>) -> Pending<Placed> {
         match self.try_enqueue(record) {
             Ok(delivery) => Pending::new(delivery),
@@ -167,7 +167,7 @@ impl Producer {
         }
     }
 
-    /// Enqueues a record as soon as the buffer has room. The [`Delivery`] is the record's acknowledgement.
+    /// Enqueues a record as soon as the buffer has room. Await the returned [`Delivery`] for the acknowledgement.
     pub fn enqueue(&self, record: Record<'_>) -> Pending<Delivery> {
         match self.try_enqueue(record) {
             Ok(delivery) => Pending::ready(Ok(delivery)),
@@ -254,7 +254,7 @@ struct Core {
     identity: Option<Identity>,
     /// Whether a request for a new producer id is pending. No new batch can be sent meanwhile.
     is_renewing: bool,
-    /// The error that all records get once the engine has stopped or the topic is deleted.
+    /// The error with which every record fails once the engine has stopped or the topic is deleted.
     ended: Option<Error>,
     /// The error of the first record rejected since the last flush.
     refused: Option<Error>,
@@ -263,8 +263,10 @@ struct Core {
 }
 
 impl Shared {
-    /// Calls `work` with the lock held, then handles the responses that arrived meanwhile. Any other code that takes
-    /// the lock must release it with [`Self::release`], or such a response might never be handled.
+    /// Calls `work` with the lock held, then handles the responses that arrived meanwhile.
+    ///
+    /// Code that takes the lock directly must unlock with [`Self::release`]. Otherwise a queued response might never be
+    /// handled.
     fn with<T>(&self, work: impl FnOnce(&mut Core) -> T) -> T {
         let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
         let result = work(&mut core);
@@ -370,8 +372,8 @@ impl Shared {
         });
     }
 
-    /// Sets the linger timer of partition `index`. When the timer fires, the batch is sent. If a newer batch is
-    /// lingering by then, the timer is re-armed instead.
+    /// Sets the linger timer of partition `index`, which sends the waiting batch after `time`. If that batch has
+    /// already left and a newer one is waiting, the timer is re-armed for the newer batch.
     fn set_linger_alarm(&self, time: Duration, index: usize) {
         let this = self.this.clone();
         self.site.alarm().after(time, move || {
@@ -388,8 +390,8 @@ impl Shared {
         });
     }
 
-    /// Requests a new producer id. Called at startup, and when it is unknown whether a failed batch
-    /// consumed its sequence numbers.
+    /// Requests a new producer id after the delay `after`. One is needed at startup, and again whenever a failed batch
+    /// leaves the next sequence number uncertain.
     fn renew(&self, after: Duration) {
         let this = self.this.clone();
         self.site.alarm().after(after, move || {
@@ -447,7 +449,7 @@ impl Owner for Shared {
 }
 
 impl Core {
-    /// Makes all lingering batches ready to be sent, then runs [`Self::work`].
+    /// Ends the linger time of all batches, then sends the batches that are ready (see [`Self::work`]).
     fn send_all(&mut self, shared: &Shared) {
         if !shared.linger.is_zero() {
             for (index, lane) in self.lanes.iter_mut().enumerate() {

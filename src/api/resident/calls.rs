@@ -14,8 +14,8 @@ use super::saves::Saves;
 use crate::api::site::Site;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 
-/// Maximum number of calls in a shard's queue. A shard also defers at most this many calls while their partitions are
-/// not ready. Calls beyond either limit fail.
+/// Maximum number of calls in a shard's queue. The same limit applies separately to the calls that a shard defers until
+/// their partitions are ready. A call that exceeds either limit fails.
 pub(super) const CALLS_MAX: usize = 65_536;
 
 /// The reply handle for a call that a thread or task waits on. Dropping the handle fails the call.
@@ -51,8 +51,8 @@ impl<R: Resident> Queued<R> {
 pub(in crate::api) struct Residents<R: Resident> {
     /// The queue of calls to each shard.
     pub(super) queues: Arc<[mpsc::Sender<Queued<R>>]>,
-    /// The snapshot writer. The engine drops the writer after the shards have stopped. Dropping it blocks until the
-    /// final snapshots are written.
+    /// Keeps the snapshot writer alive until the shards have stopped. Dropping the writer blocks until the final
+    /// snapshots are written.
     pub(super) _saves: Arc<Saves>,
 }
 

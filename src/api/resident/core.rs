@@ -84,7 +84,7 @@ pub(super) enum Action {
     CancelTimer { id: u32 },
 }
 
-/// What a [`Resident`](super::Resident) can do on its core.
+/// The context passed to the callbacks of a [`Resident`](super::Resident). It offers appends, reads and timers.
 pub struct Core<'a> {
     pub(super) now: Instant,
     pub(super) node: NodeId,
@@ -107,7 +107,8 @@ impl Core<'_> {
         self.shard.0
     }
 
-    /// Returns when the shard's current loop iteration began, as monotonic time since the host booted.
+    /// Returns the time at which the shard's current loop iteration began. The clock is monotonic and counts from the
+    /// host's boot.
     pub fn now(&self) -> Duration {
         self.now - Instant::ZERO
     }

@@ -1,9 +1,9 @@
-//! Runs the application's per-core state (`Resident`) on its shard. To the shard, the state looks like a protocol
-//! handler (`Front`) with a single client, the embedding program.
+//! Runs the application's per-core state (`Resident`) on its shard. The shard drives it as an ordinary protocol handler
+//! (`Front`), whose only client is the embedding program.
 //!
-//! A partition is "followed" if its log is replayed into the application state. In each leader epoch, a followed
-//! partition goes through the steps of [`Stage`]. The partition has one pending operation or timer at a time. A token
-//! identifies that operation or timer, and each leader epoch uses a new token.
+//! A partition is "followed" if its log is replayed into the application state. The replay restarts in each leader
+//! epoch, and goes through the steps of [`Stage`]. Each replay has its own `Token`, which tags its operations and
+//! timers. Only one operation or timer is pending per replay.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -40,8 +40,8 @@ const RETRY: Duration = Duration::from_millis(5);
 /// Maximum number of responses passed to the application per iteration of the shard's loop. In-memory appends complete
 /// at once. Without this limit, an application that appends on every response would monopolize the core.
 pub(super) const TURN_ANSWERS_MAX: usize = 256;
-/// This bit is set in the tokens of operations and timers that replay a log into the application state. It is clear in
-/// the tokens of the application's own appends, reads and timers.
+/// The token bit that marks the operations and timers of log replay. The application's own appends, reads and timers
+/// have this bit clear.
 const FOLLOWED: u64 = 1 << 63;
 /// The token of the timer that resumes handling responses in the shard's next loop iteration.
 const NEXT_TURN: Token = Token(FOLLOWED);
@@ -72,7 +72,7 @@ enum Stage {
     Loading(Receiver<Saved>),
     /// The snapshot is being validated: the log must not have been truncated below the snapshot's offset.
     Checking(Saved),
-    /// `Resident::begins` was called, but this epoch's high watermark is not known yet.
+    /// The high watermark is being looked up, to learn how far to replay. `Resident::begins` has already been called.
     Locating,
     /// The log is being replayed into the state. Calls are deferred until the replay reaches the offset `until`.
     Reading { until: Offset },
@@ -84,11 +84,10 @@ struct Followed {
     partition: Partition,
     epoch: LeaderEpoch,
     stage: Stage,
-    /// The offset of the next record to apply to the state. It is never below `saved`, the
-    /// offset of the latest snapshot.
+    /// The offset of the next record to apply to the state. It is never below the latest snapshot's offset, `saved`.
     next: Offset,
     saved: Offset,
-    /// The latest snapshot, while it is being written.
+    /// The snapshot that is being written to disk. This reference expires when the write is done.
     saving: Weak<Saved>,
 }
 
@@ -334,7 +333,7 @@ impl<R: Resident> Host<R> {
         }
     }
 
-    /// Whether the call can be delivered to the application now. On `Err`, the call must fail with that error.
+    /// Whether the call can be delivered to the application now. `Ok(false)` defers the call, and `Err` fails it.
     fn can_handle(&self, view: &Image, queued: &Queued<R>) -> Result<bool> {
         let partition = &queued.partition;
         if let Some(token) = self.tokens.get(&partition.id) {
@@ -413,7 +412,7 @@ impl<R: Resident> Front for Host<R> {
         self.on_frame(cx, &mut (), Bytes::new());
     }
 
-    /// Handles a wake-up from the shard. The frame is empty: it only signals a new call or a metadata change.
+    /// Handles new calls and metadata changes. The shard signals both with an empty frame.
     fn on_frame(&mut self, cx: &mut Cx<'_, Self>, (): &mut (), _: Bytes) {
         if !self.seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, cx.view)) {
             self.on_new_view(cx);

@@ -1,8 +1,11 @@
 //! A resident is application state that runs on the same core as its partitions. It accesses those partitions without a
 //! lock or a socket.
 //!
-//! This file defines the trait that a program implements. `core` has the actions available on the shard, `calls`
-//! carries calls from other threads, `host` runs the state and feeds it the log, and `saves` keeps snapshots on disk.
+//! This file defines the trait that a program implements. The submodules are:
+//! - `core`: the actions that a resident can take, such as appends and reads.
+//! - `calls`: requests from other threads.
+//! - `host`: runs the resident on its shard, and replays the log into it.
+//! - `saves`: snapshots on disk.
 
 mod calls;
 mod core;
@@ -78,7 +81,8 @@ pub trait Resident: 'static {
         caller: Caller<Self::Answer>,
     );
 
-    /// Handles the outcome of [`Core::append`]: the offset of the first record once all are committed, or an error.
+    /// Handles the outcome of [`Core::append`]. On success, all the records are committed, and `offset` is the offset
+    /// of the first record.
     fn appended(&mut self, core: &mut Core<'_>, append: AppendId, offset: Result<u64>) {}
 
     /// Handles the outcome of [`Core::read`]. There are no records if the read began at the high watermark. An offset
@@ -93,9 +97,11 @@ pub trait Resident: 'static {
         false
     }
 
-    /// Initializes a partition's state when this core starts to lead the partition. This happens only if `follows`
-    /// returns true for the topic. `saved` is a snapshot that [`Self::save`] returned on this node. Replay starts after
-    /// the snapshot, or at the log start if there is none.
+    /// Initializes a partition's state when this core becomes the partition's leader. It is called only for topics for
+    /// which `follows` returns true.
+    ///
+    /// `saved` is a snapshot that [`Self::save`] returned earlier on this node. Log replay resumes where the snapshot
+    /// ends. Without a snapshot, replay begins at the log start offset.
     fn begins(&mut self, core: &mut Core<'_>, partition: &Partition, saved: Option<Bytes>) {}
 
     /// Applies a partition's next committed records, in order. It is called only after `begins`.

@@ -62,7 +62,7 @@ impl Saves {
         loading
     }
 
-    /// Writes a snapshot. The returned `Weak` can be upgraded only until the write is done.
+    /// Queues a snapshot for writing. The returned `Weak` expires when the write is done.
     pub fn save(&self, partition: PartitionId, saved: Saved) -> Weak<Saved> {
         let saved = Arc::new(saved);
         self.send(Job::Save(partition, Arc::clone(&saved)));

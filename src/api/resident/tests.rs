@@ -36,7 +36,7 @@ enum Call {
     Balance,
     Applied,
     Sleep,
-    /// Sums the records of a partition from an offset on.
+    /// Sums the records of a partition. The fields are the partition index and the start offset.
     Sum(u32, u64),
     /// Starts reads until one is refused, and counts the accepted reads.
     Flood,
@@ -156,7 +156,7 @@ impl Rig {
         shown
     }
 
-    /// Elects `leader` in a new epoch. If `leader` is the node under test, the `Host` loads the snapshot `saved`.
+    /// Makes `leader` the partition's leader in `epoch`. If the `Host` then asks for its snapshot, it receives `saved`.
     fn elect(&mut self, leader: u32, epoch: u32, saved: Option<Saved>) -> String {
         let state = PartitionState {
             leader: Some(NodeId(leader)),

@@ -1,8 +1,8 @@
 //! A backup of a data directory. The backup holds a copy of the directory in `data/`, and each file's checksum in
 //! `manifest.json`.
 //!
-//! The manifest is written last, so a backup that has one is complete. Hard links are preserved, because a journal file
-//! may also be linked as a segment of many partitions.
+//! The manifest is written last, so its presence proves that the backup is complete. Hard links are preserved, because
+//! one journal file may be hard-linked into many partitions as a log segment.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -28,7 +28,7 @@ const MANIFEST: &str = "manifest.json";
 const DATA: &str = "data";
 const FORMAT: u32 = 1;
 const MANIFEST_BYTES_MAX: u64 = 1 << 30;
-/// File names that are not copied, and are ignored when checking that a directory is empty.
+/// Names that a backup skips. A directory that holds only these names counts as empty.
 const IGNORED: [&str; 2] = [LOCK, "lost+found"];
 /// Maximum folder depth, which guards against symbolic link loops.
 const DEPTH_MAX: usize = 8;
@@ -83,7 +83,7 @@ pub(super) fn back_up(data_dir: &Path, backup: &Path) -> Result<Manifest, Failur
     Ok(manifest)
 }
 
-/// Reads the node's id from its metadata store. Opening a store writes to it, so this opens a copy in `scratch`.
+/// Reads the node's id from its metadata store. Opening a store modifies it, so the store is first copied to `scratch`.
 fn owner(data_dir: &Path, scratch: &Path) -> io::Result<Option<NodeId>> {
     fs::create_dir(scratch)?;
     for name in names(data_dir)?.iter().filter(|name| name.to_string_lossy().starts_with(FILE_NAME)) {
@@ -114,7 +114,7 @@ pub(super) fn verify(backup: &Path) -> Result<Manifest, Failure> {
     Ok(manifest)
 }
 
-/// Restores a backup. Fails if the node id in the backup differs from `configured`.
+/// Restores a backup into `data_dir`. Fails if the backup belongs to a node other than the `configured` one.
 pub(super) fn restore(
     backup: &Path,
     data_dir: &Path,

@@ -30,9 +30,9 @@ backup: see `highwater cluster replace`.
 pub enum BackupCommand {
     /// Copy the data directory of a stopped node into a new folder, with checksums
     Node(FolderArgs),
-    /// Save the topics, settings, users and ACLs of a running cluster in a new file, without records
+    /// Save the topics, settings, users and ACLs of a running cluster to a new file; records are not saved
     Metadata(FileArgs),
-    /// Read a whole backup of either kind and check it
+    /// Read a node backup or a metadata backup in full, and check it for damage
     Verify {
         /// The folder of a node backup, or the file of a metadata backup
         backup: PathBuf,

@@ -37,7 +37,7 @@ pub enum ClusterCommand {
     Disk(AdminArgs),
     /// Replace the secret that the nodes share, without a restart
     RotateSecret(RotateArgs),
-    /// Restart the nodes one at a time, each with the binary installed on its host; also for downgrades
+    /// Restart the nodes one at a time, so that each runs the binary now installed on its host, newer or older
     #[command(visible_alias = "restart")]
     Upgrade(UpgradeArgs),
 }
@@ -63,7 +63,7 @@ impl ClusterCommand {
 /// The arguments of `highwater cluster join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// The `cluster.cluster_addr` of a node in the cluster: the address at which it listens for other nodes
+    /// The address at which an existing member listens for other nodes (its `cluster.cluster_addr`)
     #[arg(value_name = "HOST:PORT", value_parser = host_port)]
     pub through: String,
     /// The node's admin address, the output format and the timeout.
@@ -77,7 +77,7 @@ pub struct RemoveArgs {
     /// The id of the node
     #[arg(value_name = "NODE")]
     pub node: u32,
-    /// Remove a dead node even if it holds replicas; they are dropped, except where a partition has no other replica
+    /// Remove a dead node even if it holds replicas. Each replica is dropped unless it is its partition's only one
     #[arg(long)]
     pub force: bool,
     /// The node's admin address, the output format and the timeout.
@@ -178,11 +178,11 @@ pub struct DevClusterArgs {
     /// Folder for the data of the nodes and the secret that they share
     #[arg(long, value_name = "DIR", default_value = "./highwater-dev")]
     pub data_dir: PathBuf,
-    /// Kafka port of node 1. The next two ports are for traffic between nodes and for metrics. Each further
-    /// node adds 10 to all three
+    /// Kafka port of node 1. That node also uses PORT+1 for traffic between nodes and PORT+2 for metrics. Node 2 starts
+    /// at PORT+10, and so on
     #[arg(long, value_name = "PORT", default_value_t = 9092, value_parser = clap::value_parser!(u16).range(1024..=65_000))]
     pub port: u16,
-    /// Set any key on all nodes, such as log.level=warn; may be repeated
+    /// Set a configuration key on all nodes, such as log.level=warn; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     pub set: Vec<(String, String)>,
 }

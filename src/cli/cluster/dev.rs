@@ -41,7 +41,7 @@ struct Ports {
 }
 
 impl DevClusterArgs {
-    /// Runs the nodes until a signal ends them.
+    /// Runs the nodes until this process receives a signal to stop.
     ///
     /// # Errors
     /// When a node exits with an error, or does not stop cleanly.
@@ -229,7 +229,7 @@ fn say(text: &str) {
     let _ = std::io::stdout().lock().write_all(text.as_bytes());
 }
 
-/// Returns the file with the nodes' secret. The first start creates the file, which only its owner can read.
+/// Returns the path of the file with the nodes' shared secret. The first run creates it, readable only by its owner.
 fn secret_file(folder: &Path) -> Result<PathBuf, Failure> {
     fs::create_dir_all(folder)
         .map_err(|e| environment(format!("{} cannot be created: {e}", folder.display())))?;

@@ -18,10 +18,10 @@ use crate::error::Failure;
 
 /// The period over which acknowledgement latency is measured.
 const WINDOW: Duration = Duration::from_secs(1);
-/// A follower counts as behind after lagging for this long. Shorter lag is normal while records are in flight.
+/// The lag in ms at which a follower counts as behind. A shorter lag is normal while records are in flight.
 const BEHIND_MS: u64 = 500;
-/// A follower counts as slow if its acknowledgement latency is at least this multiple of the fastest follower's. The
-/// latency must also be at least [`SLOW_US`].
+/// A follower counts as slow if it takes at least this many times as long to acknowledge as the fastest follower.
+/// Latencies below [`SLOW_US`] never count as slow.
 const SLOW_FACTOR: u64 = 3;
 const SLOW_US: u64 = 2000;
 

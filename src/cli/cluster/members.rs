@@ -68,7 +68,7 @@ fn look(node: &mut dyn Admin) -> Result<(serde_json::Value, Members), Failure> {
     Ok((answer.read()?, answer.read()?))
 }
 
-/// The response fields to display. Other fields are ignored, for compatibility with other node versions.
+/// The fields of the node's response that are displayed. Others are ignored, for compatibility across versions.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Members {

@@ -70,8 +70,8 @@ fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
     Ok((answer.read()?, answer.read()?))
 }
 
-/// Repeats the removal request until the node is gone. A removal takes several steps, and if the metadata leader
-/// changes in between, the new leader does not know about the request.
+/// Repeats the removal request until the node has left the cluster. One request may not be enough: a removal takes
+/// several steps, and a metadata leader elected midway does not know that it was requested.
 fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let RemoveArgs { node: id, force, admin } = args;
     let id = *id;

@@ -17,8 +17,8 @@ use crate::cli::rotation::{Fingerprint, Step, fingerprint};
 use crate::entropy::entropy;
 use crate::error::Failure;
 
-/// Maximum number of random secrets to try. Nodes refuse a new secret if it yields the same gossip key id as the old
-/// secret. That happens once in 256 tries.
+/// Maximum number of random secrets to try. Each secret determines a gossip key id, and nodes refuse a new secret whose
+/// id collides with the old secret's. The chance of a collision is 1 in 256.
 const DRAWS_MAX: usize = 4;
 
 /// The arguments of `highwater cluster rotate-secret`.

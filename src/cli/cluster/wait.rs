@@ -35,8 +35,8 @@ pub(super) fn wait_until_whole(
     }
 }
 
-/// Fails unless all nodes are up and all replicas are in sync. To also check that a node has restarted, pass its
-/// earlier state as `restarted`: its incarnation must have increased since then.
+/// Fails unless all nodes are up and all replicas are in sync. `restarted` is a node's state from before its restart.
+/// If it is given, the check also fails until that node has a higher incarnation.
 fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Failure> {
     let status: Status = admin.get("/cluster")?;
     if let Some(why) = &status.forming {

@@ -69,7 +69,8 @@ fn coordinator(node: &NodeArgs, group: &str) -> Result<Connection, Failure> {
     }
 }
 
-/// Tries once to connect to the coordinator. The inner error is the Kafka error code if no coordinator is ready.
+/// Tries once to connect to the group's coordinator. Returns `Ok(Err(code))`, with the Kafka error code, if no
+/// coordinator is ready.
 fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Connection, i16>, Failure> {
     let request = FindCoordinatorRequest { key: group.to_owned(), ..FindCoordinatorRequest::default() };
     let request = FindCoordinatorRequest { coordinator_keys: vec![group.to_owned()], ..request };
@@ -127,7 +128,7 @@ fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
 struct Progress {
     committed: Option<i64>,
     end: Option<i64>,
-    /// The member that is assigned the partition, and the member's host.
+    /// The member that consumes this partition, as `(client id, host)`.
     owner: Option<(String, String)>,
 }
 
@@ -377,7 +378,7 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
     if args.execute { Ok(()) } else { print(out, hint) }
 }
 
-/// Returns the partitions whose offsets are to be set.
+/// Returns the partitions to reset. If the command names none, returns all partitions with a committed offset.
 fn wanted(
     args: &ResetArgs,
     known: &MetadataResponse,

@@ -1,5 +1,7 @@
-//! Inspects an adopted segment: a journal file that also serves as a segment under a second file name. Also inspects
-//! the segment's layout, which maps offsets to byte ranges in that file.
+//! Inspects an adopted segment and its layout.
+//!
+//! An adopted segment is a journal file that was given a second file name, so that it also serves as a segment. The
+//! layout maps offsets to byte ranges in that file.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Inspects a checkpoint file, and records how many bytes of each segment must be present and valid.
+//! Inspects a checkpoint file. Also collects the segment sizes that it lists, so that the segments can be checked
+//! against them.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! Inspects one folder's journal files with a dry run of startup recovery. Reads are carried out, syncs are
-//! acknowledged without being performed, and the run stops before the first write.
+//! Inspects the journal files in one folder by doing a dry run of startup recovery. The dry run performs reads, skips
+//! syncs, and stops before the first write.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,7 +43,7 @@ impl Counts {
     }
 }
 
-/// Inspects a journal. `paths` lists all of its files, or a consecutive range of them.
+/// Inspects a journal. `paths` lists either all of the journal's files or a consecutive range of them.
 pub fn inspect(paths: &[PathBuf], report: &mut Report<'_>, known: &mut Known) -> Result<(), Failure> {
     let mut files = BTreeMap::new();
     for path in paths {
@@ -219,7 +219,7 @@ impl Pass<'_> {
         report.finding(path, cut.position, severity, reason)
     }
 
-    /// Runs recovery over the files until it ends, and calls `on_event` for everything that it finds.
+    /// Runs recovery over the journal files, and passes each recovery event to `on_event`.
     fn recover(
         &self,
         on_event: &mut dyn FnMut(&JournalEvent) -> Result<(), Failure>,

@@ -1,8 +1,9 @@
 //! `highwater log inspect PATH`: prints the contents of the log's files, and verifies them in full.
 //!
-//! The command runs on the main thread of a process without shards. It only reads, takes no lock and sends no requests,
-//! so it may run while a node uses the files. Memory is bounded by one batch, one journal chunk, or one index or
-//! checkpoint file. A file's kind is detected from its magic bytes, or from its name if the magic is unknown.
+//! The command runs on the main thread and starts no shards. It only reads files, takes no lock and sends no requests,
+//! so it is safe to run next to a live node. To bound memory use, it reads one item at a time: a batch, a journal
+//! chunk, an index file or a checkpoint file. It detects a file's kind from the magic bytes, or from the file name if
+//! the magic is unknown.
 
 mod adopted;
 pub(super) mod args;
@@ -48,13 +49,13 @@ impl LogCommand {
 /// valid.
 #[derive(Debug, Default)]
 struct Known {
-    /// For each segment, how many bytes the checkpoint guarantees to be present and valid. The value is `None` if two
-    /// checkpoints list the segment, because one of them is then outdated.
+    /// For each segment, the number of bytes that its checkpoint guarantees to be present and valid. `None` means that
+    /// two checkpoints list the segment. One of the two is outdated, so neither size is trusted.
     promised: BTreeMap<SegmentName, Option<u64>>,
-    /// For each folder, three values from its checkpoint: the position at which journal recovery starts, the journal's
-    /// id, and the incarnation that wrote the checkpoint.
+    /// For each folder, these values from its checkpoint:
+    /// `(start position of journal recovery, journal id, incarnation that wrote the checkpoint)`.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
-    /// For each partition, the last journal entry that the checkpoint records as written to segments.
+    /// For each partition, the last journal entry that had been written to segments when the checkpoint was taken.
     moved: BTreeMap<PartitionId, Lsn>,
     /// Partitions that were truncated or deleted after their checkpoint.
     /// Their segments may be shorter than the checkpoint says.

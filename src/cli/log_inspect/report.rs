@@ -1,5 +1,5 @@
-//! Prints the results of `log inspect` as text or JSON. Each file and each finding gets one line. Optionally, so does
-//! each item in a file, such as a batch.
+//! Prints the results of `log inspect` as text or JSON, with one line per file and one per finding. With `--batches`,
+//! it also prints one line per item in a file, such as a batch or an index entry.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::error::{ExitStatus, Failure};
 pub enum Severity {
     /// Required data is missing or invalid.
     Damaged,
-    /// A torn write after the durable part of a file, as left by a crash. The node truncates or rebuilds this tail at
+    /// A torn write that a crash left after the durable part of a file. The node truncates or rebuilds this tail at
     /// startup.
     Torn,
     /// A fact that is worth knowing but is not a problem.
@@ -43,8 +43,7 @@ pub struct Report<'a> {
     files: u64,
     damaged: u64,
     torn: u64,
-    /// Whether standard output was closed, as by `| head`. Then
-    /// nothing more is printed, but everything is still verified.
+    /// Whether standard output was closed, for example by `| head`. If so, printing stops but verification continues.
     is_closed: bool,
 }
 

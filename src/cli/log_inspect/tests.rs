@@ -93,8 +93,11 @@ fn carry_out(journal: &mut Journal, folder: &Path) -> Vec<JournalEvent> {
 }
 
 impl Data {
-    /// Creates a data directory that has a segment with its index, a checkpoint
-    /// that names the segment, and a journal with four batches and a [`Note`].
+    /// Creates a data directory that contains:
+    ///
+    /// - a segment and its index
+    /// - a checkpoint that lists the segment
+    /// - a journal with four batches and a [`Note`]
     fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -170,8 +173,8 @@ impl Data {
         fs::write(self.checkpoint(), checkpoint.encode().concat()).unwrap();
     }
 
-    /// Writes a journal and syncs each entry as a separate chunk. Finding a chunk on disk then proves that the entry
-    /// before it was durable.
+    /// Writes a journal with one chunk per entry. Each chunk is synced before the next is written, so finding a chunk
+    /// on disk proves that the previous entry was durable.
     fn write_journal(&self) {
         let config = JournalConfig {
             file_bytes: 64 * SECTOR as u64,

@@ -17,7 +17,7 @@ use crate::kafka::messages::cluster::{
 };
 use crate::metadata::topic_config;
 
-/// Values of `config_operation` in IncrementalAlterConfigs.
+/// `SET` and `DELETE` are values of `config_operation` in IncrementalAlterConfigs.
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 

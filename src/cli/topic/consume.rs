@@ -172,7 +172,8 @@ impl ConsumeArgs {
         }
     }
 
-    /// Formats up to `left` fetched records with offsets in `range`. Advances `range` and decrements `left`.
+    /// Formats the fetched records whose offsets are in `range`, but at most `left` records. Moves the start of `range`
+    /// past the fetched data, and subtracts the number of formatted records from `left`.
     fn render(
         &self,
         data: &PartitionData,

@@ -129,8 +129,8 @@ fn request(args: &DeleteRecordsArgs, partitions: &[(String, i32)]) -> DeleteReco
     DeleteRecordsRequest { topics, timeout_ms: args.node.timeout_ms() }
 }
 
-/// Adds one leader's results to `outcome`, and removes those partitions from the pending set `asked`. If the requested
-/// offset is past the end of a partition's log, the partition is added to `beyond` instead of `outcome`.
+/// Processes one leader's response. Removes each answered partition from the pending set `asked`, and adds its result
+/// to `outcome`. A partition goes into `beyond` instead if the requested offset is past the end of its log.
 fn show(
     answer: &DeleteRecordsResponse,
     asked: &mut BTreeMap<(String, i32), i32>,

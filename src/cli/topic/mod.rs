@@ -1,6 +1,6 @@
 //! `highwater topic`: manages the topics of a running node over the Kafka protocol.
 //!
-//! The commands run on the main thread of a process without shards, and work with any node that speaks the protocol. A
+//! The commands run on the main thread and start no shards. They work with any broker that speaks the Kafka protocol. A
 //! command tries all of its topics, even if some fail. It prints the topics that succeeded, and then reports the
 //! failures.
 
@@ -42,7 +42,7 @@ const UNKNOWN_TOPIC: i16 = 3;
 const RESOURCE_TOPIC: i8 = 2;
 /// Value of `config_source` for a topic-level override.
 const SOURCE_TOPIC: i8 = 1;
-/// Timestamp in ListOffsets that stands for the first offset of a partition. [`LATEST`] stands for its high watermark.
+/// The special ListOffsets timestamp that requests a partition's first offset. [`LATEST`] requests the high watermark.
 const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
 
@@ -222,7 +222,7 @@ impl Leader {
     }
 }
 
-/// For each topic and partition index, the first offset and the high watermark. `None` stands for an unknown offset.
+/// Maps `(topic, partition index)` to `(first offset, high watermark)`. An offset is `None` if it is unknown.
 pub(in crate::cli) type Offsets = BTreeMap<(String, i32), (Option<i64>, Option<i64>)>;
 
 /// Sends a ListOffsets request to one leader.

@@ -25,7 +25,7 @@ use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsRes
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 
-/// Records are sent when this many bytes are buffered, or when no further input line is available.
+/// Number of buffered bytes that triggers a send. Records are also sent whenever no further input line is available.
 const SEND_BYTES: usize = 256 << 10;
 /// Upper bound on the size of a batch header plus one record's framing.
 const FRAMING_BYTES: usize = 100;

@@ -89,7 +89,8 @@ impl<'a> Router<'a> {
         Self::of(&first_to_answer(addresses, ask).ok()?, self.node, self.target).ok()
     }
 
-    /// Sends a request to the leader of a partition. Stops waiting when another node reports a new leader.
+    /// Sends a request to a partition's leader. If the response is slow, asks other nodes who the leader is, and fails
+    /// as soon as the leader has changed.
     pub fn call<C>(&mut self, partition: i32, version_min: i16, request: C) -> Result<C::Response, Failure>
     where
         C: Call + Send + 'static,

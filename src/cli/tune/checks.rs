@@ -1,5 +1,5 @@
-//! The host checks of `tune check`. Each finding carries any kernel changes that would fix it. `tune apply` makes
-//! exactly these changes, so the two commands cannot disagree.
+//! The host checks of `tune check`. Each check returns a finding, which lists any kernel settings that should change.
+//! `tune apply` makes exactly the listed changes, so the two commands cannot disagree.
 
 use std::path::Path;
 
@@ -32,8 +32,11 @@ impl Verdict {
         Finding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
     }
 
-    /// Returns the finding for a kernel setting. `now` describes its current state, and `changes` would fix it. The
-    /// verdict is `Fine` if `changes` is empty. Otherwise the verdict is `self`, and `why` explains the changes.
+    /// Builds the finding for a kernel setting. The verdict is `Fine` if no changes are needed, and `self` otherwise.
+    ///
+    /// - `now` describes the setting's current state.
+    /// - `why` gives the reason for changing it.
+    /// - `changes` lists the changes that are needed.
     fn unless_set(self, now: &str, why: &str, changes: impl IntoIterator<Item = Change>) -> Finding {
         let changes = Vec::from_iter(changes);
         if changes.is_empty() {

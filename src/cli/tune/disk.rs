@@ -36,7 +36,7 @@ pub struct Measured {
     pub flush_us_p99: u64,
 }
 
-/// Keys of the section `storage`, with their values in MiB.
+/// Settings for the configuration's `storage` section, as `(key, value in MiB)` pairs.
 pub type Settings = [(&'static str, u64); 3];
 
 impl DiskArgs {
@@ -131,8 +131,9 @@ fn write_for(
 
 /// Derives storage settings from the disk's speed and size:
 ///
-/// - `checkpoint_bytes` is one to two seconds of writing at full speed. This bounds the crash recovery time.
-/// - `journal_bytes_max` is four times `checkpoint_bytes`. Both are reduced to fit the journal in a tenth of the disk.
+/// - `checkpoint_bytes` is the amount that the disk can write in one to two seconds. This bounds crash recovery time.
+/// - `journal_bytes_max` is four times `checkpoint_bytes`. Both are lowered if the journal would otherwise take more
+///   than a tenth of the disk.
 /// - `compaction_bytes_per_second` is an eighth of the disk's bandwidth.
 ///
 /// The journal file size is left unchanged: it limits the batch size, and all nodes must have the same batch size
@@ -186,7 +187,7 @@ pub fn with_settings(text: &str, settings: &Settings) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Puts the settings into the configuration file, unless a node would refuse the result.
+/// Writes the settings into the configuration file, unless that would make the configuration invalid.
 pub fn write(path: &Path, sources: Sources, settings: &Settings) -> Result<(), Failure> {
     let (name, old) = sources.file.clone().unwrap_or_default();
     let unchanged = |status, why: String| {

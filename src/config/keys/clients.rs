@@ -6,7 +6,7 @@ use super::*;
 use crate::kafka::security::Mechanism;
 use crate::kafka::security::principal::MappingRules;
 
-/// The keys that are directly in the section `security`.
+/// The client login keys that are direct children of `security`, not of one of its subsections.
 pub(super) const USERS: &[Key] = &[
     key!(
         "security.superusers",

@@ -123,8 +123,8 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("log", "What the node prints about itself, on standard error."),
 ];
 
-/// All keys, in the order in which `config show-default` prints them. A section's own keys are contiguous: no key
-/// of a subsection comes between them.
+/// All keys, in the order in which `config show-default` prints them. The direct children of a section are listed
+/// together, with no subsection between them.
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });
@@ -194,7 +194,7 @@ impl Words for LogFormat {
     const ALL: &'static [(&'static str, Self)] = &[("human", Self::Human), ("json", Self::Json)];
 }
 
-/// Returns the text of a profile's file, whose values override the built-in defaults.
+/// Returns a profile's embedded YAML file. The values in the file override the built-in defaults.
 pub fn profile_text(profile: Profile) -> &'static str {
     match profile {
         Profile::Latency => include_str!("../../../tuning/latency.yaml"),
@@ -272,8 +272,8 @@ impl Shape for SecretText {
 /// Text that is printed in place of the secret.
 const SECRET_HIDDEN: &str = "(hidden)";
 
-/// Whether the value of `path` must be redacted in messages. This includes paths that may be misspellings of a key
-/// that holds a secret.
+/// Whether the value of the key `path` must be redacted in messages. An unknown key is redacted too if it
+/// could be a misspelling of `security.cluster_secret`.
 pub fn is_secret(path: &str) -> bool {
     let path = path.to_ascii_lowercase();
     let is_misspelt = path.starts_with("security") && KEYS.iter().all(|key| key.path != path);

@@ -1,4 +1,4 @@
-//! The keys of a node's cores, storage, listeners and log.
+//! The configuration keys for a node's CPU cores, storage, listeners and logging.
 
 use super::*;
 

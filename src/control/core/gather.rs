@@ -1,13 +1,12 @@
 //! Decides whether to delay the next metadata log entry briefly to batch more requests.
 //!
 //! An entry costs about the same whatever its size: three nodes wake up and flush their logs. Clients often send their
-//! next request as soon as they get an answer. Without a delay, that request just misses the entry that holds the
-//! requests of the other clients. The clients then form two groups that take turns, and need two entries where one
-//! would do.
+//! next request as soon as they get an answer. Without a delay, the next entry is proposed just before those requests
+//! arrive. The clients then split into two groups that take turns, and need two entries where one would do.
 //!
-//! This module runs on the control core and is pure. It estimates how many requests to wait for from the number just
-//! answered and the number already queued. After a delay times out, the next entry is proposed immediately. Each
-//! further consecutive timeout doubles the number of entries proposed without a delay.
+//! This module runs on the control core and is pure. The number of requests to wait for is estimated from how many were
+//! just answered and how many are queued. If a delay times out, the following entry is proposed without a delay. Each
+//! further timeout in a row doubles the number of entries that skip the delay.
 
 use crate::limits::{GATHER_ENOUGH, GATHER_MIN, GATHER_SKIPS_MAX};
 

@@ -35,8 +35,8 @@ impl Control {
         self.groups.offsets()
     }
 
-    /// Passes the current time to the group and transaction coordinators, and this node's lease expiry to the group
-    /// coordinator.
+    /// Updates the clocks of the group and transaction coordinators. Also tells the group coordinator when this node's
+    /// lease expires.
     pub(super) fn wind(&mut self) {
         let (at, wall_ms) = self.wall;
         let since_ms = i64::try_from(self.now.since(at).as_millis()).unwrap_or(0);

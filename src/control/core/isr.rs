@@ -1,9 +1,10 @@
-//! Proposes the ISR changes of this node's partition leaders to the metadata log.
+//! Proposes ISR changes to the metadata log for the partitions that this node leads.
 //!
-//! This module runs on the control core and is pure. Proposals that arrive while an entry is in flight go into the next
-//! entry together; only the latest proposal per partition is kept. A shard learns of a committed ISR from the metadata
-//! update. It gets a direct reply only if its proposal will definitely not be committed (rule R10 in
-//! `shards/README.md`).
+//! This module runs on the control core and is pure. Proposals that arrive while an entry is in flight are batched into
+//! the next entry. Only the latest proposal per partition is kept.
+//!
+//! If a proposal is committed, the shard sees the new ISR in its next metadata update. The shard gets a direct reply
+//! only if the proposal will definitely not be committed (rule R10 in `shards/README.md`).
 
 use std::collections::BTreeMap;
 
@@ -38,8 +39,8 @@ impl IsrProposals {
         self.waiting.is_empty()
     }
 
-    /// Returns a command with as many pending proposals as fit into `bytes_max`. Drops proposals that are based on a
-    /// stale partition state. Their shards need no reply, because the metadata update gives them the newer state.
+    /// Returns a command with as many pending proposals as fit into `bytes_max`. A proposal with a stale leader epoch
+    /// or partition epoch is dropped without a reply: its shard gets the newer state in a metadata update.
     pub(super) fn command(
         &mut self,
         node: NodeId,

@@ -8,8 +8,8 @@ use crate::io::{LeaseId, Output};
 use crate::lease::{Asking, Standing, Times, may_grant};
 
 impl Control {
-    /// Requests a lease renewal from the Raft leader. If this node is the leader, it renews its own lease, provided
-    /// that `standing` shows recent contact with a quorum.
+    /// Requests a lease renewal from the Raft leader. If this node is the leader, it renews its own lease, but only if
+    /// a quorum has responded recently (according to `standing`).
     pub(super) fn renew_lease(&mut self, standing: Option<Standing>) {
         let Some(epoch) = self.this().filter(|info| !info.fenced).map(|info| info.epoch) else { return };
         let asking = Asking { node: self.node(), epoch };

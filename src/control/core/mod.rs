@@ -1,13 +1,14 @@
-//! The control core's state machine: it turns requests into proposals for the metadata log, applies committed entries
-//! to the metadata, and sends each shard the changes to its partitions.
+//! The control core's state machine. It turns requests into proposals for the metadata log, and applies committed
+//! entries to the metadata. It also tells each shard about changes to the shard's partitions.
 //!
 //! This module runs on the control core and is pure. At most one proposal is in flight; requests that arrive meanwhile
-//! share the next entry and its flush. Every node, leader or not, plans proposals against its own image (its copy of
-//! the metadata). Conflicts are resolved when entries are applied.
+//! are batched into the next entry. Every node, leader or not, plans proposals against its own image (its copy of the
+//! metadata). Conflicts are resolved when entries are applied.
 //!
-//! The node durably stores which shard owns a partition before it assigns the partition to that shard. A request is
-//! answered once the shards have applied its change. The node need not wait for the shard that forwarded the request,
-//! because that shard handles messages in order and receives the change before the reply.
+//! Before a partition is assigned to a shard, the node durably stores which shard owns the partition.
+//!
+//! A request is answered once the shards have applied its change. The shard that forwarded the request is not waited
+//! for: it handles messages in order, so it applies the change before it sees the reply.
 
 mod gather;
 mod groups;
@@ -113,8 +114,8 @@ pub struct Control {
     phase: Phase,
     /// All committed metadata, plus this node's partition-to-shard mapping. The mapping may not be durable yet.
     image: Image,
-    /// Whether this incarnation has registered. If it has, and the metadata no longer lists this node, then the node
-    /// was removed from the cluster.
+    /// Whether this incarnation has registered. A node that has registered and is then missing from the metadata was
+    /// removed from the cluster.
     is_registered: bool,
     /// Leader of the metadata log; nothing is proposed while there is none.
     leader: Option<NodeId>,
@@ -146,12 +147,12 @@ pub struct Control {
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
-    /// The part of the shards' shutdown timeout that will remain when [`Timer::Stop`] next fires.
+    /// Time left for the shards to stop, counted from when [`Timer::Stop`] next fires.
     stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// Requests with a number below this one have passed their read barrier: the image includes everything that was
-    /// committed before they arrived.
+    /// The read barrier. If a request has a lower number, the image includes everything that was committed before the
+    /// request arrived.
     barrier: RequestNo,
     /// Requests queued for the next entry.
     queue: VecDeque<RequestNo>,
@@ -192,8 +193,9 @@ enum Phase {
     },
     /// Stays up a moment longer, so that clients can learn the new leaders from this node.
     Lingering,
-    /// Waits until every shard has stopped. `assigned` is false if the shards never got their partitions. No
-    /// assignments are sent in that case, because the metadata may still describe an earlier incarnation of this node.
+    /// Waits until every shard has stopped. `assigned` is false if the stop came before the shards got their
+    /// partitions. The shards then get no assignments at all, because the metadata may still describe this node's
+    /// previous incarnation.
     Stopping {
         assigned: bool,
     },
@@ -205,8 +207,8 @@ enum Phase {
 
 #[derive(Debug, Default)]
 struct Shard {
-    /// Partitions that the shard recovered from its journal. `None` until recovery ends. The field is reset to `None`
-    /// once the list has been checked against the stored partition-to-shard mapping.
+    /// Partitions that the shard recovered from its journal. `None` until recovery ends, and again after `reconcile`
+    /// has consumed the list.
     recovered: Option<Vec<PartitionId>>,
     applied: Revision,
     stopped: bool,
@@ -531,8 +533,8 @@ impl Control {
         self.look_at_groups(true);
     }
 
-    /// Handles a metadata update. Calls `publish` to send the changes to the shards, but only if the shards have their
-    /// first assignments and have not stopped.
+    /// Handles a metadata update. Calls `publish` to send the changes to the shards, unless the shards have stopped or
+    /// still await their first assignments.
     fn act_on_image(&mut self, publish: impl FnOnce(&mut Self)) {
         match self.phase {
             Phase::Starting => self.assign_when_all_recovered(),
@@ -703,8 +705,10 @@ impl Control {
         }
     }
 
-    /// Whether every shard will have applied `revision` by the time the client gets the reply to request `no`. For the
-    /// shard that forwarded the request, it is enough that the revision was sent: shards handle messages in order.
+    /// Whether the reply to request `no` may be sent: all shards must have applied `revision` first.
+    ///
+    /// The shard that forwarded the request is an exception. It handles messages in order, so `revision` only has to be
+    /// sent to it before the reply.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.asker) {
             Some(Asker::Session { shard, .. }) => Some(shard),

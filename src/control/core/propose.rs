@@ -1,12 +1,13 @@
 //! Builds the next entry of the metadata log, and handles its outcome.
 //!
-//! This module runs on the control core and is pure. Commands are first applied to the draft, a copy of the image. Each
-//! request therefore sees the changes of earlier requests in the same entry. A request that changes nothing is answered
-//! without a log write. Results from the draft are valid only if the entry is committed with the predicted outcomes.
+//! This module runs on the control core and is pure. Commands are first applied to a draft: a copy of the image (this
+//! node's metadata). Each request therefore sees the changes of earlier requests in the same entry. A request that
+//! changes nothing is answered without a log write. The draft only predicts each command's outcome. Results based on
+//! the draft are used only if the committed entry has the same outcomes.
 //!
-//! In a cluster, the image may lack a change that another node has already acknowledged. So a request is answered from
-//! the image alone only after a read barrier. The barrier is any committed entry, even an empty one, that this node
-//! proposed after the request arrived.
+//! In a cluster, the image may lack a change that another node has already acknowledged. A request that writes nothing
+//! must therefore wait for a read barrier: this node proposes an entry after the request arrives, and waits for the
+//! commit. Any entry will do, even an empty one.
 
 use std::collections::BTreeSet;
 
@@ -48,8 +49,7 @@ enum Own {
     Listeners,
     Unfence,
     TakeControl,
-    /// Sets the cluster-wide defaults from this node's config file. This covers the settings that must be the same on
-    /// all nodes.
+    /// Sets cluster-wide defaults from this node's config file, for the settings that must be the same on all nodes.
     Defaults,
     ReserveIds,
     AlterIsr,
@@ -69,8 +69,8 @@ struct InEntry {
     goes_on: bool,
     /// Whether the request must wait for this entry as its read barrier, because the image may be stale.
     needs_barrier: bool,
-    /// The request's commands in this entry. Each pair holds the command's index in the entry, and the indexes of the
-    /// request items (such as topics) that receive its results.
+    /// The request's commands in this entry, as `(index of the command in the entry, item indexes)`. The items are the
+    /// parts of the request, such as topics, that get their results from the command.
     steps: Vec<(usize, Vec<usize>)>,
     /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
     held: Vec<(Step, Outcome)>,
@@ -549,8 +549,8 @@ impl Control {
     }
 }
 
-/// Whether this kind of request is retried automatically until it succeeds. Such requests get no read barrier, because
-/// one barrier entry per retry would flood the log.
+/// Whether this kind of request is retried automatically until it succeeds. Such requests skip the read barrier;
+/// otherwise every retry would add an entry to the metadata log.
 fn is_repeated(request: &Request) -> bool {
     match request {
         Request::CreateTopics { topics, .. } => topics.iter().all(|topic| topic.automatic),

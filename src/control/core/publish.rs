@@ -1,8 +1,10 @@
 //! Sends partition assignments to the shards: the full set at startup, then the changes from each committed entry.
 //!
-//! This module runs on the control core and is pure. The node durably stores a partition's placement (which shard owns
-//! it) before it assigns the partition to that shard. New changes are merged while that write is in flight, or while
-//! shards are still applying earlier changes. This bounds the backlog, and every shard still sees revisions in order.
+//! This module runs on the control core and is pure. Before a partition is assigned to a shard, the node durably stores
+//! which shard owns the partition.
+//!
+//! New changes have to wait while that write is in flight, or while shards are still applying earlier changes. Waiting
+//! changes are merged, which bounds the backlog. Every shard still sees revisions in order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -50,14 +52,15 @@ impl Batch {
 /// Changes that were sent to the shards, and changes that are still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Publications {
-    /// The batch that is waiting for its changes to the partition-to-shard mapping to become durable.
+    /// The batch that is held back until its write to the partition-to-shard mapping is durable, with the id of that
+    /// write.
     keeping: Option<(KeepId, Batch)>,
     /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
     keep_failed: bool,
     keep_next: u64,
     /// Batches to send after the one in `keeping`, in order.
     waiting: VecDeque<Batch>,
-    /// Revisions that were sent to the shards and that some shard has not applied yet.
+    /// Revisions that were sent to the shards but are not yet applied by all of them.
     told: VecDeque<Revision>,
     /// The list of nodes that was last sent to the shards.
     nodes: Option<Arc<[PeerNode]>>,
@@ -112,9 +115,9 @@ impl Control {
         self.push_publication(all, strays.into_iter().collect(), changes);
     }
 
-    /// Reconciles the stored partition-to-shard mapping with the logs that the shards recovered. Where they disagree,
-    /// the logs win. A log may exist although its shard was never recorded in the mapping. Logs also move between
-    /// shards when the node starts with a different shard count.
+    /// Reconciles the stored partition-to-shard mapping with the logs that the shards recovered. The two can disagree:
+    /// a log may be missing from the mapping, or may have moved because the node's shard count changed. The mapping is
+    /// then corrected to match the logs.
     ///
     /// A log is unassigned if its partition no longer has a replica on this node, for example because the topic was
     /// deleted.
@@ -161,7 +164,7 @@ impl Control {
         self.image.partition(partition).is_some_and(|p| p.replicas.contains(&self.node()))
     }
 
-    /// Chooses a shard for each of the topic's partitions that has a replica on this node and no shard yet.
+    /// Chooses a shard for each of the topic's replicas on this node, unless the replica already has a shard.
     fn place(&mut self, topic: &Topic, changes: &mut Placements) {
         for (partition, shard) in self.load.place(topic, self.node(), &self.image) {
             self.image.put_local_shard(partition, shard);

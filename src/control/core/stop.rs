@@ -2,12 +2,12 @@
 //!
 //! 1. It hands leadership over to other nodes.
 //! 2. It stays up a moment so that clients can learn the new leaders.
-//! 3. It stops its shards, which flush.
+//! 3. It stops its shards, which flush their writes.
 //! 4. It fences itself, so that the other nodes need not detect its absence.
 //!
-//! Without step 2, clients would learn of the new leaders from other nodes, in a response that no longer lists this
-//! node. librdkafka 2 then forgets the node and the partitions that it led, and waits a second before it looks up their
-//! new leaders.
+//! Step 2 avoids a stall in librdkafka 2. Otherwise the client would get its metadata from another node, and that
+//! response would no longer list this node. librdkafka then forgets this node and the partitions that it led, and waits
+//! a second before it looks up their new leaders.
 //!
 //! This module runs on the control core and is pure. Each step has a timeout. If a step is not committed in time, the
 //! other nodes complete the work by fencing the unresponsive node.
@@ -42,8 +42,8 @@ impl Control {
         self.is_registered && self.image.nodes.keys().any(|node| *node != self.node())
     }
 
-    /// Advances the leadership handover through its two waits. First, the metadata log must mark this node as stopping.
-    /// Then every shard must apply that revision.
+    /// Advances the leadership handover. The handover first waits for a committed entry that marks this node as
+    /// stopping, and then for every shard to apply that entry.
     pub(super) fn go_on_leaving(&mut self) {
         if self.phase == (Phase::Leaving { left: None }) && self.this().is_none_or(|info| info.stopping) {
             self.phase = Phase::Leaving { left: Some(self.image.revision) };
@@ -69,8 +69,8 @@ impl Control {
 
     /// Waits up to one more `STOP_STEP` for the shards, unless all have stopped or the timeout is used up.
     ///
-    /// The timeout is counted in short steps instead of as one deadline. Otherwise, pausing the process could use up
-    /// the whole timeout while the shards cannot run.
+    /// The timeout is counted down in short steps. A single deadline could pass while the process is suspended, which
+    /// would leave the shards no time to stop.
     pub(super) fn wait_for_shards(&mut self) {
         if self.stop_wait.is_zero() || self.shards.iter().all(|s| s.stopped) {
             return self.on_all_stopped();

@@ -1,8 +1,12 @@
 //! Connects the transaction coordinator with clients, shards, the group coordinator and other nodes.
 //!
-//! This module runs on the control core and is pure. A node has two roles. As a coordinator, it handles producers'
-//! requests and sends markers. As a partition leader, it appends markers and asks coordinators to verify that a
-//! partition is part of a transaction. A node's calls to itself skip the network.
+//! This module runs on the control core and is pure. A node has two roles:
+//!
+//! - As a coordinator, it handles producers' requests and sends transaction markers.
+//! - As a partition leader, it appends the markers. It also asks coordinators to verify that a partition is part of a
+//!   transaction.
+//!
+//! A node's calls to itself skip the network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,9 +23,9 @@ use highwater_shards::transaction::{Claim, Ending, Producer, Verification, Write
 use super::{Asker, Control};
 use crate::io::{Output, TxnCallId};
 
-/// Bit that is set in the id of a shard operation if the transaction coordinator submitted the operation.
+/// Flag bit in a shard operation's id: the transaction coordinator submitted the operation.
 const OF_COORDINATOR: u64 = 1 << 62;
-/// Bit that is set in the id of a shard operation if the operation appends a transaction marker.
+/// Flag bit in a shard operation's id: the operation appends a transaction marker.
 const OF_MARKER: u64 = 1 << 61;
 /// Timeout for replicating a transaction marker.
 const MARKER_WAIT: Duration = Duration::from_secs(5);
@@ -29,15 +33,16 @@ const MARKER_WAIT: Duration = Duration::from_secs(5);
 /// Tracks the transaction requests in flight.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    /// What to do with the result of each request to this or another node, by request number.
+    /// What to do with the result of each pending request, keyed by request number. This covers both local and remote
+    /// requests.
     then: BTreeMap<u64, Then>,
     /// Progress of each request that appends transaction markers, keyed by request number. The value holds one result
     /// per marker, and the number of markers still outstanding.
     marked: BTreeMap<u64, (Vec<Result<(), TxnError>>, usize)>,
     /// Maps each marker being appended to `(request number, index of the marker in that request)`.
     markers: BTreeMap<u64, (u64, usize)>,
-    /// Pending requests to verify that a partition is part of a transaction, kept so that duplicates can be dropped.
-    /// Each tuple is `(coordinator, requesting shard, the shard's request id)`.
+    /// Verifications in flight, as `(coordinator, requesting shard, the shard's request id)`. A verification checks
+    /// that a partition is part of a transaction. The set is used to drop duplicate requests.
     verifying: BTreeSet<(NodeId, ShardId, u64)>,
 }
 
@@ -241,8 +246,8 @@ impl Control {
         }
     }
 
-    /// Runs the transaction coordinator's expired timers, and forwards its outputs. Returns `true` if there were
-    /// outputs, in which case the group coordinator may have new work.
+    /// Runs the transaction coordinator's expired timers, and forwards its outputs. Returns `true` if there were any
+    /// outputs, because they may have created work for the group coordinator.
     pub(super) fn work_transactions(&mut self) -> bool {
         self.transactions.refill_ids(std::iter::from_fn(|| self.ids.take()));
         self.transactions.on_timeout();

@@ -1,7 +1,7 @@
 //! Identities of nodes that do not belong to a cluster yet.
 //!
-//! This module is pure. A node is identified by its id and its disk together, because a node that comes back with
-//! another disk has lost everything that it had acknowledged.
+//! This module is pure. A node is identified by both its node id and its disk id. The node id is not enough: a node
+//! that restarts with a different disk has lost everything that it had acknowledged.
 
 use std::hash::Hasher as _;
 
@@ -36,8 +36,8 @@ impl Founders {
         unique.then_some(Self(members))
     }
 
-    /// Whether this list, as received from a peer, is valid: at most [`SEEDS_MAX`](super::SEEDS_MAX) members, sorted by
-    /// id, and no id twice.
+    /// Whether a list received from a peer is valid. It must have at most [`SEEDS_MAX`](super::SEEDS_MAX) members,
+    /// sorted by id and without duplicate ids.
     pub fn is_valid(&self) -> bool {
         self.0.len() <= super::SEEDS_MAX && self.0.windows(2).all(|pair| pair[0].node < pair[1].node)
     }

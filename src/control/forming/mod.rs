@@ -1,23 +1,30 @@
-//! Cluster formation: a node with an empty disk founds a cluster together with all other seeds, or joins one.
+//! Cluster formation: a node with an empty disk either joins a cluster, or founds one together with all other seeds.
+//! The seeds are the nodes listed in `cluster.seeds`. The founders are a cluster's initial members.
 //!
-//! This module runs on the control core and is pure: it resolves no names and opens no connections. It never founds a
-//! second cluster. [`Forming`] requests the seeds' identities in rounds, until one of three things is certain:
+//! This module runs on the control core and is pure: it resolves no names and opens no connections. [`Forming`] works
+//! in rounds. In each round, it asks every seed for its identity and for the founders that it proposes. The rounds end
+//! in one of three ways:
 //!
-//! - A seed is in a cluster: join it. If this node's current disk is among that cluster's founders, take part in
-//!   founding it, with the same members.
-//! - All seeds answered, are in no cluster, and *propose exactly the same founders as this node did before sending its
-//!   requests*: create the cluster with them. A single discovery round is not enough. If a seed's disk is wiped between
-//!   its answers to two other seeds, one of them knows the old disk and the other the new one, and each would create a
-//!   cluster of its own.
-//! - No further round can help: the result is [`Fatal`].
+//! - A seed is already in a cluster. This node joins that cluster. If the founders include this node with its current
+//!   disk, it starts as a founder instead, with the same list of founders.
+//! - All seeds answer, none is in a cluster, and all propose the same founders as this node. This node then founds the
+//!   cluster with them. It must have made its own proposal *before it sent this round's requests*.
+//! - No further round can help. The result is [`Fatal`].
 //!
-//! Why at most one cluster is founded: a node proposes one set of founders at a time. It counts a peer's matching
-//! response only if its own proposal was already the same when it sent the request. Suppose node x founded a cluster
-//! with set S, node y founded another with set T, and both disks still exist. After its final switch to S, x saw y
-//! propose S, so y's final switch to T came later. By symmetry, x's final switch came later than y's: a contradiction.
-//! The argument also holds if a node's disk was wiped, whether the sets contain its old disk or its new one.
+//! Founding takes more than one round, because a seed's disk may be wiped between its answers to two other seeds. One
+//! of the two would see the old disk and the other the new disk, and each would found its own cluster.
 //!
-//! No formation state has to survive a crash: a restarted node proposes anew. Only the result is stored.
+//! At most one cluster is ever founded. The proof is by contradiction:
+//!
+//! 1. A node proposes one set of founders at a time. It counts a matching response only if it already proposed that set
+//!    when it sent the request.
+//! 2. Suppose that node x founded a cluster with set S, node y founded another with set T, and both disks still exist.
+//! 3. After x last switched to S, it saw y propose S too. So y last switched to T after x last switched to S.
+//! 4. By symmetry, x switched after y. Both cannot be true.
+//!
+//! The proof also holds if a node's disk was wiped, whether the sets contain the old disk or the new one.
+//!
+//! Only the result is stored. A node that crashes during formation makes a new proposal after its restart.
 
 mod identity;
 mod rounds;
@@ -59,7 +66,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a node keeps retrying after it is rejected for a disk id mismatch. The rejection may be temporary: some
 /// seeds may not know yet that an operator has allowed the disk to be replaced.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
-/// Delay before a node first logs why it is waiting. Also the minimum delay before it logs a different reason.
+/// Delay before a waiting node first logs why it is waiting. It is also the minimum interval between two such messages
+/// with different reasons.
 const SAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum delay before a waiting node logs the same reason again.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
@@ -83,8 +91,8 @@ pub enum Standing {
         /// Hash of the founders that the node proposes; `None` until it has a proposal.
         proposes: Option<Digest>,
     },
-    /// The node permanently belongs to `cluster`. If it is not a founder itself, it learned the founders from
-    /// [`JoinAnswer::Welcome`].
+    /// The node permanently belongs to `cluster`. A node that joined later knows the founders from the
+    /// [`JoinAnswer::Welcome`] that it received.
     Formed {
         /// The cluster that the node is in.
         cluster: ClusterId,
@@ -96,7 +104,7 @@ pub enum Standing {
 /// Settings for bootstrapping or joining a cluster.
 #[derive(Clone, Debug)]
 pub struct FormingConfig {
-    /// This node, with its advertised address. A seed with the same address is this node itself.
+    /// This node's identity and advertised address. The node recognizes itself in `seeds` by this address.
     pub member: Member,
     /// The configured seeds. This node may omit itself from the list: it still counts as a seed if all other seeds list
     /// it.
@@ -143,7 +151,7 @@ pub enum Heard {
     Who(Box<Who>),
     /// The address belongs to this process itself.
     Myself,
-    /// The nodes authenticated each other, and one of them refused to continue.
+    /// Authentication succeeded, but one of the two nodes then rejected the other.
     Rejected(Rejection),
     /// The node was unreachable or its response was invalid, for the given reason.
     Failed(String),
@@ -187,8 +195,8 @@ pub enum Output {
         /// The first voters of the metadata log, including this node.
         founders: Founders,
     },
-    /// Store the cluster id and the founders durably, then start with an
-    /// empty metadata log, which the leader fills. This is the last output.
+    /// Store the cluster id and the founders durably, then start with an empty metadata log and catch up from the
+    /// leader. This is the last output.
     Joined {
         /// The cluster that admitted the node.
         cluster: ClusterId,
@@ -304,11 +312,11 @@ pub struct Forming {
     rng: Xoshiro256PlusPlus,
     phase: Phase,
     timer: Instant,
-    /// The initial members that this node proposes in its responses; changes only between discovery rounds.
+    /// The founders that this node proposes in its responses. The proposal changes only between rounds.
     proposal: Option<Founders>,
     pause: Duration,
-    /// Nodes that responded in the last round, or sent this node a request since then. Only nodes that know the
-    /// cluster's secret can do either, so the set is no larger than the cluster.
+    /// Nodes that responded in the last round, or have sent this node a request since then. The cluster's size bounds
+    /// this set, because only nodes that know the cluster's secret can get into it.
     heard: BTreeSet<NodeId>,
     call_next: u64,
     outputs: VecDeque<Output>,

@@ -11,7 +11,8 @@ use highwater_metadata::image::Endpoint;
 #[derive(Debug)]
 pub(super) struct AskedNode {
     target: Endpoint,
-    /// Whether the address is a seed. Any other address was named by an operator, and serves only for joining.
+    /// Whether the address is a seed. If not, an operator supplied the address, and it is used only to join an existing
+    /// cluster.
     is_seed: bool,
     /// Id of the request sent; `None` for this node's own address, which is not queried.
     pub(super) call: Option<CallId>,
@@ -53,7 +54,7 @@ impl AskedNode {
 #[derive(Debug)]
 pub(super) enum Verdict {
     Fatal(Fatal),
-    /// Other nodes have already bootstrapped a cluster whose initial members include this node and its current disk.
+    /// Other nodes have already founded a cluster. Its founders include this node with its current disk.
     Founded {
         cluster: ClusterId,
         founders: Founders,
@@ -63,8 +64,8 @@ pub(super) enum Verdict {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed responded, and none is in a cluster. If all other seeds propose the same founders, `agree` is the
-    /// digest of their proposal.
+    /// Every seed responded, and none is in a cluster. `agree` is the digest of the founders that the other seeds
+    /// propose. It is `None` if they disagree, or if one has no proposal yet.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,
@@ -73,8 +74,8 @@ pub(super) enum Verdict {
     Waiting(String),
 }
 
-/// Evaluates the seeds' responses. If `may_found` is true, this node can be a founder even when it is missing from its
-/// own seed list, provided that all other seeds list it.
+/// Evaluates the seeds' responses. A node that is missing from its own seed list can still be a founder, if `may_found`
+/// is true and all other seeds list the node.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
@@ -207,8 +208,8 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     }
 }
 
-/// Returns the node at a seed's address, and the digest of the founders that the seed proposes. The seed's host name
-/// must resolve to exactly one node. An error explains why the seed cannot take part in founding a cluster.
+/// Returns a seed's identity and the digest of the founders that it proposes. An error explains why the seed cannot be
+/// a founder, for example because its host name does not resolve to exactly one node.
 fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Member, Option<Digest>), String> {
     let name = show(&asked.target);
     let mut found: Option<(&Member, Option<&Who>)> = None;

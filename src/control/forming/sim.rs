@@ -31,7 +31,7 @@ pub(super) enum Planted {
 pub(super) struct Plan {
     pub seeds: usize,
     pub joiners: usize,
-    /// How many of 1000 messages are lost.
+    /// Number of messages lost per 1000.
     pub lost: u64,
     /// Extra delay before the last seed starts.
     pub late: Duration,
@@ -39,7 +39,7 @@ pub(super) struct Plan {
     pub wipes: usize,
     /// Whether some nodes omit themselves from their seed lists.
     pub brief: bool,
-    /// Whether all faults are concentrated in the second or so during which the cluster forms.
+    /// Whether all faults happen within about a second, while the cluster is forming.
     pub hot: bool,
     pub planted: Planted,
 }
@@ -469,7 +469,7 @@ impl World {
         self.nodes.iter().all(|node| node.formed.is_some())
     }
 
-    /// Returns the time and text of each message in which the node reported why it was waiting.
+    /// Returns the node's reports of why it was waiting, each with its time.
     pub(super) fn waited(&self, node: usize) -> &[(Instant, String)] {
         &self.nodes[node].waited
     }

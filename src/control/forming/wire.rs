@@ -26,7 +26,8 @@ const WHO: Schema = Schema { name: "answer about a node's identity", kind: 0x020
 const JOINING: Schema = Schema { name: "request to join", kind: 0x0202, schema: 1 };
 const ANSWER: Schema = Schema { name: "answer to a request to join", kind: 0x0203, schema: 1 };
 
-/// A node's request to join the cluster, or a member's report of its current address. Safe to retry.
+/// A node's request to join the cluster. An existing member also sends it to report its current address. The request is
+/// safe to retry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Joining {
     /// The id, disk and current address of the requesting node.

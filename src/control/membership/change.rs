@@ -16,7 +16,7 @@ pub const CALL_CHANGE: u16 = 0x0302;
 const CHANGE: Schema = Schema { name: "change of the members", kind: 0x0302, schema: 1 };
 const CHANGED: Schema = Schema { name: "answer to a change of the members", kind: 0x0303, schema: 1 };
 
-/// A membership change that an operator requests. Safe to retry. New variants are added at the end.
+/// A membership change that an operator requests. Every change is safe to retry. Add new variants at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
     /// Join the cluster of the node at this address. The operator sends this to a node that is not in a cluster yet.

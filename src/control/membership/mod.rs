@@ -73,8 +73,8 @@ pub struct View {
     pub nodes: BTreeMap<NodeId, Node>,
     /// Whether a Raft membership change is in progress.
     pub is_changing: bool,
-    /// Whether the Raft group is still in a joint consensus that an earlier leader began. If so, both the old and the
-    /// new voters count.
+    /// Whether the Raft group is still in a joint consensus that an earlier leader began. If so, the nodes of both the
+    /// old and the new voter set count as voters.
     pub is_joint: bool,
     /// Target number of voters; `None` derives it from the cluster size.
     pub voters: Option<u32>,
@@ -180,9 +180,9 @@ impl View {
         others.min_by_key(|(id, node)| (node.behind.unwrap_or(u64::MAX), **id)).map(|(id, _)| *id)
     }
 
-    /// Returns a voter to replace a leader whose disk is full. The voter must have all log entries, which shows that it
-    /// has disk space. Returns `None` unless a majority of the voters have space, because a new leader could not commit
-    /// otherwise.
+    /// Returns a voter that can take over from a leader whose disk is full. A voter is assumed to have disk space if it
+    /// has all log entries. Returns `None` unless a majority of the voters have space, because the new leader would be
+    /// unable to commit.
     fn successor_with_space(&self) -> Option<NodeId> {
         let has_space = |(id, node): &(&NodeId, &Node)| {
             **id != self.leader && node.votes && node.silent < HEARD_WITHIN && node.behind == Some(0)
@@ -273,8 +273,9 @@ pub enum Admission {
     Refuse(Refused),
 }
 
-/// Decides whether to admit a joining node. `was_here` tells whether a node id has ever been in the cluster. A removed
-/// member is refused: with an empty disk it has forgotten its votes, and could vote twice in one term.
+/// Decides whether to admit a joining node. `was_here` tells whether a node id has ever been in the cluster. A node
+/// that was removed earlier is refused. If it came back with an empty disk, it would have forgotten its votes and could
+/// vote twice in one term.
 pub fn admit(
     cluster: ClusterId,
     nodes: &BTreeMap<NodeId, Node>,

@@ -77,8 +77,8 @@ fn setting(change: &ConfigChange) -> (&String, Option<&str>) {
     }
 }
 
-/// Checks that the setting's value is within this node's limits, and that every node supports the value. These checks
-/// are not repeated when the change is applied.
+/// Checks that the setting's value is within this node's limits, and that every node's release supports the value.
+/// These checks run only during planning, not when the committed change is applied.
 pub(super) fn check(name: &str, value: Option<&str>, basis: &Basis<'_>) -> Result<(), Refusal> {
     if let Some(value) = value {
         basis.defaults.check(name, value)?;

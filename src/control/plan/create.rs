@@ -85,7 +85,7 @@ fn new_topic(
     Ok(CreateTopic { id, name: topic.name.clone(), replicas, config, automatic: topic.automatic })
 }
 
-/// Draws a random id in the form of a version 4 UUID, so that it is none of Kafka's reserved ids.
+/// Generates a random topic id. The id is a version 4 UUID, so it cannot equal any of Kafka's reserved ids.
 fn draw_topic_id(entropy: &mut Xoshiro256PlusPlus) -> TopicId {
     let random = (u128::from(entropy.next_u64()) << 64) | u128::from(entropy.next_u64());
     let version = (random & !(0xf << 76)) | (0x4 << 76);

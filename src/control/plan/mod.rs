@@ -1,8 +1,9 @@
 //! Turns a request into commands for the metadata log, and builds the reply from the commands' outcomes.
 //!
-//! This module runs on the control core and is pure. A plan is checked against the metadata image to which its commands
-//! will be applied. Most invalid requests are therefore refused here and never reach the log. A request that is too
-//! large for one entry is split into several commands, called steps.
+//! This module runs on the control core and is pure. A request's commands form its *plan*, and each command is a
+//! *step*. A request that is too large for one log entry is split into several steps. Planning checks the request
+//! against the metadata image that the commands will be applied to. Most invalid requests are therefore refused here
+//! and never reach the log.
 
 mod configs;
 mod create;
@@ -42,8 +43,8 @@ pub struct Basis<'a> {
     pub node: NodeId,
 }
 
-/// The properties that every request has. To add a kind of request, handle it in `Terms::of`, and turn it into commands
-/// in [`Plan::new`].
+/// The properties common to all kinds of request, such as the timeout. To add a kind of request, handle it in
+/// `Terms::of`, and turn it into commands in [`Plan::new`].
 #[derive(Clone, Copy, Debug)]
 pub struct Terms {
     pub timeout: Duration,
@@ -152,14 +153,15 @@ impl Results {
 #[derive(Debug)]
 pub struct Plan {
     pub terms: Terms,
-    /// Whether the request sets the feature level explicitly, rather than raising it as a prerequisite.
+    /// Whether the request explicitly asks to set the cluster's feature level. This is false if the plan raises the
+    /// level only because another change needs it.
     sets_level: bool,
     /// The result of each item of the request; `None` until it is known.
     slots: Vec<Option<Result<Done, Refusal>>>,
-    /// Indexes of the items whose results rely on an entry that is not committed yet.
+    /// Indexes of the items whose results are tentative, because they depend on an uncommitted log entry.
     tentative: Vec<usize>,
-    /// For an election request, the partition of each item; `None` for other requests. If an election request lists no
-    /// partitions, this stays `None` until the plan has selected the partitions that need an election.
+    /// The partition of each item in a leader election request; `None` for other requests. If the request lists no
+    /// partitions, the plan selects those that need an election, and this is `None` until then.
     partitions: Option<Vec<PartitionRef>>,
     /// Steps that are still to be proposed, in order.
     steps: VecDeque<Step>,
@@ -258,8 +260,9 @@ impl Plan {
         self.steps.push_back(Step { command, slots, weight, partitions });
     }
 
-    /// If an item needs a higher feature level than the cluster has, prepends a step that raises the cluster's level.
-    /// `levels` yields the level that each item needs. Nodes that do not support the new level can no longer join.
+    /// Prepends a step that raises the cluster's feature level, if any item of the request needs a higher level.
+    /// `levels` yields the level that each item needs. Once the level is raised, nodes that do not support it cannot
+    /// join.
     fn raise_level(&mut self, levels: impl Iterator<Item = FeatureLevel>, image: &Image) {
         let needed = levels.zip(0..).filter(|&(_, slot)| self.slots[slot].is_none()).max();
         if let Some((level, slot)) = needed.filter(|&(level, _)| level > image.feature_level) {
@@ -288,8 +291,8 @@ impl Plan {
         self.steps.pop_front()
     }
 
-    /// Requeues steps that were left out of a proposal because they were predicted to change nothing. Call this when
-    /// the proposal failed or had an unexpected outcome, because the steps may then have an effect.
+    /// Requeues the `held` steps, which were left out of a proposal because they were predicted to be no-ops. Call this
+    /// if the proposal failed or had an unexpected outcome, because the prediction may no longer hold.
     pub fn put_back(&mut self, held: Vec<(Step, Outcome)>) {
         for (step, _) in held.into_iter().rev() {
             self.steps.push_front(step);
@@ -371,8 +374,8 @@ impl Plan {
         (self.terms.reply)(Results { items, partitions: self.partitions })
     }
 
-    /// Splits a replica assignment that is too large for one command. All parts but the last become `Stage` commands.
-    /// Returns the number of partitions staged, and the replica sets that are left for the final command.
+    /// Splits a replica assignment that is too large for one command. Every part but the last is sent ahead in a
+    /// `Stage` command. Returns the number of partitions sent ahead, and the replica sets left for the final command.
     fn stage(
         &mut self,
         by: NodeId,
@@ -482,7 +485,8 @@ fn resolve(topic: &TopicRef, image: &Image) -> Result<TopicId, Refusal> {
     Ok(id)
 }
 
-/// Refuses to delete an internal topic or add partitions to it: coordinators would no longer find their state.
+/// Refuses to delete an internal topic or add partitions to it. After either change, the group or transaction
+/// coordinators would no longer find their state.
 fn check_internal(id: TopicId, image: &Image) -> Result<(), Refusal> {
     if let Some(name) = image.topic_by_id(id).map(|topic| &*topic.name).filter(|name| is_internal(name)) {
         let content = if name == OFFSETS_TOPIC {

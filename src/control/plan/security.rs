@@ -7,8 +7,8 @@ use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::SecurityChange;
 
-/// Matching a DeleteAcls filter against this many ACLs takes about as long as changing one partition. The work per log
-/// entry is limited by a count of partition changes, so a filter is charged at this rate.
+/// Each log entry has a work budget, measured in partition changes. Matching a DeleteAcls filter against this many ACLs
+/// counts as one partition change, because it takes about as long.
 const ACLS_PER_PARTITION: usize = 100;
 
 pub(super) fn changes(plan: &mut Plan, changes: &[SecurityChange], image: &Image) {

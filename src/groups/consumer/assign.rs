@@ -75,8 +75,8 @@ fn uniform(members: Vec<Candidate<'_>>, topics: &BTreeMap<TopicId, u32>) -> Vec<
     shares
 }
 
-/// Picks two subscribers `(from, to)` such that moving a partition of `topic` between them improves the balance.
-/// Returns `None` if there is no such pair.
+/// Picks the subscriber that should give up a partition of `topic`, and the subscriber that should receive it. Returns
+/// `(giver, receiver)`, or `None` if no such move would improve the balance.
 fn widest_gap(
     shares: &[Partitions],
     sizes: &[usize],

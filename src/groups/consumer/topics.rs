@@ -36,16 +36,16 @@ pub fn compile(pattern: &str) -> Option<Regex> {
     build(&format!(r"\A(?:{pattern})\z"))
 }
 
-/// A member's topic permissions. If a topic matches the member's regex but is not permitted, it is not assigned to the
-/// member.
+/// The topics that a member may be assigned through its regex subscription. A matching topic is skipped if the member
+/// lacks permission for it.
 #[derive(Debug, Default, PartialEq)]
 pub enum Rights {
-    /// This coordinator has not yet received a heartbeat from the member. If ACLs exist, the member's regex matches
-    /// only topics that are already in its target assignment.
+    /// The permissions are unknown, because the member has not yet sent a heartbeat to this coordinator. If the cluster
+    /// has ACLs, the member is permitted only the topics already in its target assignment.
     #[default]
     Unknown,
     All,
-    /// The member is permitted only the topics on which the ACLs grant this client `Describe`.
+    /// The member is permitted a topic only if the ACLs grant this client `Describe` on the topic.
     Of(Arc<Subject>),
 }
 
@@ -108,8 +108,8 @@ impl Topics {
         has_changed
     }
 
-    /// Returns the topics that match the member's regex and that `rights` permits, or `None` if no matching topic is
-    /// forbidden.
+    /// Filters the topics that match the member's regex, and returns those that `rights` permits. Returns `None` if all
+    /// of them are permitted.
     fn restrict(&self, image: &Image, member: &ConsumerMember, rights: &Rights) -> Option<BTreeSet<TopicId>> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
         let may_get = |id: &TopicId| match rights {

@@ -1,9 +1,11 @@
 //! The groups that this node coordinates.
 //!
-//! This module is pure. The inputs are the latest metadata, requests, shard responses and results from the metadata
-//! log. The outputs are replies, shard operations and group changes. A group is created by its first member or first
-//! committed offset. When another node becomes the leader of a slot (a partition of the offsets topic), the slot's
-//! groups are dropped here.
+//! This module is pure. Its inputs are requests, the latest metadata, responses from shards, and the results of
+//! metadata log proposals. Its outputs are replies, operations for shards, and group changes to store in the metadata
+//! log.
+//!
+//! A group is created by its first member or first committed offset. Each group maps to a *slot*, which is a partition
+//! of the offsets topic. When another node becomes the leader of a slot, this node unloads the slot's groups.
 
 mod removal;
 mod sessions;
@@ -91,7 +93,7 @@ enum Waiter {
     Commit(AskId, Instant),
     /// A client's request to delete offsets. The request's results are collected in `Coordinator::partial`.
     Delete(AskId),
-    /// The group is removed once its offsets are deleted.
+    /// The removal of a group, which continues once the group's offsets are deleted.
     Remove,
     /// A request to end a transaction.
     Marker(AskId),
@@ -103,7 +105,7 @@ enum Waiter {
 struct Fetch {
     ask: AskId,
     index: PartitionIndex,
-    /// The response is sent once [`Slot::ended`], the partition's count of completed commits, reaches this value.
+    /// The response waits until the partition has completed this many commits in total (see [`Slot::ended`]).
     after: u64,
     fetch: FetchOffsets,
     requires_stable: bool,
@@ -128,7 +130,7 @@ pub struct Coordinator {
     active: BTreeSet<PartitionIndex>,
     /// The latest cluster metadata; empty while this node is not participating in the cluster.
     image: Image,
-    /// When `image` arrived.
+    /// The time at which `image` arrived.
     image_at: Instant,
     /// The partition count of the offsets topic.
     slot_count: usize,
@@ -140,8 +142,8 @@ pub struct Coordinator {
     timers: TimerTable<Timer>,
     /// Groups whose state is to be stored in the metadata log.
     to_store: BTreeSet<String>,
-    /// The changes in the in-flight metadata log proposal, in order. Each is a group id, with `true` if the change
-    /// removes the group.
+    /// `(group id, whether the group is being removed)` for each change in the in-flight metadata log proposal, in
+    /// order.
     storing: Vec<(String, bool)>,
     /// The per-item results so far of each pending OffsetDelete or DeleteGroups request.
     partial: BTreeMap<AskId, Vec<Option<Result<(), GroupError>>>>,
@@ -151,8 +153,9 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Creates a coordinator without groups. `lease` is how long a deposed leader may keep acting as the leader.
-    /// `first_delay` is how long the first rebalance of a group waits for further members.
+    /// Creates a coordinator without groups. `lease` is the duration of a leadership lease: how long a deposed
+    /// coordinator may keep serving its groups. `first_delay` is how long a group's first rebalance waits for more
+    /// members.
     pub fn new(node: NodeId, lease: Duration, first_delay: Duration) -> Self {
         Self {
             node,
@@ -343,8 +346,8 @@ impl Coordinator {
         }
     }
 
-    /// Handles a request. Its reply may come later. `leads` is false while this node's leadership lease is expired,
-    /// and once the node is stopping.
+    /// Handles a request; the reply may come later. `leads` tells whether this node may act as a leader. It is false if
+    /// the node's leadership lease has expired or the node is stopping.
     pub fn handle(&mut self, draw: &mut dyn Draw, ask: AskId, request: GroupRequest, leads: bool) {
         // Only commits and their administration may be about a group without a name, as in Kafka.
         let check = |this: &Self, group: &str| {

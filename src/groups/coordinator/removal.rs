@@ -1,4 +1,5 @@
-//! Removes offsets and groups on request or on expiry, and removes the offsets of deleted topics. Pure.
+//! Removes groups and committed offsets when a client deletes them or when they expire. Also removes the committed
+//! offsets of deleted topics. This module is pure.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,8 @@ impl Coordinator {
         names.iter().for_each(|name| self.remove_orphans(name));
     }
 
-    /// Removes a group's offsets for nonexistent topics, so that a recreated topic does not inherit them.
+    /// Removes the group's offsets in topics that no longer exist. A new topic with the same name must not inherit
+    /// them.
     pub(super) fn remove_orphans(&mut self, group: &str) {
         let gone = self.partitions_of(group, |topic| self.image.topic(topic).is_none());
         self.remove_offsets(group, gone, Waiter::Nobody);

@@ -8,8 +8,8 @@ use highwater_shards::time::Instant;
 
 use super::Coordinator;
 
-/// How long a node without a leadership lease answers OffsetFetch with `Loading` before it switches to
-/// `NotCoordinator`. The period starts at the lease's expiry or at the last metadata change, whichever is later.
+/// How long a node keeps answering OffsetFetch with `Loading` while it has no leadership lease. Afterwards it answers
+/// `NotCoordinator`. The time counts from the lease's expiry or the last metadata change, whichever is later.
 const LEASE_EXPECTED_FOR: Duration = Duration::from_secs(10);
 
 impl Coordinator {
@@ -30,13 +30,13 @@ impl Coordinator {
         self.lease_until.is_none_or(|until| until > self.now)
     }
 
-    /// Checks that this node may answer an OffsetFetch request for the group. Without a lease (`leads` is false), the
-    /// node answers `Loading` at first. After `LEASE_EXPECTED_FOR` it answers `NotCoordinator`, so that clients look
-    /// for another coordinator.
+    /// Checks that this node may answer an OffsetFetch request for the group. `leads` is false if the node has no
+    /// leadership lease. Such a node answers `Loading` for a while (`LEASE_EXPECTED_FOR`). Then it answers
+    /// `NotCoordinator`, so that clients look for another coordinator.
     ///
-    /// `Loading` comes first because librdkafka retries after that error. After `NotCoordinator`, librdkafka does not
-    /// read its new partitions until the next rebalance. This matters in a controller failover: the new controller
-    /// commits pending assignments before it grants leases, so members fetch offsets while this node has no lease.
+    /// A short gap in the lease is normal in a controller failover. The new controller commits pending assignments
+    /// before it grants leases, so members fetch offsets during the gap. librdkafka retries after `Loading`. After
+    /// `NotCoordinator`, it would not consume its newly assigned partitions until the next rebalance.
     pub(super) fn check_fetch(&self, group: &str, leads: bool) -> Result<(), GroupError> {
         let contact = self.lease_until.map_or(self.image_at, |until| until.max(self.image_at));
         if !leads && self.now >= contact + LEASE_EXPECTED_FOR {

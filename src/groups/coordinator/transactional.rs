@@ -14,11 +14,11 @@ use crate::record::Logged;
 use crate::slot::{Commit, Txn};
 
 impl Coordinator {
-    /// Appends offsets to the transaction of `producer`. The reply is [`GroupReply::CommitOffsets`].
+    /// Commits offsets as part of the transaction of `producer`. The reply is [`GroupReply::CommitOffsets`].
     ///
-    /// The caller must first have the transaction coordinator verify the transaction. `stamp` is the logical time that
-    /// the verification returned. `epoch` is the leader epoch of the group's offsets partition at the start of the
-    /// verification.
+    /// The caller must first verify the transaction with the transaction coordinator.
+    /// - `stamp` is the logical timestamp from the transaction coordinator's reply.
+    /// - `epoch` is the leader epoch that the group's offsets partition had when the verification began.
     pub fn commit_in_transaction(
         &mut self,
         ask: AskId,
@@ -56,8 +56,9 @@ impl Coordinator {
         }
     }
 
-    /// Appends a transaction marker to an offsets partition that this node leads in `epoch`. The reply,
-    /// [`GroupReply::CommitOffsets`], is sent once the transaction's offsets are applied or dropped.
+    /// Appends a transaction marker to partition `index` of the offsets topic. This node must be its leader in `epoch`.
+    /// Replies with [`GroupReply::CommitOffsets`] once the transaction's offsets are applied (commit) or dropped
+    /// (abort).
     pub fn end_transaction(&mut self, ask: AskId, index: PartitionIndex, epoch: LeaderEpoch, ending: Ending) {
         match self.slots.get_mut(&index).filter(|slot| slot.epoch == epoch && slot.is_ready()) {
             Some(slot) => {

@@ -1,5 +1,5 @@
-//! Tests of the coordinator against a simulated metadata image and partition log. A prefix such as `g27` in a test's
-//! name is the number of the group protocol rule that the test checks.
+//! Tests of the coordinator against a simulated metadata image and partition log. The group protocol's rules are
+//! numbered, and a test whose name starts with `g27` checks rule 27.
 
 mod classic;
 mod consumer;

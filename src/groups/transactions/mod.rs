@@ -1,9 +1,11 @@
-//! The transaction coordinator. It runs two-phase commits and logs their state in `__transaction_state`. The partitions
-//! of that topic are called "slots", and each node serves the slots that it leads.
+//! The transaction coordinator. It runs two-phase commits and logs their state in `__transaction_state`. A "slot" is
+//! one partition of `__transaction_state`. Each node serves the slots that it leads.
 //!
-//! This module is pure and runs on the control core. `rules.rs` has the state transitions of one transactional id, and
-//! `stored.rs` has the record format. `progress.rs` sequences requests, log writes and markers. This file loads the
-//! slots and exchanges operations with the shards.
+//! This module is pure and runs on the control core.
+//! - This file loads the slots, and sends their reads and writes to the shards.
+//! - `rules.rs` has the state transitions of one transactional id.
+//! - `stored.rs` has the record format.
+//! - `progress.rs` decides when to write to the log, send markers and reply.
 //!
 //! Once a slot is loaded, each change is applied in memory first and written to the log afterwards. A failed write is
 //! retried with the newest state. A reply or marker is sent only after the state that it depends on is replicated.
@@ -49,8 +51,8 @@ struct Entry {
     id: Arc<str>,
     slot: PartitionIndex,
     txn: Option<Transaction>,
-    /// The version of `txn`, incremented on each change. `stored` is the latest version in the log, so
-    /// `stored <= version`.
+    /// The in-memory version of `txn`, incremented on each change. The field `stored` is the newest version that has
+    /// reached the log.
     version: u64,
     stored: u64,
     /// The value of `version` when `txn` entered its current state.
@@ -66,8 +68,8 @@ struct Entry {
 #[derive(Debug)]
 struct Marking {
     ending: Ending,
-    /// The partitions that still need the marker. The value is the leader epoch in the partition's in-flight marker
-    /// request, or `None` if no request is in flight.
+    /// The partitions that still need the marker. While a marker is in flight to a partition, the value is the epoch of
+    /// the leader that it was sent to. Otherwise the value is `None`.
     left: BTreeMap<PartitionId, Option<LeaderEpoch>>,
 }
 
@@ -103,8 +105,8 @@ pub struct TxnCoordinator {
     now: Instant,
     wall_ms: i64,
     image: Image,
-    /// The slots that this node leads. Each write to a slot is tagged with the transactional id's key in `entries` and
-    /// the `Entry::version` that it stores.
+    /// The slots that this node leads. Each write carries a `(No, u64)` tag: the transactional id's key in `entries`,
+    /// and the `Entry::version` being written.
     slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
     /// The slots that may have an operation to submit, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
@@ -112,7 +114,7 @@ pub struct TxnCoordinator {
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The counter that generates both the keys of `entries` and `Stamp` serial numbers. It holds the last value used.
+    /// The last number issued, either as a key of `entries` or as the serial number of a `Stamp` (a logical timestamp).
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,

@@ -17,8 +17,10 @@ const RETRY: Duration = Duration::from_millis(50);
 /// How long an idle transactional id is kept (Kafka's `transactional.id.expiration.ms`).
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Returns the duration of the timer for `txn`, and the timer's start time in ms since the Unix epoch. Depending on the
-/// transaction's state, the timer aborts the transaction, resends its markers or expires the idle transactional id.
+/// Returns `(duration, start)` for the timer of `txn`. The start is in ms since the Unix epoch. When the timer fires:
+/// - an ongoing transaction is aborted;
+/// - a committing or aborting transaction resends its markers;
+/// - an idle transactional id expires.
 fn lifetime(txn: &Transaction) -> (Duration, i64) {
     match txn.state {
         TxnState::Ongoing => (Duration::from_millis(txn.timeout_ms.into()), txn.started_ms),
@@ -28,8 +30,8 @@ fn lifetime(txn: &Transaction) -> (Duration, i64) {
 }
 
 impl TxnCoordinator {
-    /// Restarts the timer and any unfinished work of a transactional id that was loaded after a failover. This is the
-    /// only place where timeouts use the wall clock.
+    /// Resumes a transactional id that was loaded after a failover: sets its timer and continues any unfinished commit
+    /// or abort. The timer's remaining time is computed from the wall clock, which no other timeout uses.
     pub(super) fn take_over(&mut self, no: No) {
         if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(lifetime) {
             let passed =
@@ -44,8 +46,8 @@ impl TxnCoordinator {
         Stamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
     }
 
-    /// Runs the state transition `change`. If it changes the transaction state, producer id or producer epoch, this
-    /// method queues the transaction for storing and restarts the transaction's timer.
+    /// Runs the state transition `change`. If the transaction state, producer id or producer epoch differs afterwards,
+    /// queues a log write and restarts the transaction's timer.
     fn change<T>(&mut self, no: No, change: impl FnOnce(&mut Rules<'_>, &mut Option<Transaction>) -> T) -> T {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let phase = |txn: &Transaction| (txn.state, txn.producer);

@@ -165,7 +165,8 @@ impl Rules<'_> {
         Ok(())
     }
 
-    /// Aborts an ongoing transaction that has timed out. Its producer may recover by requesting the new epoch.
+    /// Aborts an ongoing transaction that has timed out, and bumps the producer epoch. The producer can recover by
+    /// sending InitProducerId, which returns the new epoch.
     pub fn time_out(&mut self, txn: &mut Transaction) -> Result<(), TxnError> {
         self.bump(txn, Some(txn.producer))?;
         self.enter(txn, TxnState::Prepare(Outcome::Abort));
@@ -183,8 +184,8 @@ impl Rules<'_> {
         (txn.state, txn.updated_ms) = (state, self.wall_ms);
     }
 
-    /// Bumps the producer epoch to fence the current producer. A producer whose id and epoch equal `previous` may still
-    /// obtain the new epoch through InitProducerId.
+    /// Bumps the producer epoch to fence the current producer. `previous` is the old id and epoch of a producer that is
+    /// allowed to recover. That producer can get the new epoch through InitProducerId.
     fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);
         if epoch == EPOCH_MAX {

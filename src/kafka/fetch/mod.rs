@@ -1,19 +1,21 @@
-//! Fetch: reads from the shards that own the partitions, and answers once there are enough bytes, a partition has an
-//! error, or the client's maximum wait is over. Record bytes are sent without being copied.
+//! Fetch: reads from the shards that own the partitions. The response is sent when there are enough bytes, when a
+//! partition has an error, or when the client's maximum wait is over. Record bytes are sent without being copied.
 //!
-//! A client may send its rack (KIP-392). A leader in another rack then redirects the client to an in-sync follower in
-//! the client's rack, provided that the follower is known to have the requested offset. Any in-sync follower serves a
-//! client that sends a rack, up to the follower's own high watermark. If a follower rejects the fetch, the client falls
-//! back to the leader. A client without a rack reads from leaders only.
+//! A client that sends its rack can fetch from followers (KIP-392). Other clients read from leaders only.
+//! - A leader in another rack redirects the client to an in-sync follower in the client's rack. The leader must know
+//!   that the follower has the requested offset.
+//! - Any in-sync follower serves such a client, up to the follower's own high watermark.
+//! - If a follower rejects the fetch, the client falls back to the leader.
 //!
 //! This module is pure and runs on the shard core that has the client's connection. With [`sessions`], a request reads
 //! only the partitions that may have changed.
 //!
-//! The client's limit for the whole response is a byte budget, spent on the partitions in request order. Each read
-//! reserves part of the remaining budget, and releases the unused bytes when it completes. Once the budget is spent,
-//! partitions are still read with a limit of zero bytes, to get their offsets and errors. A batch that is larger than
-//! the limits is returned whole if the response would have no records otherwise, so that a consumer always makes
-//! progress.
+//! The client's size limit for the response is a byte budget, which the partitions use in request order. Each read
+//! reserves part of the budget, and returns the unused bytes when it completes. Once the budget is spent, the remaining
+//! partitions are read with a limit of zero bytes, to get their offsets and errors.
+//!
+//! A consumer must always make progress. If the response would otherwise have no records, it includes one whole batch
+//! even if that batch exceeds the size limits.
 
 mod sessions;
 pub(super) mod state;
@@ -52,8 +54,8 @@ pub(super) struct Fetch {
     timer_set: bool,
     /// Index of the first partition that has not been read yet.
     next: usize,
-    /// Bytes that further reads can add to the response: the response's limit, minus the buffered records and the bytes
-    /// reserved by in-flight reads.
+    /// Number of bytes still available to new reads. Buffered records and the reservations of in-flight reads are
+    /// already deducted from the response's size limit.
     budget: usize,
     /// Number of record bytes that are held for the response.
     held: usize,
@@ -72,8 +74,7 @@ struct Partition {
     bytes_max: usize,
     /// The byte limit of the partition's in-flight read, reserved from the request's budget.
     granted: usize,
-    /// Whether the partition's last read was forced to return the first batch, even if that batch exceeded the byte
-    /// limits.
+    /// Whether the partition's last read was allowed to exceed the byte limits in order to return its first batch.
     forced: bool,
     target: Option<(ShardId, PartitionId)>,
     /// Whether this node is a follower of the partition, and not its leader.
@@ -175,7 +176,8 @@ impl Fetch {
         Ok((fetch, Terms { id, epoch, forgotten, rack }))
     }
 
-    /// Adds a partition to this fetch, and records either the shard that serves the partition or the partition's error.
+    /// Adds a partition to this fetch, and looks up the shard that serves it. If the partition cannot be read here,
+    /// records its error instead.
     fn route(
         &mut self,
         this: NodeId,
@@ -197,8 +199,11 @@ impl Fetch {
         self.partitions.push(partition);
     }
 
-    /// Decides from the client's rack whether followers may serve each partition in `partitions[first..]`. This is a
-    /// separate step because the rack comes after the partitions in a request.
+    /// Applies the client's rack to `partitions[first..]` (KIP-392). Without a rack, a partition fails if this node is
+    /// only its follower. With a rack, each partition that this node leads gets its candidates for the preferred read
+    /// replica.
+    ///
+    /// This is a separate pass because a request encodes the rack after the partitions.
     fn choose_replicas(&mut self, first: usize, this: NodeId, image: &Image, rack: &str) {
         for partition in &mut self.partitions[first..] {
             let Some((_, id)) = partition.target else { continue };
@@ -498,8 +503,8 @@ fn without_partitions(header: &Header, code: ErrorCode, session: i32) -> Bytes {
     w.finish_frame(0)
 }
 
-/// A response under construction. Record bytes are kept in `records` to avoid copying them, and `w` holds all other
-/// fields. Each entry of `records` has the position in `w` at which its bytes belong.
+/// A response under construction. `w` holds everything except the record bytes, which stay in `records` to avoid a
+/// copy. Each entry of `records` is `(insertion position in w, record bytes)`.
 struct Parts {
     w: Writer,
     records: Vec<(usize, Vec<Bytes>)>,

@@ -26,7 +26,8 @@ pub(super) struct Session {
     pub(super) version: i16,
     pub(super) read_committed: bool,
     pub(super) rack: String,
-    /// The metadata revision at which the parked (idle) partitions were last routed and authorized.
+    /// The metadata revision that was used to find and authorize the parked (idle) partitions. When the revision
+    /// changes, they are all read again.
     pub(super) revision: Revision,
     pub(super) entries: BTreeMap<Key, Entry>,
     /// The partitions to read next, in order.

@@ -17,11 +17,11 @@ use crate::messages::admin::{CreatePartitionsRequest, CreateTopicsRequest, Delet
 use crate::request::{Header, KafkaConfig};
 use crate::wire::{DecodeError, Reader};
 
-/// The processing time charged to the request quota for each request, as a percentage of one second. The amount is
+/// The cost of one request under the `request_percentage` quota: 0.005% of a second, or 50 microseconds. The cost is
 /// fixed because shards work in batches and do not time individual requests.
 const REQUEST_PERCENT: f64 = 0.005;
-/// Maximum throttle time for the request and connection quotas. Responses do not report this delay, so clients cannot
-/// allow for it. It must stay below their timeouts.
+/// Maximum throttle time for the request and connection quotas. The limit must stay below client timeouts, because
+/// responses do not tell clients about this delay.
 const UNANNOUNCED_MAX: Duration = Duration::from_secs(1);
 
 /// The sender of a request.
@@ -48,8 +48,8 @@ pub(crate) struct Meter {
     client_id: String,
     /// The connection's allowance for each kind of quota, indexed by [`Quota`]. `None` means unlimited.
     allowances: [Option<Allowance>; QUOTAS.len()],
-    /// Whether the last Fetch was throttled. The Fetch after a throttled one is always served, so that other clients
-    /// that share the quota cannot starve this connection.
+    /// Whether the last Fetch was throttled. If so, the next Fetch is always served. This keeps other clients that
+    /// share the quota from starving this connection.
     has_waited: bool,
 }
 

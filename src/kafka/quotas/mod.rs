@@ -30,8 +30,7 @@ use super::wire::{DecodeError, Reader};
 const TYPES: [(EntityType, &str); 3] =
     [(EntityType::User, "user"), (EntityType::ClientId, "client-id"), (EntityType::Ip, "ip")];
 
-/// `(quota, Kafka's name for it, largest allowed value)` for each quota. Only quotas with integer values have a largest
-/// value.
+/// Each quota with its Kafka name and its maximum value. Only integer quotas have a maximum.
 const QUOTAS: [(Quota, &str, Option<f64>); 5] = [
     (Quota::Produce, "producer_byte_rate", Some(i64::MAX as f64)),
     (Quota::Fetch, "consumer_byte_rate", Some(i64::MAX as f64)),
@@ -51,7 +50,8 @@ fn entity_type(name: &str) -> Result<EntityType, Refusal> {
 }
 
 /// Checks that an entity or filter names each entity type at most once, and does not combine `ip` with another type.
-/// `count` is the number of components in the request, and `parts` holds them by type.
+/// `parts` holds the components by entity type. `count` is the number of components that were sent, including
+/// duplicates.
 fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), Refusal> {
     if parts.len() < count || (count > 1 && parts.contains_key(&EntityType::Ip)) {
         return Err(invalid("name each entity type once, and ip only by itself"));

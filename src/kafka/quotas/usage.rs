@@ -1,9 +1,11 @@
 //! Tracks the quota usage of a node's clients.
 //!
-//! A client's connections may be on any shards, so all shards share this table of atomics. Only requests that have a
-//! quota touch it. Usage is charged to accounts, which follow the generic cell rate algorithm (GCRA). An account stores
-//! one timestamp: the time at which its past usage will be paid off at the quota's rate. Once that time has passed,
-//! another account can reuse the table slot.
+//! All shards share this table of atomics, because a client's connections may be on different shards. Only requests
+//! that have a quota touch the table.
+//!
+//! Clients that share a quota are charged to one account, by the generic cell rate algorithm (GCRA). Usage is a debt
+//! that is paid off at the quota's rate. An account stores only the time at which its debt reaches zero. After that
+//! time, another account can reuse its table slot.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -15,7 +17,8 @@ use highwater_shards::time::Instant;
 /// Number of hash buckets. If a bucket has more than [`WAYS`] active accounts, the extra accounts share a slot.
 const BUCKETS: usize = 8192;
 const WAYS: usize = 8;
-/// The burst allowance. After being idle, a client may use its quota rate times this duration without being throttled.
+/// The burst allowance. An idle client saves up unused quota for at most this long, and can then spend it without being
+/// throttled.
 const BURST: Duration = Duration::from_secs(1);
 /// Maximum throttle time. Excess usage that would need a longer throttle time is forgiven.
 const THROTTLE_MAX: Duration = Duration::from_secs(300);
@@ -38,8 +41,8 @@ impl fmt::Debug for QuotaUsage {
 }
 
 impl QuotaUsage {
-    /// Adds usage to the account whose hash is `account`. `seconds` is the amount used, divided by the quota's rate.
-    /// Returns the throttle time for the account's clients.
+    /// Charges usage to the account whose hash is `account`, and returns the throttle time for its clients. `seconds`
+    /// is the usage in seconds of quota: 2 MB at a quota of 1 MB/s is 2.0.
     pub(super) fn charge(&self, now: Instant, account: u64, seconds: f64) -> Duration {
         let buckets = self.0.get_or_init(|| (0..BUCKETS).map(|_| Default::default()).collect());
         let bucket = &buckets[account as usize % BUCKETS];

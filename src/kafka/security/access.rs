@@ -103,8 +103,9 @@ impl Kafka {
         self.authorize(image, header, operation, Resource::Topic(name))
     }
 
-    /// Returns `found`, the result of a topic lookup, if the sender may do `operation` on the topic. Otherwise returns
-    /// an authorization error, which does not reveal whether a topic with that name exists.
+    /// Authorizes `operation` on a topic after its lookup. If the operation is allowed, returns the lookup result
+    /// `found` unchanged. Otherwise returns an authorization error, which does not reveal whether a topic with that
+    /// name exists.
     #[inline]
     pub(crate) fn authorize_found<'i>(
         &self,

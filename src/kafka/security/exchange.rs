@@ -27,7 +27,7 @@ pub(super) enum Next {
 
 pub(super) struct Exchange {
     pub mechanism: Mechanism,
-    /// The user whom the client claims to be; empty until it names one.
+    /// The user name that the client claims. It is empty until the client sends a name.
     pub claimed: String,
     nonce: String,
     state: State,

@@ -66,8 +66,8 @@ pub(crate) fn permitted(
     allowed
 }
 
-/// Yields `results`, one per [`permitted`] group, and then an endless run of authorization errors for the denied
-/// groups.
+/// Yields `results`, which has one entry per [`permitted`] group, and then yields authorization errors forever. When
+/// this is zipped with the reordered groups, each denied group gets an error.
 pub(crate) fn then_denied<T>(
     results: Vec<Result<T, GroupError>>,
 ) -> impl Iterator<Item = Result<T, GroupError>> {

@@ -128,8 +128,8 @@ impl Login {
         }
     }
 
-    /// Whether the frame may be handled as a request. `false` means that the frame was consumed as a SASL message, or
-    /// that the login has failed.
+    /// Whether the session may handle `frame` as a Kafka request. Returns `false` if this call consumed the frame as a
+    /// bare SASL message, or if the login has failed.
     #[inline]
     pub fn admits(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, frame: &Bytes) -> bool {
         cx.now < self.authenticated_until || self.admits_without_login(kafka, cx, frame)

@@ -60,8 +60,8 @@ impl Mechanism {
 pub struct SecurityConfig {
     /// The mechanisms that listeners with SASL offer.
     pub mechanisms: Vec<Mechanism>,
-    /// How long a SASL login is valid (KIP-368). With `None`, it lasts until the connection
-    /// closes or the token expires.
+    /// How long a SASL login is valid (KIP-368). With `None`, a login lasts until the connection closes or the client's
+    /// OAuth token expires.
     pub reauthenticate_after: Option<Duration>,
     /// Maps the subjects of client certificates to users.
     pub mapping_rules: MappingRules,

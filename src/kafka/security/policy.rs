@@ -1,4 +1,5 @@
-//! The authorization rule of every API. The match is exhaustive, so an API without a rule does not compile. Pure.
+//! The authorization rule of every API. The rules form an exhaustive `match`, so adding an API without a rule is a
+//! compile error. This module is pure.
 //!
 //! `tests/rights.rs` checks each rule, and `README.md` lists them.
 

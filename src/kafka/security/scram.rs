@@ -219,7 +219,7 @@ impl ScramClient {
     /// Returns the client's final message. This runs PBKDF2.
     ///
     /// # Errors
-    /// When the server's first message is malformed, or asks for too few or too many iterations.
+    /// Fails if the server's first message is malformed, or asks for too few or too many iterations.
     pub fn answer(&mut self, server_first: &[u8]) -> Result<String, ScramError> {
         let (scram, server_first) = (self.scram, text(server_first)?);
         let [nonce, salt, iterations] = attributes(server_first, ["r=", "s=", "i="])?;
@@ -239,7 +239,8 @@ impl ScramClient {
     /// Verifies the server's final message.
     ///
     /// # Errors
-    /// When the server does not have the user's credential.
+    /// Fails if the message is malformed or the server's signature is wrong. A wrong signature means that the server
+    /// does not have the user's credential.
     pub fn finish(&self, server_final: &[u8]) -> Result<(), ScramError> {
         let [signature] = attributes(text(server_final)?, ["v="])?;
         match &self.server_signature {

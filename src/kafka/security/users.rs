@@ -48,7 +48,7 @@ pub(crate) fn describe(
         .answer(&DescribeUserScramCredentialsResponse { results: results.collect(), ..Default::default() }))
 }
 
-/// A SCRAM mechanism's wire number and its new credential; `None` deletes the credential.
+/// One change to a user's credentials: `(SCRAM mechanism code, new credential)`. `None` deletes the credential.
 type Alteration<'a> = (i8, Option<&'a ScramCredentialUpsertion>);
 
 pub(crate) fn alter(

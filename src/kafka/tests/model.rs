@@ -1,6 +1,7 @@
 //! Simulates the shards and the control core behind a session. Replies from different shards arrive in random order.
-//! Checks that every fetch is answered once and within its limits, and that no watch is leaked. A watch asks a shard to
-//! report new records in a partition.
+//!
+//! The tests check that every fetch is answered once and within its limits. They also check that no fetch leaves a
+//! watch behind. A watch is a subscription to a partition's new records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

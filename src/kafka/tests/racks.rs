@@ -5,8 +5,11 @@ use super::fetch::request;
 use super::*;
 use crate::messages::fetch::{FetchRequest, PartitionData};
 
-/// Returns a client of node 1, which is in rack "a". Node 1 leads partition 0, whose followers are nodes 2 and 3 in
-/// rack "b", node 4 in rack "c", and node 5 without a rack. Node 1 also follows partition 4, which node 2 leads.
+/// Returns a client that is connected to node 1 of this cluster:
+///
+/// - Racks: node 1 is in "a", nodes 2 and 3 are in "b", node 4 is in "c", and node 5 has no rack.
+/// - Partition 0: node 1 leads, and all other nodes follow.
+/// - Partition 4: node 2 leads, and node 1 follows.
 fn client() -> Client {
     let mut image = image();
     for (id, rack) in [(1, Some("a")), (2, Some("b")), (3, Some("b")), (4, Some("c")), (5, None)] {

@@ -82,8 +82,8 @@ impl Client {
     }
 }
 
-/// Checks that `rights` are sufficient for the request. Also checks that each right is necessary: denying it fails the
-/// request, even if all other operations on its resource are allowed.
+/// Checks that `rights` are sufficient for the request, and that each right is necessary. The request must fail when
+/// one right is denied, even if all other operations on the same resource are allowed.
 fn needs<C: Call<Response: Debug>>(version: i16, rights: &[Right], body: C) -> ApiKey {
     let api = C::API;
     assert!(!Client::with_rights(rights).gets_denied(version, &body), "{api:?} {version} with {rights:?}");
@@ -358,8 +358,8 @@ fn one<T: Default>() -> [T; 1] {
     [T::default()]
 }
 
-/// Calls `check(config resource type, resource name, ACL resource)` twice: for the cluster's settings and for a topic's
-/// settings.
+/// Calls `check` twice: for the cluster's settings and for a topic's settings. The arguments are the config resource
+/// type, the resource name, and the resource that ACLs must cover.
 fn of_settings(check: impl Fn(i8, &str, Resource<'static>) -> ApiKey) -> ApiKey {
     check(4, "", CLUSTER);
     check(2, "events", EVENTS)

@@ -25,8 +25,9 @@ use super::route::find_partition;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
-/// The first version of EndTxn and TxnOffsetCommit that implements part 2 of KIP-890. EndTxn then bumps the producer
-/// epoch, and TxnOffsetCommit adds the group's offsets partition to the transaction.
+/// The first version of EndTxn and TxnOffsetCommit that uses transaction protocol version 2 (KIP-890). From this
+/// version on, EndTxn bumps the producer epoch. TxnOffsetCommit implicitly adds the group's `__consumer_offsets`
+/// partition to the transaction.
 const BUMPS_EPOCH_FROM: i16 = 5;
 
 /// A request that waits for the control core.
@@ -38,8 +39,8 @@ pub(super) enum Waiting {
     Tool(tools::Waiting),
 }
 
-/// The unfinished response to a producer. When the control core replies, its result is filled in for every partition
-/// that has not already failed.
+/// The unfinished response to a producer. The control core's reply supplies the result for every partition that has
+/// not already failed.
 #[derive(Debug)]
 pub(super) enum Response {
     Init,
@@ -49,8 +50,8 @@ pub(super) enum Response {
     End,
 }
 
-/// The plan for a producer's request: the unfinished response, and the next step. `Ok` holds a request to send to the
-/// control core; `Err` holds an error to return to the client at once.
+/// The plan for a producer's request: `(unfinished response, next step)`. The next step is either a request for the
+/// control core (`Ok`) or an immediate error for the client (`Err`).
 type Planned = (Response, Result<Request, ErrorCode>);
 
 /// The client that sent a request, for authorization.
@@ -237,8 +238,8 @@ fn end(sender: Sender<'_>, request: &EndTxnRequest) -> Result<Request, ErrorCode
     Ok(step(&request.transactional_id, end))
 }
 
-/// Handles a reply from the control core. If the client's request was split into several control core requests, `part`
-/// is the index of the one being answered.
+/// Handles a reply from the control core. One client request can cause several control core requests; `part` says which
+/// of them the reply answers.
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,

@@ -74,7 +74,7 @@ pub enum DecodeKind {
     /// The message has more array elements than the reader allows, by default [`ELEMENTS_MAX`].
     #[error("more than {ELEMENTS_MAX} array elements")]
     Elements,
-    /// A structure has too many tagged fields, or one whose size does not match its content.
+    /// A structure has too many tagged fields, or a tagged field's declared size does not match its content.
     #[error("too many tagged fields, or one whose size does not match its content")]
     Tag,
 }
@@ -108,7 +108,8 @@ impl<'a> Reader<'a> {
         Self::with_elements_max(frame, ELEMENTS_MAX)
     }
 
-    /// Returns a reader for the responses of a trusted server, which can have more array elements than a request.
+    /// Returns a reader that accepts up to `elements_max` array elements. Clients use it to read responses, which can
+    /// have more elements than a request may have.
     pub fn with_elements_max(frame: &'a Bytes, elements_max: usize) -> Self {
         Self { frame, at: 0, end: frame.len(), elements_left: elements_max }
     }
@@ -393,8 +394,8 @@ impl Writer {
         }
     }
 
-    /// Writes a string or null. Before KIP-482 a length has only 16 bits, so a longer string is truncated at a
-    /// character boundary. Only an error message can be that long.
+    /// Writes a string or null. Non-flexible versions have a 16-bit length, so they truncate a string to 32,767 bytes,
+    /// at a character boundary. Only an error message can be that long.
     pub fn str(&mut self, value: Option<&str>, v: Version) {
         if v.flexible {
             self.long_len(value.map(str::len), v);
@@ -418,7 +419,7 @@ impl Writer {
         }
     }
 
-    /// Writes one tagged field. The number of tagged fields has to be written before the first one.
+    /// Writes one tagged field. The caller must already have written the structure's count of tagged fields.
     pub fn tag(&mut self, tag: u32, content: impl FnOnce(&mut Self)) {
         let mut inner = Self::default();
         content(&mut inner);

@@ -20,7 +20,7 @@ pub trait Wire: Sized {
     /// Decodes a value.
     ///
     /// # Errors
-    /// When the bytes are not such a value. The error names the innermost field.
+    /// Fails if the bytes are not a valid encoding of this type. The error names the innermost field that failed.
     fn decode(r: &mut Reader<'_>, v: Version) -> Result<Self>;
     /// Writes the value in the encoding of version `v`.
     fn encode(&self, w: &mut Writer, v: Version);
@@ -31,7 +31,7 @@ pub trait Nullable: Wire {
     /// Decodes a value, or `None` for null.
     ///
     /// # Errors
-    /// As [`Wire::decode`].
+    /// Fails in the same cases as [`Wire::decode`].
     fn decode_nullable(r: &mut Reader<'_>, v: Version) -> Result<Option<Self>>;
     /// Writes this type's null marker in the encoding of version `v`.
     fn encode_null(w: &mut Writer, v: Version);

@@ -193,12 +193,13 @@ impl Image {
         self.store.apply(op).map_err(Refusal::from)
     }
 
-    /// Checks whether a topic of this name can be created. For an auto-creation (`automatic`), an existing topic of
-    /// this name is returned and is not an error.
+    /// Checks whether a topic of this name can be created. If the topic exists and this is an auto-creation
+    /// (`automatic`), returns the existing topic.
     ///
     /// # Errors
-    /// When the name is invalid, or differs from an existing name only in '.' versus '_'. Without `automatic`, also
-    /// when the topic exists ([`Why::TopicExists`]).
+    /// - The name is invalid.
+    /// - The name collides with another topic's name, as `a.b` does with `a_b`.
+    /// - The topic exists and `automatic` is false ([`Why::TopicExists`]).
     pub fn check_new_name(&self, name: &str, automatic: bool) -> Result<Option<CreatedTopic>, Refusal> {
         topic_name::check(name)?;
         let Some(known) = self.topic_like(name) else { return Ok(None) };
@@ -288,8 +289,8 @@ impl Image {
         Ok(())
     }
 
-    /// Takes the replica sets that node `by` uploaded for the topic in earlier `Stage` commands, and returns them with
-    /// `rest` appended. The staged sets are consumed even on error.
+    /// Returns the topic's full replica assignment: the part that node `by` uploaded in earlier `Stage` commands,
+    /// followed by `rest`. The uploaded part is removed from the image, even on error.
     fn take_staged_sets(
         &mut self,
         by: NodeId,
@@ -423,8 +424,8 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the value of a setting for a topic that does not override it. This node's config file is ignored, so
-    /// that every node gets the same value.
+    /// Returns the cluster-wide default of the topic setting `name`. This node's config file is ignored, so that every
+    /// node gets the same value.
     fn inherited_anywhere(&self, name: &'static str) -> String {
         topic_config::inherited(name, self, &TopicDefaults::default())
     }

@@ -72,10 +72,11 @@ impl Image {
         Ok(())
     }
 
-    /// Removes a restarted node from every ISR and revokes its leaderships. After an unclean stop, the node also leaves
-    /// the ELR of topics that acknowledge records before they are flushed (`highwater.durability=replicated`). It stays
-    /// in the ELR of topics that flush first, because it cannot have lost their acknowledged records (rule R27 in
-    /// `shards/README.md`).
+    /// Removes a restarted node from every ISR and revokes its leaderships.
+    ///
+    /// An unclean stop may lose unflushed records. The node then also leaves the eligible leader replicas (ELR) of
+    /// topics that acknowledge before flushing (`highwater.durability=replicated`). Other topics flush before they
+    /// acknowledge, so the node stays in their ELR (rule R27 in `shards/README.md`).
     fn drop_life(&mut self, node: NodeId, is_clean: bool, delta: &mut Delta) {
         self.change_partitions(delta, |state, settings| {
             let lost = !is_clean && settings.durability == Durability::Replicated;

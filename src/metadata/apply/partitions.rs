@@ -26,8 +26,8 @@ impl Image {
         topic_config::settings(&topic.config, self)
     }
 
-    /// Calls `aim` for every partition of every topic, and moves the partition to the target state that `aim` returns,
-    /// if any.
+    /// Calls `aim` for every partition in the cluster. If `aim` returns a target state, moves the partition to that
+    /// state.
     pub(super) fn change_partitions(
         &mut self,
         delta: &mut Delta,
@@ -75,10 +75,11 @@ impl Image {
         Ok((state, rules(&self.nodes, self.settings_of(topic))))
     }
 
-    /// Updates the topic's partitions after its settings have changed from `before`.
+    /// Updates the topic's partitions after a change of its settings. `before` holds the old settings.
     ///
-    /// - Changing `min.insync.replicas` clears the ELR (rule R28 in `shards/README.md`). If the ISR is empty, the ELR
-    ///   stays: nothing was acknowledged after the ISR became empty, and only members of the ELR can still lead.
+    /// - Changing `min.insync.replicas` clears the eligible leader replicas (ELR; rule R28 in `shards/README.md`).
+    /// - A partition with an empty ISR keeps its ELR, however. Nothing has been acknowledged since the ISR became
+    ///   empty, so the ELR members still have every acknowledged record. They are the only safe leaders.
     /// - If unclean elections become allowed, partitions without a leader elect one immediately.
     pub(super) fn on_settings_changed(&mut self, topic: TopicId, before: Settings, delta: &mut Delta) {
         let now = self.settings_of(self.topic_by_id(topic).expect("its settings changed"));

@@ -81,9 +81,13 @@ impl Image {
     }
 }
 
-/// Returns the replicas with the most complete logs. These are the ISR, or the ELR if the ISR is empty, or the last
-/// leader if both are empty. Members of the ISR and the ELR have every acknowledged record. Leader elections use the
-/// same order of preference (rule R25 in `shards/README.md`).
+/// Returns the replicas with the most complete logs. This is the first non-empty set among:
+///
+/// 1. the ISR
+/// 2. the eligible leader replicas (ELR)
+/// 3. the last leader
+///
+/// The ISR and the ELR have every acknowledged record. Elections use the same order (rule R25 in `shards/README.md`).
 fn who_is_complete(state: &PartitionState) -> &[NodeId] {
     match (&state.isr[..], &state.elr[..]) {
         ([], []) => state.last_leader.as_slice(),

@@ -24,7 +24,7 @@ impl SecurityChange {
     /// Validates the change without looking at the cluster's state. This runs before the change is proposed.
     ///
     /// # Errors
-    /// When a name, an ACL or a credential is not valid.
+    /// Fails if a name, an ACL or a credential is not valid.
     pub fn check(&self) -> Result<(), Refusal> {
         match self {
             Self::Barrier => Ok(()),

@@ -1,16 +1,17 @@
-//! Computes a partition's ISR, eligible leader replicas (ELR, KIP-966), leader and epochs after its replicas or their
-//! nodes change. ELR members are outside the ISR but may still be elected. See KIP-455, and rules R1 and R25 to R28 in
-//! `shards/README.md`.
+//! Recomputes a partition's leader, ISR, ELR and epochs after its replicas or their nodes change.
+//!
+//! The ELR is the set of eligible leader replicas (KIP-966): replicas that are outside the ISR but may still be
+//! elected. For reassignments, see KIP-455. See also rules R1 and R25 to R28 in `shards/README.md`.
 //!
 //! This module runs on the control core and is pure. Its inputs are the partition's old state, the requested state
 //! (`Target`) and the committed metadata image. Every change of leader, ISR or replicas goes through [`settle`], so
 //! these invariants hold for every partition:
 //!
-//! - `isr` and `elr` are disjoint subsets of the replicas, without duplicates, and the leader is in `isr`
-//! - while fewer than `isr_min` replicas are in sync, nothing is acknowledged; a replica that leaves the ISR then still
-//!   has every acknowledged record, so it joins the ELR
-//! - a new leader epoch begins when the leader changes or is lost, or when
-//!   a replica is removed; a new partition epoch begins at any change
+//! - `isr` and `elr` are disjoint subsets of the replicas, without duplicates. The leader is in `isr`.
+//! - A replica that leaves the ISR joins the ELR if fewer than `isr_min` replicas remain in sync. Nothing is
+//!   acknowledged while the ISR is that small, so the replica still has every acknowledged record.
+//! - The leader epoch grows when the leader changes or is lost, or when a replica is removed.
+//! - The partition epoch grows with every change.
 
 use std::sync::Arc;
 
@@ -39,7 +40,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// Returns a target that keeps `state` as it is, and elects a leader if one is needed.
+    /// Returns a target with the same replicas and ISR as `state`. It requests an election only if a leader is needed.
     pub fn of(state: &PartitionState) -> Self {
         Self {
             replicas: state.replicas.clone(),
@@ -65,10 +66,10 @@ impl Target {
 pub enum Elect {
     /// Replaces the leader only if it can no longer lead.
     IfNeeded,
-    /// Replaces the leader by the first replica, if that is in sync and can lead.
+    /// Makes the first replica the leader, provided that this replica is in sync and can lead.
     Preferred,
-    /// Replaces the leader if it can no longer lead. As a last resort, elects any replica that can lead. This is an
-    /// operator's explicit request, so it overrides a topic setting that forbids unclean elections.
+    /// Replaces the leader if it can no longer lead, and falls back to an out-of-sync replica as a last resort. An
+    /// operator requests this explicitly, so it applies even if the topic forbids unclean elections.
     Unclean,
 }
 
@@ -160,8 +161,8 @@ impl Rules<'_> {
     }
 }
 
-/// Completes a reassignment by removing the old replicas, once all added replicas are in sync and the
-/// removal would not empty the ISR.
+/// Completes a reassignment by removing the old replicas. Does nothing while an added replica is out of sync, or if the
+/// removal would empty the ISR.
 fn complete_reassignment(new: &mut PartitionState) {
     let all_in_sync = new.adding.iter().all(|node| new.isr.contains(node));
     let stays = |node: &NodeId| !new.removing.contains(node);

@@ -13,10 +13,11 @@ use serde::{Deserialize, Serialize};
 
 /// Partitions by topic.
 pub type Partitions = BTreeMap<TopicId, BTreeSet<u32>>;
-/// A member's partitions, by topic. Each partition index maps to the epoch in which the partition was assigned.
+/// A member's partitions, by topic. Each partition index maps to the member epoch at which the member got it.
 pub type Assigned = BTreeMap<TopicId, BTreeMap<u32, i32>>;
 
-/// The epoch of a static member that has left and may rejoin within its session timeout.
+/// The special member epoch that marks a static member as temporarily gone. The member may rejoin within its session
+/// timeout.
 pub const AWAY: i32 = -2;
 
 /// The stored state of a group that uses the consumer protocol (KIP-848).
@@ -53,7 +54,8 @@ pub struct ConsumerMember {
     pub assignor: Option<Assignor>,
     /// The member epoch: at most the group's `target_epoch`, or [`AWAY`].
     pub epoch: i32,
-    /// The member epoch before `epoch`, still accepted from a member that missed a heartbeat response.
+    /// The previous member epoch. Heartbeats may still use it, because the response with the new epoch may have been
+    /// lost.
     pub previous_epoch: i32,
     /// The partitions that the member may use.
     pub assigned: Assigned,
@@ -65,7 +67,7 @@ pub struct ConsumerMember {
     pub classic: Option<ClassicProtocols>,
 }
 
-/// The parameters of the last JoinGroup request of a member that uses the classic protocol.
+/// The parameters from a classic-protocol member's last JoinGroup request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClassicProtocols {
     /// How long the coordinator waits for a heartbeat before it removes the member.

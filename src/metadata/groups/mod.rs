@@ -41,7 +41,7 @@ pub struct ClassicGroup {
     pub protocol: String,
     /// The id of the member that computes the assignments; empty if the group has no members.
     pub leader: String,
-    /// When the group entered its current state, in ms since the Unix epoch.
+    /// When the group last became empty, in ms since the Unix epoch.
     pub since_ms: i64,
     /// The members of this generation.
     pub members: Vec<ClassicMember>,
@@ -80,8 +80,8 @@ impl ClassicGroup {
     }
 }
 
-/// A change of one group. It is refused unless the proposing node leads the group's `__consumer_offsets` partition in
-/// `leader_epoch`. This fences deposed coordinators.
+/// A change to one group, proposed by its coordinator. To fence deposed coordinators, the change is refused unless the
+/// proposer still leads the group's `__consumer_offsets` partition and `leader_epoch` is current.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupChange {
     /// The group's name (`group.id`).
@@ -99,7 +99,8 @@ pub enum GroupUpdate {
     Remove,
     /// Replaces the group's whole state with this classic-protocol group.
     Classic(ClassicGroup),
-    /// Updates a consumer-protocol group. A missing or classic group is first replaced by an empty consumer group.
+    /// Updates a consumer-protocol group. If the group does not exist or is a classic group, the update starts from an
+    /// empty consumer-protocol group.
     Consumer(ConsumerUpdate),
 }
 

@@ -142,7 +142,8 @@ pub struct ConsumerHeartbeat {
     pub group: String,
     /// The sender's member id.
     pub member: String,
-    /// The member epoch: 0 to join, [`LEAVE`] to leave, or [`AWAY`](super::consumer::AWAY) to leave for a restart.
+    /// The member epoch, or a special value: 0 to join, [`LEAVE`] to leave, or [`AWAY`](super::consumer::AWAY) for a
+    /// static member that leaves temporarily.
     pub epoch: i32,
     /// The `group.instance.id` of a static member; `None` if unset or unchanged.
     pub instance: Option<String>,
@@ -168,7 +169,7 @@ pub struct ConsumerHeartbeat {
     pub subject: Option<Arc<Subject>>,
 }
 
-/// The epoch with which a member leaves its group.
+/// The special member epoch that a member sends in a heartbeat to leave its group.
 pub const LEAVE: i32 = -1;
 
 /// A member that a LeaveGroup request removes.
@@ -213,7 +214,7 @@ pub struct FetchOffsets {
     pub member: Option<(String, i32)>,
 }
 
-/// The committed offset of each partition, if it has one, by topic.
+/// Committed offsets by topic name and partition index; `None` for a partition without a committed offset.
 pub type FetchedOffsets = Vec<(String, Vec<(i32, Option<Committed>)>)>;
 
 /// The filters of a ListGroups request. A group must match both.
@@ -242,7 +243,8 @@ pub enum GroupReply {
     CommitOffsets(Result<(), GroupError>),
     /// The committed offsets, or an error for the whole group.
     FetchOffsets(Result<FetchedOffsets, GroupError>),
-    /// The committed offsets, and the partitions that have a pending offset in an open transaction.
+    /// The committed offsets, and the unstable partitions as `(topic, index)`. A partition is unstable while an open
+    /// transaction has a pending offset for it.
     UnstableOffsets(FetchedOffsets, BTreeSet<(String, i32)>),
     /// One result per requested partition, or an error for the whole request.
     DeleteOffsets(Result<Vec<Result<(), GroupError>>, GroupError>),
@@ -257,8 +259,8 @@ pub enum GroupReply {
 }
 
 impl GroupReply {
-    /// Turns the reply into a failure with `error`. The coordinator calls this when the reply depends on a group change
-    /// that could not be stored.
+    /// Turns a reply about group membership into a failure with `error`. The coordinator calls this when it fails to
+    /// store the group change that the reply would confirm.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),
@@ -318,7 +320,8 @@ pub struct JoinedMember {
 pub struct JoinRefused {
     /// Why the member could not join.
     pub error: GroupError,
-    /// The sender's member id or, with [`GroupError::MemberIdRequired`], the new id to rejoin with.
+    /// The sender's member id. If the error is [`GroupError::MemberIdRequired`], this is a new id for the next
+    /// JoinGroup.
     pub member: String,
 }
 
@@ -445,10 +448,11 @@ pub enum GroupError {
     /// The heartbeat has the wrong member epoch; the member must give up all partitions and rejoin.
     #[error("the member is not in this epoch: it must give up all partitions and join again")]
     FencedEpoch,
-    /// Another member still holds the `group.instance.id` that the sender tries to join with.
+    /// The sender tries to join with a `group.instance.id` that another member still holds.
     #[error("another member uses this instance id and has not left")]
     UnreleasedInstance,
-    /// The member epoch in an OffsetCommit or OffsetFetch request is not valid for the member or its partitions.
+    /// An OffsetCommit or OffsetFetch request has the wrong member epoch. A commit may use an older epoch, but only for
+    /// partitions that the member has held since that epoch.
     #[error("the member was not assigned the partition in this epoch")]
     StaleEpoch,
     /// The subscription pattern is not a valid regular expression.

@@ -18,7 +18,7 @@ pub const SLOTS: u32 = 50;
 /// Replication factor of an internal topic, if the cluster has enough nodes.
 pub const REPLICAS: usize = 3;
 
-/// Returns the definition from which the offsets topic is created on first use.
+/// Returns the request that creates `__consumer_offsets` on first use.
 pub fn new_offsets_topic(image: &Image) -> NewTopic {
     new_internal_topic(OFFSETS_TOPIC, image)
 }
@@ -28,7 +28,7 @@ pub fn is_internal(topic: &str) -> bool {
     topic == OFFSETS_TOPIC || topic == TRANSACTIONS_TOPIC
 }
 
-/// Returns the definition from which an internal topic is created on first use.
+/// Returns the request that creates the internal topic `name` on first use.
 pub fn new_internal_topic(name: &str, image: &Image) -> NewTopic {
     let nodes = image.nodes.values().filter(|node| node.takes_replicas()).count();
     let setting = |name: &str, value: &str| (name.to_owned(), Some(value.to_owned()));
@@ -84,8 +84,8 @@ impl Image {
         self.topic(TRANSACTIONS_TOPIC).filter(|_| self.feature_level >= FeatureLevel::TRANSACTIONS)
     }
 
-    /// Returns the `__transaction_state` partition and its leader for the transactional id `id`, or `None` while that
-    /// topic does not exist.
+    /// Returns the `__transaction_state` partition that the transactional id maps to, along with the partition's
+    /// leader. Returns `None` while that topic does not exist.
     pub fn slot_of_transaction(&self, id: &str) -> Option<Slot> {
         Slot::of(self.transactions_topic()?, id)
     }

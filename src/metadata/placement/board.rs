@@ -10,7 +10,7 @@ use super::{Load, NODES_MAX, NodeView, PlacementError};
 
 pub(super) struct Board {
     ids: Vec<NodeId>,
-    /// The rack of each node, as a number.
+    /// Each node's rack, as an index in `0..rack_count`.
     racks: Vec<usize>,
     rack_count: usize,
     rack_aware: bool,
@@ -109,8 +109,8 @@ impl Board {
         self.total -= 1;
     }
 
-    /// Counts the nodes of `set` that share a rack with `node`; 0 if placement ignores racks. Nodes that cannot take
-    /// replicas are not counted.
+    /// Counts the nodes in `set` that share a rack with `node`. Nodes that cannot take replicas are not counted.
+    /// Returns 0 if placement ignores racks.
     pub(super) fn in_rack_of(&self, node: usize, set: &[usize]) -> usize {
         if !self.rack_aware {
             return 0;
@@ -132,12 +132,12 @@ impl Board {
             .min_by_key(|node| (self.in_rack_of(*node, set), rank(*node)))
     }
 
-    /// Compares the node's load with a band around the mean. Returns
-    /// 0 below the band, 1 within it, and 2 or more above it.
+    /// Classifies the node's load (its replica count) against a tolerance band around the mean. Returns 0 if the load
+    /// is below the band, 1 if it is within the band, and 2 plus the load if it is above.
     ///
-    /// The band's upper bound is 110 % of the mean load that results once all `total` replicas are placed. Its lower
-    /// bound is 90 % of the current mean load, minus one replica. A lower bound based on the final mean would not tell
-    /// nodes apart, because they all start far below that mean.
+    /// - The upper bound is 110 % of the final mean, that is, the mean after all `total` replicas are placed.
+    /// - The lower bound is 90 % of the current mean, minus one replica. The final mean would be useless here, because
+    ///   all nodes start far below it.
     pub(super) fn band(&self, node: usize, total: u64) -> u32 {
         let (load, nodes) = (u64::from(self.load[node]), self.len() as u64);
         if (load + 1) * 10 * nodes < 9 * self.total {
@@ -174,12 +174,13 @@ impl Board {
 
     /// Returns the nodes or racks that the next partition must use so that all `left` remaining partitions still fit.
     ///
-    /// A node or rack takes at most one replica per partition, so it can use at most `left` of its free capacity. The
-    /// partitions fit as long as these usable capacities add up to at least `left * factor`. Any excess is slack.
+    /// A node takes at most one replica per partition, so at most `left` of its free slots are usable. The partitions
+    /// fit if all nodes together have at least `left * factor` usable slots. Any slots beyond that are slack.
     ///
-    /// Suppose that a node or rack has room for all `left` partitions and the next partition skips it. It can then take
-    /// only `left - 1` replicas, which costs one unit of slack. So the slack limits how many such nodes or racks may be
-    /// skipped.
+    /// Skipping a node that has room for all `left` partitions wastes a usable slot, because only `left - 1` partitions
+    /// remain to fill its slots. So the next partition may skip only as many such nodes as there are slack slots.
+    ///
+    /// The same reasoning applies to racks.
     pub(super) fn must_take(&self, left: usize, factor: usize) -> MustTake {
         if !self.bounded {
             return MustTake { of: Of::None, count: 0 };
@@ -202,9 +203,10 @@ impl Board {
     }
 }
 
-/// Returns `(is_large, count)`, or `None` if the `left` remaining partitions do not fit. `is_large[i]` is true if node
-/// or rack `i` has room for a replica of every remaining partition. The next partition must use at least `count` of
-/// these large nodes or racks.
+/// Finds the "large" nodes or racks, which have room for a replica of each of the `left` remaining partitions.
+///
+/// Returns a flag per entry of `room` that is true if the entry is large, and the minimum number of large entries that
+/// the next partition must use. Returns `None` if the partitions do not fit.
 fn large(room: &[u64], left: u64, factor: u64) -> Option<(Vec<bool>, usize)> {
     let usable: u64 = room.iter().map(|room| (*room).min(left)).sum();
     let slack = usable.checked_sub(left * factor)?;
@@ -225,8 +227,11 @@ enum Of {
 }
 
 impl MustTake {
-    /// Returns a filter for the nodes that may take a partition's next replica. `set` holds the nodes chosen so far,
-    /// and `left` is the number of replicas that still need a node.
+    /// Returns a filter that accepts the nodes allowed to take a partition's next replica. `set` holds the nodes chosen
+    /// so far, and `left` is the number of replicas that still need a node.
+    ///
+    /// The partition must put `count` replicas on the nodes or racks marked in `of`. The filter accepts any node until
+    /// all remaining replicas are needed to reach that count. From then on, it accepts only the marked nodes or racks.
     pub(super) fn narrows<'a>(
         &'a self,
         board: &'a Board,

@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Chooses a leader for each new replica set: the node that leads the fewest
-/// partitions so far. `leads` is the number of partitions that each node leads.
+/// Chooses a leader for each new replica set: the member that leads the fewest partitions so far. `leads[n]` is the
+/// number of partitions that node `n` leads.
 pub(super) fn choose(sets: &mut [Vec<usize>], leads: &mut [u32]) {
     for set in sets {
         let slots = 0..set.len();
@@ -18,9 +18,9 @@ pub(super) fn choose(sets: &mut [Vec<usize>], leads: &mut [u32]) {
 
 /// Evens out how many partitions each node leads, as far as the replica sets allow.
 ///
-/// Leaderships move along a chain of nodes: each node hands one leadership to the next, so only the first and the last
-/// node change their counts. The balance is optimal once no chain improves it. In graph terms, the chains are
-/// augmenting paths that yield a balanced orientation.
+/// Leaderships move along chains of nodes. For example, A hands one partition's leadership to B, and B hands another's
+/// to C. A then leads one partition fewer, C leads one more, and B's count is unchanged. The balance is optimal once no
+/// chain improves it. In graph terms, the chains are augmenting paths.
 pub(super) fn even_out(sets: &mut [Vec<usize>], leads: &mut [u32]) {
     let mut offers = Offers::new(sets, leads.len());
     // Nodes at which no chain can begin. This stays true for such a node `n`: all nodes that
@@ -43,8 +43,8 @@ pub(super) fn even_out(sets: &mut [Vec<usize>], leads: &mut [u32]) {
     }
 }
 
-/// Partitions whose leadership could move, indexed by current leader and candidate leader. An entry is stale once its
-/// partition's leader has changed.
+/// The possible leadership handovers: `by_leader[a][b]` lists the partitions that node `a` leads and node `b` could
+/// lead. The lists are cleaned up lazily, so they may still hold partitions that `a` no longer leads.
 struct Offers {
     by_leader: Vec<BTreeMap<usize, Vec<u32>>>,
 }

@@ -66,27 +66,28 @@ pub const VIRTUAL_NODES: u32 = 150;
 pub const VIRTUAL_NODES_MAX: u32 = 4096;
 /// Maximum number of nodes that placement accepts as input.
 pub const NODES_MAX: usize = 4096;
-/// The number of replicas per node at which [`Strategy::ConsistentHash`] becomes evenly balanced. At or above this
-/// number, every node's load is within 15 % of the mean, if capacities and racks allow it. With fewer replicas per
-/// node, a single replica is a large fraction of the mean, so the bound may not hold.
+/// Minimum number of replicas per node for [`Strategy::ConsistentHash`] to balance well. At or above this number, every
+/// node's load is within 15 % of the mean, if capacities and racks allow it. Below this number, one replica is a large
+/// fraction of the mean, so a node's load may deviate by more.
 pub const EVEN_FROM_REPLICAS_PER_NODE: usize = 40;
 
 /// How the nodes of new replicas are chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Strategy {
-    /// Spreads each topic evenly over all nodes, regardless of their other replicas, so that no single topic overloads
-    /// a node.
+    /// Spreads each topic evenly over all nodes, so that no single topic overloads a node. Ignores how many replicas of
+    /// other topics the nodes hold.
     #[default]
     RoundRobin,
-    /// Uses a hash ring with bounded load (Karger et al. 1997; Mirrokni, Thorup, Zadimoghaddam 2018): a partition stays
-    /// near its point on the ring while nodes come and go, and loads stay within a band around the mean.
+    /// Uses consistent hashing with bounded loads. A partition stays near its point on the hash ring as nodes come and
+    /// go, and each node's replica count stays close to the mean. See Karger et al. 1997, and Mirrokni, Thorup and
+    /// Zadimoghaddam 2018.
     ConsistentHash,
     /// Chooses the nodes with the fewest replicas, counted across all topics. New topics thus even out the cluster.
     LeastLoaded,
 }
 
-/// A strategy with its settings and the rack constraint.
+/// The replica placement policy: a strategy, its settings, and whether to spread replicas over racks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Placement {
     /// How to choose among the nodes that satisfy the capacity and rack constraints.
@@ -122,13 +123,13 @@ impl NodeView {
     }
 }
 
-/// The replicas that each node already holds.
+/// How many replicas and preferred leaders each node already has.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Load {
     nodes: BTreeMap<NodeId, NodeLoad>,
 }
 
-/// Number of replicas and of preferred leaderships on one node: `leaders <= replicas`.
+/// How many replicas a node holds, and how many of those replicas are preferred leaders.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeLoad {
     /// Number of replicas that the node holds, across all topics.
@@ -175,7 +176,7 @@ impl<'a> FromIterator<&'a [NodeId]> for Load {
 /// Partitions that are about to be created.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NewPartitions {
-    /// The partitions' topic, whose id is hashed to find their points on the hash ring.
+    /// The topic's id, which is hashed to place the partitions on the hash ring.
     pub topic: TopicId,
     /// Index of the first new partition: 0 for a new topic.
     pub first: PartitionIndex,
@@ -324,10 +325,10 @@ impl Placement {
     /// afterwards.
     ///
     /// - `Join`: the new nodes get their share of the replicas from the fullest nodes; nothing else moves. No move
-    ///   reduces a partition's rack diversity, and moves that improve it are preferred.
-    /// - `Leave`: only the replicas of the leaving nodes move. Those for
-    ///   which no node has room are counted in [`MovePlan::shortfall`].
-    /// - `Replace`: the replicas of the dead node move to the new one. Those that it cannot take move to other nodes.
+    ///   leaves a partition on fewer racks, and moves that spread it over more racks are preferred.
+    /// - `Leave`: only the replicas of the leaving nodes move. A replica that fits on no other node is counted in
+    ///   [`MovePlan::shortfall`].
+    /// - `Replace`: the dead node's replicas move to the replacement node where possible, and otherwise to other nodes.
     ///
     /// Preferred leaders are evened out at the end, which moves no data.
     pub fn plan(
@@ -339,9 +340,9 @@ impl Placement {
         planner::plan(self, nodes, partitions, change)
     }
 
-    /// Plans moves from the fullest nodes to the others until their replica counts differ by at most one, as far as
-    /// racks allow. Then evens out the preferred leaders. The plan's `change` is a `Join` of the nodes that gain
-    /// replicas.
+    /// Plans replica moves from the fullest nodes to the others, until replica counts differ by at most one or the rack
+    /// constraint prevents further moves. Then evens out the preferred leaders. The plan's `change` is a `Join` that
+    /// lists the nodes that gain replicas.
     pub fn rebalance(&self, nodes: &[NodeView], partitions: &[Placed]) -> Result<MovePlan, PlacementError> {
         planner::rebalance(self, nodes, partitions)
     }
@@ -367,8 +368,8 @@ impl Placement {
         Board::new(nodes, load, self.rack_aware)
     }
 
-    /// Returns the rule that breaks ties between equally good nodes. `turn` is the number of partitions placed earlier,
-    /// so that round-robin continues where it left off.
+    /// Returns the order that breaks ties between equally good nodes. `turn` is the number of partitions that were
+    /// placed earlier; round-robin uses it to continue where it left off.
     fn order(&self, board: &Board, turn: u64) -> Order {
         match self.strategy {
             Strategy::ConsistentHash => Order::Ring(Ring::new(board.all_ids(), self.virtual_nodes)),

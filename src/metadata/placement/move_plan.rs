@@ -13,7 +13,7 @@ use super::Change;
 /// Maximum number of partitions listed when a [`MovePlan`] is displayed. For the rest, only a count is shown.
 const SHOWN_MAX: usize = 20;
 
-/// The replicas to move and the leaders to change because nodes join, leave or are replaced.
+/// The replica moves and leader changes that are needed when nodes join, leave or are replaced.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MovePlan {
     /// The membership change that the plan was made for.
@@ -23,7 +23,8 @@ pub struct MovePlan {
     /// Number of replicas that are dropped because their node leaves and no other node has room. Their partitions have
     /// fewer replicas afterwards.
     pub shortfall: u64,
-    /// One entry for each node that can take replicas, or that held replicas before the change, sorted by node id.
+    /// The counts for each node, sorted by node id. The list covers all nodes that can take replicas, and all nodes
+    /// that held replicas before the change.
     pub nodes: Vec<NodeChange>,
     /// The partitions that change. Partitions with replica moves are listed before those that only change their leader.
     pub partitions: Vec<PartitionChange>,
@@ -51,7 +52,7 @@ pub struct PartitionChange {
     pub partition: PartitionId,
     /// The replicas before the plan starts.
     pub before: Vec<NodeId>,
-    /// The replicas once the plan is complete; fewer than `before` if no node has room for a replica.
+    /// The replicas once the plan is complete. The list is shorter than `before` if a replica fits on no node.
     pub after: Vec<NodeId>,
 }
 

@@ -1,7 +1,7 @@
 //! Plans the fewest replica reassignments when nodes join, leave or are replaced.
 //!
-//! This module runs on the control core and is pure. A plan starts from where the replicas are, not from where a fresh
-//! placement would put them. This keeps the number of moves low.
+//! This module runs on the control core and is pure. To keep the number of moves low, a plan adjusts the current
+//! assignment instead of computing a new one from scratch.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -87,14 +87,14 @@ struct Work<'a> {
     board: Board,
     order: Order,
     partitions: &'a [Placed],
-    /// Each partition's replicas, as node indexes. The nodes of `board` are numbered first, followed by the nodes in
-    /// `outside`, which take no replicas.
+    /// Each partition's replicas, as node indexes. Indexes below `board.len()` refer to nodes that can take replicas.
+    /// Higher indexes refer to `outside`, which lists the nodes that hold replicas but cannot take new ones.
     sets: Vec<Vec<usize>>,
     outside: Vec<NodeId>,
     /// The topic of each partition, as an index into `topic_replicas`.
     topics: Vec<usize>,
     topic_replicas: Vec<usize>,
-    /// Number of replicas, by `(topic index, node index)`.
+    /// How many replicas of each topic each node holds, keyed by `(topic index, node index)`.
     topic_load: Map<(usize, usize), u32>,
 }
 
@@ -149,8 +149,8 @@ impl<'a> Work<'a> {
         })
     }
 
-    /// Moves all replicas of the removed nodes `ids` to other nodes, preferring `with` if given. Returns the number of
-    /// replicas that no other node can take.
+    /// Moves all replicas off the removed nodes in `ids`. If `with` is given, that node is the first choice for each
+    /// replica. Returns the number of replicas that no other node can take.
     fn clear(&mut self, ids: &[NodeId], with: Option<usize>) -> Result<u64, PlacementError> {
         if let Some(id) = ids.iter().find(|id| self.board.index(**id).is_some()) {
             return Err(PlacementError::StillThere(*id));
@@ -204,7 +204,8 @@ impl<'a> Work<'a> {
         self.board.pick(&self.sets[partition], rank, |_| true)
     }
 
-    /// Gives a new node its share of replicas, one at a time, each from the fullest node that can spare one.
+    /// Moves replicas to `newcomer` until it holds `share` of them, if possible. Each replica comes from the fullest
+    /// node that can spare one.
     fn fill(&mut self, newcomer: usize, newcomers: &[usize], share: u64) {
         let mut offers = self.offers(newcomer, newcomers);
         let mut fullest: BinaryHeap<(u32, std::cmp::Reverse<usize>)> = (0..self.board.len())
@@ -295,8 +296,8 @@ impl<'a> Work<'a> {
         *self.topic_load.entry((topic, to)).or_default() += 1;
     }
 
-    /// Evens out the preferred leaders among the nodes of `board`. A partition keeps its preferred leader if that node
-    /// is in `outside`.
+    /// Evens out the preferred leaders among the nodes that can take replicas. Skips partitions whose preferred leader
+    /// is not one of these nodes.
     fn even_out_leaders(&mut self) {
         let nodes = self.board.len();
         let mut leads = vec![0; nodes];
@@ -378,8 +379,8 @@ struct Offers {
     /// Candidate replicas as `(rack cost, strategy rank, partition)`. Lower is better, and the best candidate is sorted
     /// last, for `pop`.
     ///
-    /// The rack cost is `after - before`. `after` counts the partition's other replicas in the joining node's rack, and
-    /// `before` counts those in the existing node's rack. A negative cost means that the move improves rack diversity.
+    /// The rack cost is the change in how many of the partition's other replicas share a rack with the moved replica. A
+    /// negative cost means that the move improves rack diversity.
     first: Vec<(i64, i64, usize)>,
     /// Partitions set aside because the joining node already has its fair share of their topic. They are used once
     /// `first` is empty.

@@ -1,7 +1,7 @@
 //! A hash ring of virtual nodes (Karger et al., "Consistent Hashing and Random Trees", 1997).
 //!
-//! This module runs on the control core and is pure. The points of a node depend only on its id, so a node that comes
-//! back gets the same points.
+//! This module runs on the control core and is pure. Each node has many points on the ring. They are derived from the
+//! node's id alone, so a node that rejoins the cluster gets the same points.
 
 use highwater_shards::ids::NodeId;
 
@@ -29,8 +29,8 @@ impl Ring {
         Self { points, nodes: ids.len() }
     }
 
-    /// Walks the ring from `point` and ranks the nodes in the order in which they first appear. Writes each node's rank
-    /// to `positions`.
+    /// Walks around the ring from `point` and ranks the nodes: the first node found gets rank 0, the next distinct node
+    /// gets rank 1, and so on. Writes the rank of node `i` to `positions[i]`.
     pub(super) fn positions(&self, point: u64, positions: &mut [u32]) {
         positions.fill(u32::MAX);
         let start = self.points.partition_point(|(at, _)| *at < point);

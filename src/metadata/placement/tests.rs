@@ -96,8 +96,8 @@ fn spread(nodes: &[NodeView], set: &[NodeId]) -> Vec<usize> {
     counts
 }
 
-/// Returns the best possible [`spread`]. Each replica goes to the rack with the fewest replicas so far, among the racks
-/// that still have an unused node.
+/// Returns the most even [`spread`] that `factor` replicas can have. It adds one replica at a time to the least used
+/// rack, skipping racks that have no unused node.
 fn best_spread(nodes: &[NodeView], factor: usize) -> Vec<usize> {
     let all: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
     let sizes = spread(nodes, &all);
@@ -262,7 +262,7 @@ fn leaders_are_even_within_one_where_sets_leave_the_choice() {
     }
 }
 
-/// Lets nodes join and leave one after another, and checks every plan.
+/// Adds or removes one random node at a time, and checks the plan of replica moves for each change.
 fn churn(case: u64, strategy: Strategy, racks: bool) {
     let mut draw = Draw(case);
     let placement = with(strategy);

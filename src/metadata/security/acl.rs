@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// The resource name or host that matches any name or host.
 pub const WILDCARD: &str = "*";
-/// The resource name used for [`ResourceType::Cluster`]. No other resource has that type.
+/// The name by which ACLs refer to the cluster, which is the only resource of type [`ResourceType::Cluster`].
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 
 macro_rules! numbered {
@@ -143,7 +143,8 @@ pub struct Acl {
     pub principal: String,
     /// The type of the resources.
     pub resource_type: ResourceType,
-    /// The name or prefix of the resources. The literal name [`WILDCARD`] matches all.
+    /// The resource name, or a prefix of resource names. The literal name [`WILDCARD`] matches every resource of the
+    /// type.
     pub name: String,
     /// Whether `name` is a prefix.
     pub pattern: Pattern,
@@ -173,7 +174,7 @@ impl Acl {
 /// Selects ACLs. A field that is `None` matches every value, so the default selects all.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AclFilter {
-    /// The exact principal.
+    /// The principal that an ACL must have, compared literally.
     pub principal: Option<String>,
     /// The type of the resources.
     pub resource_type: Option<ResourceType>,
@@ -181,9 +182,9 @@ pub struct AclFilter {
     pub name: Option<String>,
     /// How `name` is compared.
     pub pattern: PatternFilter,
-    /// The exact host.
+    /// The host that an ACL must have, compared literally.
     pub host: Option<String>,
-    /// The exact operation.
+    /// The operation that an ACL must have. Implied operations do not match.
     pub operation: Option<Operation>,
     /// The permission.
     pub permission: Option<Permission>,
@@ -192,7 +193,7 @@ pub struct AclFilter {
 /// How an [`AclFilter`] compares names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum PatternFilter {
-    /// Selects literal and prefixed ACLs with exactly the filter's name.
+    /// Selects the ACLs whose name equals the filter's name, whether they are literal or prefixed.
     #[default]
     Any,
     /// Treats the filter's name as a resource name, and selects all ACLs that apply to that resource.

@@ -1,8 +1,13 @@
 //! Stores the ACLs of a cluster and authorizes clients against them. This module is pure.
 //!
-//! The rules are those of Kafka's StandardAuthorizer (KIP-801): a matching DENY refuses, and otherwise a matching ALLOW
-//! permits. The `allow_if_no_acl` setting applies only to a resource that no ACL covers. A check is one trie lookup of
-//! the resource's name, and allocates nothing.
+//! The rules are those of Kafka's StandardAuthorizer (KIP-801):
+//!
+//! - If a DENY ACL matches the request, access is refused.
+//! - Otherwise, if an ALLOW ACL matches, access is granted.
+//! - If the resource has no ACLs at all, the `allow_if_no_acl` setting decides.
+//! - In all other cases, access is refused.
+//!
+//! A check looks up the resource's name in a trie once, and does not allocate.
 
 use std::fmt;
 use std::hash::{DefaultHasher, Hasher as _};
@@ -16,7 +21,7 @@ use super::trie::Trie;
 
 /// The principal that matches every client.
 const EVERYONE: &str = "User:*";
-/// The hash key reserved for [`EVERYONE`]. It sorts before all other keys.
+/// The key that `key_of` returns for [`EVERYONE`] and for no other principal. It sorts before all other keys.
 const EVERYONE_KEY: u64 = 0;
 
 /// A client to which ACLs apply.
@@ -43,7 +48,8 @@ impl fmt::Display for Subject {
     }
 }
 
-/// Hashes a principal to the key by which rules are sorted and searched. Two principals may have the same key.
+/// Returns a hash of the principal. Rules are sorted and searched by this key. Different principals may have the same
+/// key.
 fn key_of(principal: &str) -> u64 {
     if principal == EVERYONE {
         return EVERYONE_KEY;
@@ -124,7 +130,8 @@ impl Decision<'_> {
 #[derive(Clone, Default)]
 pub struct Acls {
     all: OrdSet<Arc<Acl>>,
-    /// The rules by resource type and name. A wildcard is stored as the empty prefix.
+    /// One trie per resource type, which maps resource names to their rules. The wildcard name is stored as the empty
+    /// prefix.
     index: Arc<[Trie<Rules>; ResourceType::ALL.len()]>,
 }
 
@@ -144,7 +151,8 @@ impl Acls {
         self.allowed(subject, operation.bit(), resource) != 0
     }
 
-    /// Returns the subset of the operations in `wanted` that `subject` may perform on `resource`. Both are bit sets.
+    /// Returns the operations in `wanted` that `subject` may perform on `resource`. `wanted` and the result are bit
+    /// sets.
     pub fn allowed(&self, subject: &Subject, wanted: u16, resource: Resource<'_>) -> u16 {
         let (resource_type, name) = resource.parts();
         let mut decision = Decision { subject, wanted, allowed: 0, denied: 0, is_covered: false };
@@ -215,7 +223,7 @@ impl Acls {
         }
     }
 
-    /// Calls `change` on the list of rules for the resource type, name and pattern type of `acl`.
+    /// Finds the list of rules in which `acl` belongs, and calls `change` on that list.
     fn update(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<Rule>)) {
         let (name, pattern) =
             if acl.is_wildcard() { ("", Pattern::Prefixed) } else { (&*acl.name, acl.pattern) };

@@ -29,7 +29,8 @@ impl fmt::Debug for LoginCheck {
 /// The result of a [`LoginCheck`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The shard's metadata now includes every change to users that was acknowledged before the `CatchUp` request.
+    /// The reply to `CatchUp`. Every change to users that was acknowledged before that request is now visible to the
+    /// shard.
     CaughtUp,
     /// The password or token is valid.
     Accepted {

@@ -35,8 +35,8 @@ pub struct Security {
 }
 
 impl Security {
-    /// Whether the cluster's initial user must still be created. This is true if no user in `superusers` has a
-    /// password. If `superusers` is empty, it is true only if no user exists at all.
+    /// Whether the cluster's initial user still needs to be created, that is, whether none of the `superusers` has a
+    /// password. If `superusers` is empty, returns whether the cluster has no users.
     pub fn lacks_first_user(&self, superusers: &BTreeSet<String>) -> bool {
         if superusers.is_empty() {
             self.users.is_empty()
@@ -74,8 +74,8 @@ impl From<Stored> for Security {
 /// A change to users or ACLs. This enum is stored on disk, so new variants must be added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SecurityChange {
-    /// A no-op read barrier. A node that has applied it has also applied all changes acknowledged before the barrier
-    /// was proposed.
+    /// A no-op that serves as a read barrier. Once a node has applied the barrier, it has applied every change that was
+    /// acknowledged before the barrier was proposed.
     Barrier,
     /// Adds an ACL, unless it exists.
     CreateAcl(Acl),
@@ -94,8 +94,8 @@ pub enum SecurityChange {
         name: String,
         /// The user's credentials.
         user: User,
-        /// The argument for `lacks_first_user`: the configured superusers if the new user is one of them, otherwise
-        /// empty.
+        /// The set that is passed to `lacks_first_user`. If the new user is a superuser, the set holds all configured
+        /// superusers. Otherwise it is empty.
         superusers: BTreeSet<String>,
     },
 }

@@ -28,7 +28,8 @@ fn ann(allow_if_no_acl: bool) -> Subject {
     Subject::new("ann", "::ffff:10.0.0.1".parse().unwrap(), allow_if_no_acl)
 }
 
-/// A reference authorizer for [`ann`] that scans every ACL.
+/// Whether [`ann`] may perform `wanted` on `topic`. This reference implementation scans every ACL, and returns
+/// `default` if none covers the topic.
 fn by_the_book(all: &[Acl], default: bool, wanted: Operation, topic: &str) -> bool {
     use Operation::*;
     let covering = || all.iter().filter(|acl| acl.resource_type == ResourceType::Topic && acl.covers(topic));

@@ -1,7 +1,7 @@
 //! A persistent (copy-on-write) radix trie. One lookup finds the values of all prefixes of a key.
 //!
-//! This module is pure. A change copies only the trie nodes on the path to its key, so successive metadata images share
-//! all other nodes.
+//! This module is pure. An update copies only the nodes on the path from the root to the changed key. The old and the
+//! new version of the trie share all other nodes.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub(super) struct Trie<V> {
 }
 
 impl<V: Clone + Default + PartialEq> Trie<V> {
-    /// Calls `visit(value, is_whole_key)` for each prefix of `key` that has a node, shortest prefix first.
+    /// Calls `visit(value, is_whole_key)` for each trie node whose key is a prefix of `key`, shortest prefix first.
     #[inline]
     pub fn walk(&self, mut key: &[u8], mut visit: impl FnMut(&V, bool)) {
         let mut node = self;
@@ -37,7 +37,7 @@ impl<V: Clone + Default + PartialEq> Trie<V> {
         }
     }
 
-    /// Changes the value of `key`. The recursion is at most as deep as the key is long.
+    /// Calls `change` on the value of `key`. The recursion depth is bounded by the key's length.
     pub fn update(&mut self, key: &[u8], change: impl FnOnce(&mut V)) {
         let Some((first, rest)) = key.split_first() else { return change(&mut self.value) };
         let new = || Arc::new(Self { label: rest.to_vec(), ..Self::default() });

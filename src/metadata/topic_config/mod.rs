@@ -1,10 +1,10 @@
 //! Defines and validates topic settings, and derives each partition's config from them.
 //!
-//! This module runs on the control core and is pure. Client sessions use it too, to describe the settings. A setting's
-//! value is accepted in only three cases:
+//! This module runs on the control core and is pure. Client sessions also use it to answer DescribeConfigs. Highwater
+//! does not implement every Kafka setting, so it accepts a value in only three cases:
 //!
-//! - The node implements the setting.
-//! - The node's behavior is fixed, and the value describes that behavior.
+//! - Highwater implements the setting.
+//! - The behavior is not configurable, and the value matches what Highwater always does.
 //! - The setting has no effect, and its `doc` text says so.
 
 mod table;
@@ -27,9 +27,11 @@ pub const BATCH_BYTES_LIMIT: u32 = 512 * 1024 * 1024;
 const VALUE_BYTES_MAX: usize = i16::MAX as usize;
 const BATCH_BYTES_DEFAULT: u32 = 1024 * 1024 + 12;
 
-/// Settings that decide when records are acknowledged and which replicas can lead. All nodes must agree on them, so
-/// they are read from the metadata and not from each node's config file. If the metadata has no value yet, the
-/// controller proposes the value in its own config file as the cluster-wide default.
+/// The settings on which all nodes must agree, because they decide when records are acknowledged and which replicas can
+/// lead. Nodes read them from the metadata, not from their config files.
+///
+/// If the metadata has no value yet, the controller takes the value from its own config file and proposes it as the
+/// cluster-wide default.
 pub const CLUSTER_WIDE: [&str; 3] = [DURABILITY, ISR_MIN, UNCLEAN];
 
 /// Minimum segment size of a topic, in bytes. It is low because Kafka's tools and tests use tiny segments to trigger
@@ -61,7 +63,7 @@ impl Default for TopicDefaults {
 }
 
 impl TopicDefaults {
-    /// Overrides the built-in default of a setting. A value equal to the built-in default counts as not set.
+    /// Overrides the built-in default of a setting. If `value` equals the built-in default, the override is removed.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), InvalidSetting> {
         self.check(name, value)?;
         if setting(name)?.default == value {
@@ -195,7 +197,8 @@ enum Allowed {
     ListOf(&'static [&'static str]),
     /// A comma-separated list of `partition:broker` pairs, or `*`.
     Replicas,
-    /// Allows one value, because the node cannot behave in any other way. `instead` describes the node's behavior.
+    /// The setting allows only `value`, because the node's behavior is not configurable. `instead` describes that
+    /// behavior for the error message.
     Only {
         value: &'static str,
         instead: &'static str,
@@ -218,9 +221,9 @@ pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
     setting(name)?.check(value)
 }
 
-/// Returns the feature level that the cluster needs before the setting may be changed. Below that level, a node may run
-/// an older release that does not know the setting. That node would reject the change when it applies the metadata log,
-/// and its metadata would diverge.
+/// Returns the minimum cluster feature level for changing the setting. Below that level, some node may run an older
+/// release that does not know the setting. Such a node would reject the change in the metadata log while the others
+/// apply it, so their metadata would diverge.
 pub fn feature_level(name: &str) -> FeatureLevel {
     match name {
         TIMESTAMP_AHEAD_MS | TIMESTAMP_BEHIND_MS => FeatureLevel::TIMESTAMP_BOUNDS,
@@ -255,8 +258,8 @@ pub fn normalize(value: &str) -> String {
     ["true", "false"].into_iter().find(|word| word.eq_ignore_ascii_case(value)).unwrap_or(value).to_owned()
 }
 
-/// Returns a setting's value from each config source, highest precedence first. If `topic` is `None`, returns the
-/// cluster's values.
+/// Returns a setting's value from each source that has one, highest precedence first. If `topic` is `None`, the
+/// topic-level value is left out.
 pub fn synonyms<'a>(
     name: &str,
     topic: Option<&'a Topic>,
@@ -266,8 +269,8 @@ pub fn synonyms<'a>(
     setting(name).map(|setting| values(setting, topic, image, defaults).collect()).unwrap_or_default()
 }
 
-/// Returns `current` with `changes` applied. If a list setting is absent from `current`, append and subtract start from
-/// the value that `inherited` returns.
+/// Returns `current` with `changes` applied. An append or subtract operation needs an existing list. If `current` has
+/// no value for the setting, `inherited` supplies that list.
 pub fn change(
     current: &BTreeMap<String, String>,
     changes: &[ConfigChange],
@@ -335,7 +338,7 @@ pub struct Settings {
     pub durability: Durability,
 }
 
-/// Returns the [`CLUSTER_WIDE`] settings of a topic whose own config is `config`.
+/// Returns a topic's effective values for the [`CLUSTER_WIDE`] settings. `config` holds the topic's overrides.
 pub fn settings(config: &BTreeMap<String, String>, image: &Image) -> Settings {
     let value = |name| {
         let own = config.get(name).or_else(|| image.cluster_config.get(name));
@@ -351,7 +354,7 @@ pub fn settings(config: &BTreeMap<String, String>, image: &Image) -> Settings {
     }
 }
 
-/// Returns the durability that is configured in `config`, which holds the settings of a topic or of the cluster.
+/// Returns the durability that `config` selects, if any. `config` holds the settings of a topic or of the cluster.
 fn durability(config: &BTreeMap<String, String>) -> Option<Durability> {
     let number = |name| config.get(name).and_then(|value| value.parse::<i64>().ok());
     let (word, messages) = (config.get(DURABILITY), number(FLUSH_MESSAGES));
@@ -424,7 +427,7 @@ fn limit(value: &str) -> Option<i64> {
     value.parse().ok().filter(|&number| number < i64::MAX)
 }
 
-/// Returns how far the timestamps of the topic's records may be ahead of the broker's clock, in ms.
+/// Returns how many milliseconds a record's timestamp may be ahead of the broker's clock in this topic.
 pub fn timestamp_ahead_ms_max(topic: &Topic, image: &Image, defaults: &TopicDefaults) -> i64 {
     let setting = setting(TIMESTAMP_AHEAD_MS).expect("the constants name settings of the table");
     value(setting, Some(topic), image, defaults).0.parse().unwrap_or(i64::MAX)

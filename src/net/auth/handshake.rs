@@ -15,16 +15,16 @@ use highwater_metadata::image::Incarnation;
 
 /// Length of a proof, in bytes. A proof is an HMAC-SHA256 keyed with the cluster's secret.
 pub const PROOF_LEN: usize = 32;
-/// Length of the acceptor's last message, in bytes: an accept or refusal code, three zero bytes and the acceptor's
-/// proof.
+/// Length of the acceptor's last message (the verdict), in bytes. The message holds a status byte (0 or a refusal
+/// reason), three zero bytes and the acceptor's proof.
 pub const VERDICT_LEN: usize = CODE_LEN + PROOF_LEN;
-/// Length of the dialer's last message, in bytes: an accept or refusal code, three zero bytes and an authentication
-/// tag.
+/// Length of the dialer's last message, in bytes. The message holds a status byte (0 or a refusal reason), three zero
+/// bytes and an authentication tag.
 pub const OPEN_LEN: usize = CODE_LEN + TAG_LEN;
 const CODE_LEN: usize = 4;
 const WELCOME: u8 = 0;
 
-/// The peer's expected identity, against which the handshake is checked.
+/// What the cluster's metadata records about a peer. The handshake compares it with the identity that the peer claims.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Known {
     /// The node's disk id according to the cluster's metadata.
@@ -78,15 +78,15 @@ pub enum Refusal {
     OtherCluster = 1,
     /// The acceptor is not the node that the dialer meant to reach.
     WrongNode = 2,
-    /// One node's disk id differs from the id that the other node has recorded for it.
+    /// One node presents a disk id that differs from its disk id in the other node's metadata.
     OtherDisk = 3,
     /// The two nodes have the same node id but different disks.
     SameNodeId = 4,
     /// The acceptor has reached a limit on inbound connections or waiting streams.
     TooManyConnections = 5,
-    /// The peer is not registered as the connection requires. Kafka connections and shard-to-shard streams require two
-    /// different nodes of the same cluster. A stream also requires each node's metadata to list the other node's
-    /// current incarnation.
+    /// The peer is not a cluster member that may use this kind of connection. Kafka connections and shard-to-shard
+    /// streams are allowed only between two different nodes of the same cluster. For a stream, each node's metadata
+    /// must also list the other node's current incarnation.
     NotRegistered = 6,
     /// The connection is for a stream to a shard that the acceptor does not have.
     NoSuchShard = 7,
@@ -381,8 +381,10 @@ impl Acceptor {
         &self.mine
     }
 
-    /// Verifies the dialer's proof. Returns the outcome and the verdict message, which the caller must always send.
-    /// `obstacle` is a reason to refuse the dialer regardless of its identity, such as a connection limit.
+    /// Verifies the dialer's proof, and decides whether to accept the connection. Returns the outcome and the message
+    /// that reports the decision to the dialer. The caller must send this message even after a refusal.
+    ///
+    /// Pass an `obstacle` to refuse the dialer regardless of its identity, for example at a connection limit.
     pub fn verdict(
         &self,
         secret: &Secret,

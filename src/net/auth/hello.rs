@@ -89,8 +89,8 @@ pub enum Purpose {
     Kafka,
 }
 
-/// The encryption and transport options that a node offers for the traffic after the handshake. The default offers
-/// none, like a node that speaks protocol version 1.
+/// The encryption and QUIC support that a node advertises in its hello. The default value advertises neither, which
+/// matches a node that speaks protocol version 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Offer {
     /// The node's encryption setting; `None` if the node cannot use TLS.

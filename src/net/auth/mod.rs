@@ -1,6 +1,6 @@
-//! Mutual authentication between nodes. In a handshake, both nodes prove that they know the cluster's secret.
-//! Authentication tags then bind each later frame to that handshake. This module uses no socket or clock, and takes
-//! entropy as an argument.
+//! Mutual authentication between nodes. In a handshake, both nodes prove that they know the cluster's secret. Each
+//! later frame is authenticated with a key from that handshake. This module uses no socket or clock, and takes entropy
+//! as an argument.
 //!
 //! The dialer (the node that opens the connection) sends the first message to the acceptor. All messages have a fixed
 //! size:
@@ -15,19 +15,20 @@
 //!
 //! The code is 0 if the sender accepts the connection, and otherwise the number of a [`Refusal`].
 //!
-//! Each proof covers both nonces, both identities and both roles. So a proof fails if a message was modified in
-//! transit, replayed from another connection or reflected to its sender. The acceptor gives no reason for a refusal
-//! before the dialer has proven that it knows the secret. After the handshake, each direction has a key of its own,
-//! derived from the secret and the whole exchange (extract and expand as in RFC 5869). Each frame ends with a tag
-//! computed over the frame's sequence number and bytes ([`session::FrameKey`]).
+//! The two HMACs in the table are called proofs. Each proof covers both hellos, which hold the nonces, identities and
+//! roles. A proof therefore fails if a message was modified in transit, replayed from another connection or reflected
+//! to its sender. The acceptor gives no reason for a refusal until the dialer has proven that it knows the secret.
 //!
-//! The dialer's hello states what the connection is for ([`Purpose`]). An RPC connection continues with frames that
-//! carry authentication tags. For a stream between two shards, this protocol ends with the handshake: all later bytes
-//! in both directions belong to the shards, and have no tags. The handshake reads exactly the bytes of its fixed-size
-//! messages, so it never consumes the shards' data.
+//! After the handshake, each direction has its own key, derived from the secret and the handshake messages (HKDF-style
+//! extract and expand, RFC 5869). Each frame ends with an authentication tag, a MAC over the frame's sequence number
+//! and bytes ([`session::FrameKey`]).
 //!
-//! For a stream, there is one more condition: at each end, the committed cluster metadata must list the other node's
-//! current incarnation. The metadata also gives the registration epoch of that node.
+//! The dialer's hello states what the connection is for ([`Purpose`]). An RPC connection carries tagged frames after
+//! the handshake. A stream between two shards carries only the shards' own bytes, without frames or tags. The handshake
+//! reads exactly the bytes of its fixed-size messages, so it never consumes the shards' data.
+//!
+//! A node accepts a stream only if its committed cluster metadata lists the other node's current incarnation. It also
+//! looks up the other node's registration epoch (like Kafka's broker epoch) in that metadata.
 //!
 //! The hellos also say whether each node can and wants to encrypt (see the `terms` module). If the nodes agree to
 //! encrypt, TLS 1.3 begins on the same socket after the last message, and frames have no tags. Otherwise anybody
@@ -61,8 +62,8 @@ pub(crate) use terms::Credential;
 pub const SECRET_LEN_MIN: usize = 16;
 
 const LABEL_LEN: usize = 24;
-/// Domain separation prefix of a MAC's input. All labels have the same length, so inputs for
-/// different purposes never collide.
+/// A prefix that states the purpose of a MAC (domain separation). All labels have the same length, so no label is a
+/// prefix of another, and MACs for different purposes never have the same input.
 type Label = [u8; LABEL_LEN];
 const PROOF_OF_DIALER: &Label = b"highwater peers: dialer ";
 const PROOF_OF_ACCEPTOR: &Label = b"highwater peers: accept ";

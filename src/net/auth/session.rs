@@ -1,9 +1,14 @@
 //! The keys of one connection, and the tag at the end of each of its frames.
 //!
-//! This module is pure. A tag is the first [`TAG_LEN`] bytes of HMAC-SHA256 over the frame's sequence number (8 bytes,
-//! little endian, counted from 0 in each direction) and the frame's bytes. Each direction of each connection has its
-//! own key. So a frame is rejected if it was modified, replayed or reordered, if an earlier frame is missing, or if it
-//! belongs to another connection or to the other direction.
+//! This module is pure. A tag is an HMAC-SHA256 over the frame's sequence number and the frame's bytes, truncated to
+//! [`TAG_LEN`] bytes. The sequence number has 8 bytes, is little endian, and counts from 0 in each direction.
+//!
+//! The tag check fails for:
+//!
+//! - a modified frame;
+//! - a frame that is replayed, is reordered or follows a missing frame, because its sequence number is wrong;
+//! - a frame from another connection or the opposite direction, because each direction of each connection has its own
+//!   key.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
@@ -41,8 +46,8 @@ impl FrameKey {
         tag
     }
 
-    /// Checks that `frame` is the next frame and is unchanged. Takes the same
-    /// time for all frames of one length, so that timing reveals nothing.
+    /// Checks `tag` to verify that `frame` is unmodified and is next in sequence. The check takes constant time for a
+    /// given frame length, so its timing reveals nothing.
     pub fn verify(&mut self, frame: &[u8], tag: &[u8]) -> Result<(), BadTag> {
         if tag.len() != TAG_LEN {
             return Err(BadTag);

@@ -8,7 +8,7 @@ use hmac::Mac as _;
 use super::hello::Offer;
 use super::{Encryption, HELLO_LEN, Refusal, Secret, TLS_BINDING};
 
-/// The key with which both ends authenticate a TLS session.
+/// The kind of key that both ends use to authenticate a TLS session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Credential {
     /// The key that is derived from the cluster's secret.
@@ -24,12 +24,13 @@ pub(crate) struct Terms {
     pub tls: Option<Credential>,
     /// Index of the cluster secret that the handshake used. A node has two secrets during a rotation.
     pub secret: usize,
-    /// A MAC over both hellos, used as the TLS session's only ALPN name. It binds the session to this handshake and
-    /// to the identities of both nodes.
+    /// A MAC over both hello messages, used as the only ALPN protocol name in the TLS handshake. TLS thus succeeds only
+    /// between the two nodes that exchanged these hellos.
     pub binding: [u8; 16],
     /// The acceptor's UDP port for QUIC.
     pub quic_port: Option<u16>,
-    /// The reason to refuse the connection, if the terms are weaker than either end requires.
+    /// The reason to refuse the connection, if one end requires encryption or a certificate and the other end cannot
+    /// provide it.
     pub refusal: Option<Refusal>,
 }
 

@@ -59,7 +59,8 @@ impl Play<'_> {
         self.run_altered(|_, _| {})
     }
 
-    /// Runs the handshake. `alter` gets each message with its number and may change it.
+    /// Runs the handshake. Calls `alter` with each message's index and bytes, so that a test can modify the message in
+    /// transit.
     fn run_altered(&self, mut alter: impl FnMut(usize, &mut [u8])) -> (Outcome, Outcome) {
         use HandshakeError::Unfinished;
         let mut dialer = Dialer::new(self.dialer, self.to, self.purpose, &[self.nonces.0; NONCE_LEN]);

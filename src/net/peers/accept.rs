@@ -1,8 +1,9 @@
 //! Accepts connections from other nodes and answers the calls on them. Limits the number of both unauthenticated and
 //! authenticated connections.
 //!
-//! Runs on the control core's thread. An unauthenticated connection is cheap: a task of a few hundred bytes and no
-//! timer. When there are too many, the newest replaces the oldest. Authenticated connections have a separate limit.
+//! This code runs on the control core's thread. An unauthenticated connection costs only a task of a few hundred bytes,
+//! and has no timer of its own. At the limit for unauthenticated connections, a new connection evicts the oldest.
+//! Authenticated connections have a separate limit.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -97,8 +98,8 @@ impl Inbound {
         }
     }
 
-    /// Removes an unauthenticated connection and aborts its task. Returns the address of the other end. A task that
-    /// removes its own connection aborts itself, so it must make this call last.
+    /// Removes an unauthenticated connection, aborts its task, and returns the remote address. If the connection's own
+    /// task calls this, the call must be the last thing that the task does.
     fn remove_unproven(&mut self, id: u64) -> Option<IpAddr> {
         let Unproven { from, task, .. } = self.unproven.remove(&id)?;
         task.abort();
@@ -305,7 +306,8 @@ async fn answer(inner: &Rc<Inner>, channel: Channel, from: IpAddr, peer: PeerIde
     }
 }
 
-/// A guard that counts a received request's bytes against this node's memory limit. Dropping the guard releases them.
+/// A guard that counts a received request's size against this node's memory limit for unanswered calls, until the guard
+/// is dropped.
 struct Charge {
     bytes: usize,
     of: Rc<Cell<usize>>,
@@ -324,9 +326,9 @@ struct Answerer {
     pipe: Rc<Pipe>,
     /// Number of pending calls in each class, indexed by [`Class`].
     open: Rc<[Cell<usize>; 3]>,
-    /// The memory accounting guard ([`Charge`]) of each partly received body, indexed by [`Class`].
+    /// The [`Charge`] for the request that is still being received in each class, indexed by [`Class`].
     charges: [Option<Charge>; 3],
-    /// The call kinds allowed if the stream began as 0-RTT data; see [`Channel::early_kinds`].
+    /// The only call kinds to accept, if this is a QUIC stream that began as 0-RTT data; see [`Channel::early_kinds`].
     early_kinds: Option<&'static [u16]>,
 }
 

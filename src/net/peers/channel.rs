@@ -17,7 +17,8 @@ pub(super) struct Channel {
     pub stream: Box<dyn Duplex>,
     pub keys: Keys,
     pub transport: Transport,
-    /// The call kinds allowed on a stream that began as 0-RTT data. `None` for all other streams.
+    /// The only call kinds to accept, if this is a QUIC stream that began as 0-RTT data. `None` for all other streams,
+    /// which accept any kind.
     pub early_kinds: Option<&'static [u16]>,
 }
 
@@ -30,7 +31,8 @@ impl Channel {
         Self { stream, keys: Keys::untagged(), transport, early_kinds: None }
     }
 
-    /// Runs the TLS handshake, if the nodes agreed on TLS. Otherwise frames are authenticated with `keys`.
+    /// Creates a channel from a TCP connection. If `tls` is set, runs the TLS handshake first. Without TLS, the channel
+    /// authenticates its frames with `keys`.
     pub async fn over_tcp(stream: TcpStream, tls: Option<Tls>, keys: Keys) -> io::Result<Self> {
         Ok(match tls {
             None => Self::plain(stream, keys),

@@ -54,8 +54,8 @@ pub struct Config {
     pub limits: Limits,
     /// Time limit for name resolution, connection and handshake together.
     pub connect_timeout: Duration,
-    /// Time limit for opening a stream between shards. It includes
-    /// waiting for other streams that are being opened to the same node.
+    /// Time limit for opening a stream between shards. Only a limited number of streams to one node are opened at a
+    /// time, and the wait for a turn counts toward this limit.
     pub stream_timeout: Duration,
     /// Time limit for an incoming connection to authenticate itself.
     pub handshake_timeout: Duration,
@@ -94,8 +94,8 @@ pub struct Options {
     pub next_secret: Option<Secret>,
     /// The encryption policy. `None` disables encryption, and is the only choice without the `tls` feature.
     pub encryption: Option<Encryption>,
-    /// Number of TCP connections for calls to each peer, 1 to 3. With 2, bulk calls get their own connection;
-    /// with 3, append calls do too.
+    /// Number of TCP connections for calls to each peer, 1 to 3. With 1, all priority classes share the connection.
+    /// With 2, bulk calls get their own connection. With 3, each class has its own.
     pub connections_per_peer: usize,
     /// The congestion control algorithm for all TCP connections, such as `bbr`. `None` means the host's default.
     pub congestion: Option<&'static str>,
@@ -113,8 +113,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns which connection to a peer carries `class`. A connection is identified by the most urgent class it
-    /// carries.
+    /// Returns the key of the connection that carries calls of `class`. The key is the most urgent class on that
+    /// connection. For example, with two connections per peer, `Append` maps to `Urgent`.
     pub(super) fn lane(&self, class: Class) -> Class {
         match (class, self.connections_per_peer) {
             (Class::Bulk, 2..) | (Class::Append, 3..) => class,

@@ -34,8 +34,8 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Tries each cluster secret in turn, and returns the handshake verdict for the first that matches. The callback
-    /// `under` checks the dialer's proof against one secret.
+    /// Finds the cluster secret that the dialer used. Calls `under` with each secret in turn to check the dialer's
+    /// proof, and returns the first successful result.
     pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
         for (index, secret) in self.secrets.iter().enumerate() {
             if let Ok((mut judged, verdict)) = under(secret) {
@@ -46,8 +46,8 @@ impl Credentials {
         Err(HandshakeError::WrongSecret)
     }
 
-    /// Returns this node's TLS key for `credential`, together with the rule for verifying the peer. Returns `None` if
-    /// this node lacks that credential.
+    /// Returns what a TLS session needs to use `credential`: this node's key, and the way to verify the peer. `secret`
+    /// is an index into `secrets`. Returns `None` if `credential` asks for a certificate and this node has none.
     #[cfg(feature = "tls")]
     pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
         Some(match credential {
@@ -56,7 +56,8 @@ impl Credentials {
         })
     }
 
-    /// Returns the settings of the TLS session that follows a handshake, if the nodes agreed on one.
+    /// Returns the TLS settings for a connection whose node handshake is done, or `None` if the nodes did not agree on
+    /// TLS.
     #[cfg(feature = "tls")]
     pub fn tls(&self, judged: &Judged) -> Option<Tls> {
         let terms = &judged.terms;
@@ -91,9 +92,10 @@ impl Peers {
     }
 
     /// Makes new connections use this certificate, if the other node has one too. With
-    /// [`Encryption::Required`](crate::auth::Encryption::Required), nodes without a certificate are refused. If
-    /// `certificate` no longer lists a previously trusted CA, all RPC connections are closed, so that every peer is
-    /// verified again.
+    /// [`Encryption::Required`](crate::auth::Encryption::Required), nodes without a certificate are refused.
+    ///
+    /// `certificate` also lists the CAs to trust. If a previously trusted CA is missing from that list, all RPC
+    /// connections are closed, so that every peer is verified again.
     #[cfg(feature = "tls")]
     pub fn set_certificate(&self, certificate: impl Into<Arc<Certificate>>) {
         let certificate = certificate.into();

@@ -1,5 +1,5 @@
-//! Runs both ends of the handshake over a byte stream. Until the other end is authenticated, only the fixed-size
-//! buffers in this file are used.
+//! Runs either end of the handshake over a byte stream. Until the other end is authenticated, its messages are read
+//! only into fixed-size buffers.
 
 use std::io;
 
@@ -53,9 +53,11 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(Box::new(judged))
 }
 
-/// Runs the acceptor's end of the handshake. [`Judged::refusal`] says whether the connection was accepted. `hear`
-/// handles the dialer's hello, and `judge` verifies the dialer's proof. Each unauthenticated connection holds this
-/// function's future. To keep the future small, every value is dropped right after its use.
+/// Runs the acceptor's end of the handshake. `hear` handles the dialer's hello, and `judge` verifies the dialer's
+/// proof. [`Judged::refusal`] says whether the connection was accepted.
+///
+/// This function's future must stay small, because there is one for every unauthenticated connection. Each local value
+/// is therefore dropped right after its use.
 pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     hear: impl FnOnce(&[u8; HELLO_LEN]) -> Result<Acceptor, HandshakeError>,

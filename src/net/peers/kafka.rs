@@ -1,5 +1,5 @@
-//! Kafka connections between nodes. They use the same port and handshake as all other connections between nodes. That
-//! handshake authenticates them, so they need no client credentials.
+//! Connections on which one node sends Kafka requests to another. They use the same port and handshake as all other
+//! connections between nodes. The handshake authenticates both nodes, so no Kafka client credentials are needed.
 //!
 //! Runs on the control core's thread, and keeps no state for a connection after its handshake.
 

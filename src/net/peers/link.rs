@@ -38,8 +38,8 @@ pub(super) struct Link {
 }
 
 struct State {
-    /// The reconnect backoff after a failure: when it ends, and an error message. Until it ends, new calls fail at once
-    /// with that message.
+    /// The end time of the reconnect backoff, and the error that started the backoff. Until that time, new calls fail
+    /// at once with that error.
     away: Option<(Instant, String)>,
     failures: u32,
     pending: BTreeMap<u64, Pending>,
@@ -246,8 +246,8 @@ impl Handler for Caller<'_> {
     }
 }
 
-/// Exponential reconnect backoff. The pause doubles with each failure, and half of it is random jitter. The jitter
-/// keeps nodes from all reconnecting at the same moment.
+/// Exponential reconnect backoff. The upper bound of the pause doubles with each failure. The actual pause is random,
+/// between half of the bound and the full bound, so that nodes do not all reconnect at the same moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     /// Upper bound of the pause after the first failure.

@@ -1,11 +1,15 @@
-//! Connections to peers: the peers' addresses, a [`Link`] for each connection
-//! that this node opens to a peer, and the listener for connections from other nodes.
+//! Manages this node's connections to its peers. Holds the peers' addresses, a [`Link`] for each outbound RPC
+//! connection, and the listener for inbound connections.
 //!
-//! Runs on the control core's thread, inside a `LocalSet`; nothing in here is `Send`. A connection either carries calls
-//! from the node that opened it, or is a stream between two shards. A stream is handed to its shards after the
-//! handshake ([`streams`]). For its calls to a peer, a node opens two connections: one for urgent and append calls, and
-//! one for bulk calls. Snapshots are bulk calls, so they do not delay heartbeats. [`Options`] can change the number of
-//! connections, and with QUIC each class has its own stream on a single connection.
+//! This code runs on the control core's thread, inside a `LocalSet`; nothing in here is `Send`.
+//!
+//! An RPC connection carries calls only from the node that opened it. By default, a node opens two to each peer: one
+//! for urgent and append calls, and one for bulk calls. This keeps snapshots, which are bulk calls, from delaying
+//! heartbeats. [`Options`] can change the number of connections. With QUIC, there is one connection, with a separate
+//! QUIC stream for each priority class.
+//!
+//! A connection can also be a byte stream between two shards. Its socket is handed to the local shard after the
+//! handshake ([`streams`]).
 
 mod accept;
 mod channel;
@@ -79,7 +83,8 @@ struct Inner {
     addresses: RefCell<BTreeMap<NodeId, Endpoint>>,
     /// Each node's disk id in the committed metadata.
     disks: RefCell<BTreeMap<NodeId, DiskId>>,
-    /// The outbound links, keyed by peer and by the most urgent class that uses the link.
+    /// The outbound RPC links, keyed by peer and priority class. Several classes may share one link. For example, if
+    /// `Urgent` and `Append` calls share a link, it is stored once, under the more urgent class.
     links: RefCell<BTreeMap<(NodeId, Class), Kept>>,
     inbound: RefCell<Inbound>,
     streams: RefCell<Streams>,
@@ -94,7 +99,7 @@ struct Inner {
     door: Cell<Option<AbortHandle>>,
 }
 
-/// A link, and the task that opens its connections.
+/// An outbound link to a peer, and the background task that connects and reconnects it.
 struct Kept {
     link: Rc<Link>,
     task: AbortHandle,
@@ -357,7 +362,7 @@ impl Inner {
         }
     }
 
-    /// Counts a transient refusal. It is not logged as a warning.
+    /// Counts a transient refusal of a connection, and logs it at debug level only.
     fn count_refusal(&self, reason: &'static str, why: &str) {
         self.refusals.borrow_mut().count(reason);
         tracing::debug!("peer connection refused: {why}");

@@ -1,15 +1,14 @@
-//! Streams between shards. A stream uses the same port and handshake as an RPC connection. Its socket is then handed to
-//! a shard. The shards run the TLS handshakes, because a thousand streams may open at once, too many for the control
-//! core.
+//! Opens and accepts streams: connections between a local shard and a shard on another node. A stream uses the same
+//! port and node handshake as an RPC connection. After that handshake, the socket is handed to the local shard. The
+//! shard runs the TLS handshake, because a thousand streams may open at once and would overload the control core.
 //!
 //! This code runs on the control core's thread. Each end accepts a stream only if the committed metadata lists the
-//! other node's current incarnation. The shard gets the other node's registration epoch, which is also in the metadata.
-//! Once a shard has the stream, the control core keeps no state for it. So when the other node registers a new
-//! incarnation, the shard has to close the stale stream itself.
+//! other node's current incarnation. Along with the socket, the shard gets the other node's registration epoch from
+//! that metadata. The control core does not track a stream after the handover. If the other node later registers a new
+//! incarnation, the shard itself must close the stale stream.
 //!
-//! Nothing that follows the handshake is lost. Handshake messages have fixed sizes, and exactly those bytes are read
-//! from the socket, without buffering. Any data that the peer sends right afterwards stays in the kernel until the
-//! shard reads it.
+//! The handover loses no data. Handshake messages have fixed sizes, and exactly those bytes are read from the socket,
+//! without buffering. Any data that the peer sends right afterwards stays in the kernel until the shard reads it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -30,8 +29,8 @@ use highwater_metadata::image::{Endpoint, Incarnation};
 /// Maximum number of accepted streams that wait to be handed to their
 /// shards. Further ones are refused, and the other node tries again.
 pub const ACCEPTED_MAX: usize = 256;
-/// Maximum number of streams that are being opened to one node at the
-/// same time. Others wait, and their time limit includes this wait.
+/// Maximum number of concurrent attempts to open a stream to one node. Further attempts wait, and the wait counts
+/// toward their timeout.
 const DIALS_PER_NODE_MAX: usize = 32;
 
 /// The registration of a node in the cluster's metadata.
@@ -50,7 +49,8 @@ pub struct Stream {
     pub socket: OwnedFd,
     /// The node at the other end.
     pub node: NodeId,
-    /// The registration epoch of the peer's authenticated incarnation, from this node's metadata.
+    /// The other node's registration epoch, according to this node's metadata. It belongs to the incarnation that took
+    /// part in the handshake.
     pub epoch: RegistrationEpoch,
     /// The shard of this node that gets the socket.
     pub local_shard: ShardId,

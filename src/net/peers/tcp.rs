@@ -45,9 +45,10 @@ pub(super) async fn connect(endpoint: &Endpoint, limit: Duration) -> io::Result<
 impl Inner {
     /// Configures a socket so that small writes are not delayed and a dead host is detected.
     ///
-    /// Shards send nothing on an idle stream, so only keepalive detects a dead host. The follower, which opened the
-    /// stream, also sets `TCP_USER_TIMEOUT` to limit how long its bytes may remain unacknowledged. The leader must not
-    /// set it: the timeout would also fire when a slow follower keeps its receive window at zero.
+    /// On a stream between shards, only TCP keepalive detects a dead host while the stream is idle, because shards send
+    /// no pings. The follower, which opened the stream, also sets `TCP_USER_TIMEOUT` to limit how long its bytes may
+    /// remain unacknowledged. The leader must not set this option: the timeout would also fire when a slow follower
+    /// keeps its receive window at zero.
     ///
     /// RPC connections detect a dead host with their own pings, so their TCP timeouts are longer. They also limit the
     /// unsent bytes in the kernel (`TCP_NOTSENT_LOWAT`), because urgent calls would queue behind those bytes.

@@ -43,12 +43,13 @@ impl Certificate {
         Ok(own)
     }
 
-    /// Whether every CA of `other` is trusted here too.
+    /// Whether `self` trusts every CA that `other` trusts.
     pub(crate) fn has_authorities_of(&self, other: &Self) -> bool {
         other.authorities.roots.iter().all(|ca| self.authorities.roots.contains(ca))
     }
 
-    /// Checks that a chain is valid now and names a node of this cluster, which must be `peer` if that is given.
+    /// Checks that a certificate chain is currently valid and names a node of this cluster. If `peer` is given, the
+    /// chain must name that node.
     pub(super) fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -76,7 +77,7 @@ impl Certificate {
     }
 }
 
-/// Returns the cluster and the node of each URI SAN that names a node.
+/// Returns `(cluster, node id)` for each of the certificate's URI SANs that ends in `/node/ID`.
 fn names(leaf: &CertificateDer<'_>) -> Vec<(String, NodeId)> {
     let parsed = x509_cert::Certificate::from_der(leaf).ok();
     let extension =

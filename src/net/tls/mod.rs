@@ -1,7 +1,7 @@
-//! The TLS 1.3 settings between nodes.
+//! TLS 1.3 configuration for connections between nodes.
 //!
-//! Both ends authenticate. By default they present the same Ed25519 key as a raw public key (RFC 7250). The key is
-//! derived from the cluster's secret, so no CA, host name or clock is needed. With a private CA, each node presents its
+//! Both ends authenticate. By default, all nodes derive the same Ed25519 key from the cluster's secret, and present it
+//! as a raw public key (RFC 7250). This needs no CA, host name or clock. With a private CA, each node presents its
 //! [`Certificate`].
 
 mod certificate;
@@ -40,7 +40,7 @@ pub(crate) fn derive_key(secret: &Secret) -> Arc<CertifiedKey> {
     Arc::new(CertifiedKey::new(vec![public.into()], key))
 }
 
-/// The credential that one end of a TLS session presents, and the one that it expects from the peer.
+/// How the two ends of a TLS session authenticate each other.
 #[derive(Clone, Debug)]
 pub(crate) enum Trust {
     /// Both ends present this key.

@@ -1,7 +1,10 @@
-//! The database of the Raft log. A batch of changes goes to the [`Journal`] first, which makes it durable. When the
-//! journal is full, and when the log is opened, the journal's changes are applied to the tables in one transaction. A
-//! *round* is one pass through the journal file. An *envelope* is a value with a header that gives its kind, version
-//! and checksum.
+//! The redb database that stores the Raft log.
+//!
+//! Each batch of changes is first made durable in the [`Journal`], a write-ahead file. The journaled changes are
+//! applied to the tables later, in one transaction: when the journal is full, or when the log is next opened.
+//!
+//! In the table below, a *round* is one pass through the journal file. An *envelope* is a value with a header that
+//! gives its kind, version and checksum.
 //!
 //! | table | key | value |
 //! |---|---|---|
@@ -13,8 +16,9 @@
 //! In the journal, a change is `[what u8][index u64][length u32]`, little endian, followed by `length` bytes, which
 //! become the value in the table. Replaying changes is safe as long as their order is kept.
 //!
-//! Every commit is flushed before it returns. Opening the database checks the checksum of every page. The log thread
-//! writes while the control core reads entries that are no longer in memory; redb allows both at the same time.
+//! Every commit is flushed before it returns. Opening the database verifies the checksum of every page. The log thread
+//! writes to the database, and the control core reads from it when an entry is no longer in memory. redb allows both at
+//! the same time.
 
 #![expect(
     clippy::disallowed_types,
@@ -81,7 +85,7 @@ struct Stored {
 }
 
 const ROUND: &str = "round";
-/// Size of a change in the journal without its value, in bytes.
+/// Size in bytes of the header that precedes each change's value in the journal.
 const CHANGE_HEAD: usize = 13;
 
 /// A change of the log. A batch of changes becomes durable atomically.

@@ -7,13 +7,14 @@
 //!
 //! Records use the framing of [`crate::store::record`], with the log's disk id as `owner` and the changes as the body.
 //!
-//! Recovery stops at the first unreadable record, which a power failure may have torn. But if a higher-numbered record
-//! follows, the unreadable record must once have been complete. The journal is then damaged, and opening it fails.
+//! Recovery stops at the first unreadable record, and assumes that a power failure tore it. But records are numbered,
+//! and each is durable before the next is written. If a higher-numbered record follows, the unreadable record was
+//! therefore not torn but damaged later, and opening the journal fails.
 //!
-//! That check cannot cover the last record, so a separate *mark file* stores how far the journal is known to be
-//! durable. Its layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where `number` is the next record's
-//! sequence number. The mark is written after each record but not flushed, so it costs almost nothing. After a power
-//! failure it may be a few seconds old, and then covers fewer records.
+//! That check cannot detect damage to the last record, so a separate *mark file* stores how far the journal is known to
+//! be durable. Its layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where `number` is the next
+//! record's sequence number. The mark is written after each record but not flushed, so it costs almost nothing. After a
+//! power failure it may be a few seconds old, and then covers fewer records.
 
 use std::io;
 

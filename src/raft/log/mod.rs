@@ -1,9 +1,9 @@
 //! The Raft log: votes and entries, which become durable in the order in which they were written.
 //!
 //! This code runs on the control core, and a dedicated thread writes and flushes. The latest entries are also kept in
-//! memory, in the *tail*, so they are readable as soon as `append` returns. The tail keeps all entries that the
-//! database does not have yet, and as many others as [`TAIL_BYTES_MAX`] allows. Older entries are read from the
-//! database, in short transactions.
+//! memory, in the *tail*, so they are readable as soon as `append` returns. When the tail exceeds [`TAIL_BYTES_MAX`],
+//! its oldest entries are evicted, but only once they are in the database. Older entries are read from the database,
+//! in short transactions.
 
 mod db;
 mod journal;
@@ -50,7 +50,7 @@ const QUEUE_MAX: usize = 1024;
 const READ_BYTES_MAX: usize = 1024 * 1024;
 /// Size limit of the in-memory tail in bytes. Above it, the oldest entries are evicted once they are in the database.
 const TAIL_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Retry interval for reads while the database is being reopened. It is reopened after a write fails on a full disk.
+/// Retry interval for reads while the database is being reopened, which happens after a write fails on a full disk.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 /// An open log whose writer does not run yet.
@@ -160,7 +160,8 @@ struct State {
 struct Kept {
     entry: LogEntry,
     bytes: usize,
-    /// Sequence number of the write that contains the entry. It tells whether the entry has reached the database.
+    /// Sequence number of the write that contains the entry. The entry is in the database once `Progress::written`
+    /// reaches this number.
     write: u64,
 }
 

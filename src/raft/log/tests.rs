@@ -50,9 +50,10 @@ impl Disks {
     }
 
     /// Simulates a power failure while the log's thread may still be writing. The disks crash one by one, and a crashed
-    /// disk silently drops writes, so the order matters. The mark file crashes first, so that it cannot declare a
-    /// record durable that the journal dropped. The database crashes last, so that the journal cannot overwrite changes
-    /// that the database dropped.
+    /// disk silently drops writes, so the order matters:
+    ///
+    /// - The mark file crashes first. Otherwise it could mark a record as durable although the journal dropped it.
+    /// - The database crashes last. Otherwise it could drop changes that the journal then overwrites.
     fn crash(&self, random: &mut Xoshiro256PlusPlus) -> Self {
         let (mark, journal) = (self.mark.crash(random), self.journal.crash(random));
         Self { database: self.database.crash(random), journal, mark }

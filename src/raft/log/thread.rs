@@ -1,8 +1,8 @@
 //! The writer of the Raft log: takes all queued writes, makes them durable with one flush, and reports the result.
 //!
 //! It has a thread of its own, except in the simulator. Votes and entries go through one queue, so that no entry is
-//! durable before the vote that it relies on. No caller waits for commit index updates or purges, so they are deferred
-//! until the next write that has a waiter.
+//! durable before the vote that it relies on. Commit index updates and purges are deferred, because no caller waits for
+//! them. They are flushed with the next vote, append or other write that a caller does wait for.
 //!
 //! When the disk is full, the writer retries until there is space or the node stops, and acknowledges nothing
 //! meanwhile. Any other write error leaves the disk in an unknown state, so all pending and later writes fail.
@@ -24,7 +24,7 @@ use crate::store::StoreError;
 
 /// Number of log entries at which a batch stops accepting writes.
 const BATCH_ENTRIES_MAX: usize = 4096;
-/// Maximum number of deferred writes. At this limit they are written even without a waiter.
+/// Maximum number of deferred writes. At this limit they are flushed even though no caller waits for them.
 const LAZY_MAX: usize = 256;
 /// Delay before retrying a write that failed because the disk was full.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
@@ -88,7 +88,7 @@ pub struct LogWriter {
     pub(super) failed: Option<String>,
 }
 
-/// Number of votes and entries that the writer's current batch makes durable.
+/// Counts of the votes and entries in the writer's current batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Contents {
     /// Number of writes of the Raft vote in the batch.
@@ -134,8 +134,8 @@ impl LogWriter {
         Contents { votes, entries: self.batch.iter().map(Write::entries).sum() }
     }
 
-    /// Writes and acknowledges the current batch. If no caller waits for the batch, it is deferred until it holds
-    /// `LAZY_MAX` writes. If the disk is full, returns the retry delay.
+    /// Writes and acknowledges the current batch. Defers the batch instead if no caller waits for it and it has fewer
+    /// than `LAZY_MAX` writes. If the disk is full, returns how long to wait before retrying.
     pub fn write(&mut self) -> Option<Duration> {
         if self.failed.is_none() && self.batch.len() < LAZY_MAX && self.batch.iter().all(Write::is_lazy) {
             return None;
@@ -232,7 +232,7 @@ impl LogWriter {
         result
     }
 
-    /// Sends `result` to every waiter of the batch. If one were skipped, openraft would wait forever.
+    /// Sends `result` to every caller that waits for the batch. Skipping a caller would leave openraft waiting forever.
     fn answer(&self, batch: Vec<Write>, result: Result<(), &String>) {
         let waited = batch.iter().filter(|write| !write.is_lazy()).count() as u64;
         self.counters.count(|stats| {

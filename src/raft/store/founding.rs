@@ -1,8 +1,9 @@
-//! Decides whether an initial member (a founder) with an empty folder bootstraps its group, joins it, or is refused.
+//! Decides what a founder (an initial member of the group) does when it starts with an empty folder: bootstrap the
+//! group, join it, or fail.
 //!
-//! A founder that lost its disk has forgotten its votes, so it must not vote again under its id. Before it takes part
-//! in Raft, a founder with an empty folder therefore requests the member list from the other founders. It founds the
-//! group only if all of them respond with an empty list.
+//! A founder that lost its disk has forgotten its votes, so it must not vote again under its id. An empty folder may
+//! mean either a lost disk or a new group. To tell which, the founder asks the other founders for their member lists
+//! before it takes part in Raft. It bootstraps the group only if all of them return an empty list.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub(super) fn answer(call: Incoming, members: &Members) {
     call.answer(envelope::seal(MEMBERS, members).into());
 }
 
-/// Returns the members to found the group with, or `None` if the group already exists and includes this member.
+/// Asks the other founders whether the group exists. Returns the initial members if it has yet to be bootstrapped, or
+/// `None` if it exists and includes this member.
 pub(super) async fn agree(peers: &Peers, founders: &BTreeMap<NodeId, HostPort>) -> Result<Option<Members>> {
     let (me, mut logged) = (peers.me(), Vec::new());
     let lost = || {

@@ -157,7 +157,7 @@ struct Member {
     orders: mpsc::Receiver<Order>,
     progress: watch::Sender<Progress>,
     flight: Option<Flight>,
-    /// The proposal that did not fit into the last entry.
+    /// A proposal that did not fit into the previous log entry and waits for the next.
     overflow: Option<Proposal>,
 }
 

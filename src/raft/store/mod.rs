@@ -1,7 +1,9 @@
-//! A Raft group for an application's state machine. It uses the same log, snapshot and network code as a node.
+//! A Raft group for an application's state machine. It uses the same log, snapshot and network code as a Highwater
+//! node.
 //!
-//! This file defines the handle, which any thread can use. Each member has its own thread. That thread bootstraps or
-//! joins the group (`founding`), runs the main loop (`member`), and owns the state machine (`replica`).
+//! This file defines `Store`, a handle to one member of the group. Any thread can use the handle, but the member runs
+//! on its own thread. That thread bootstraps or joins the group (`founding`), runs the main loop (`member`), and owns
+//! the state machine (`replica`).
 
 mod founding;
 mod member;
@@ -67,7 +69,7 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
-    /// Returns the settings of a member with the default times and sizes.
+    /// Creates a configuration with default values for `election_timeout` and `snapshot_every`.
     pub fn new(
         node: NodeId,
         data_dir: impl Into<PathBuf>,
@@ -153,7 +155,8 @@ impl<M> fmt::Debug for Store<M> {
 }
 
 impl<M: StateMachine> Store<M> {
-    /// Rebuilds the state from the member's folder and starts its thread. Operations wait until the group is founded.
+    /// Rebuilds the state from the member's folder and starts its thread. Operations wait until the initial members
+    /// have formed the group.
     ///
     /// # Errors
     /// When the folder is damaged, is in use or belongs to another member, or when the settings are invalid.
@@ -197,7 +200,8 @@ impl<M: StateMachine> Store<M> {
         self.send(&self.orders, |state: &mut M| read(state), Order::Read)
     }
 
-    /// Waits until the local state's version exceeds `seen`, and returns the version. The empty state has version 0.
+    /// Waits until this member's state is newer than version `seen`, and returns the new version. The version is 0 for
+    /// the empty state, and increases as commands are applied.
     pub fn watch(&self, seen: u64) -> Pending<u64> {
         let mut progress = self.progress.clone();
         Pending::new(async move {

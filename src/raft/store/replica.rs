@@ -1,4 +1,5 @@
-//! A store's state machine, which runs on the member's thread. Its type is erased, so the driver is compiled only once.
+//! A store's state machine, which runs on the member's thread. It is held as a trait object, so that the Raft driver is
+//! not monomorphized for each state machine type.
 
 use std::any::Any;
 
@@ -47,8 +48,7 @@ impl<M: StateMachine> Erased for M {
 
 pub(super) struct Versioned {
     pub machine: Box<dyn Erased>,
-    /// The revision of the last applied entry that contained commands, or of the last restored snapshot if that is
-    /// later.
+    /// The revision at which a command was last applied or a snapshot was last restored.
     pub version: u64,
 }
 

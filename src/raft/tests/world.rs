@@ -38,7 +38,7 @@ pub(super) const STUCK: Duration = Duration::from_secs(120);
 pub(super) struct MemoryDisk(Arc<RwLock<Vec<u8>>>, pub Arc<AtomicBool>, pub Arc<AtomicBool>);
 
 impl MemoryDisk {
-    /// Returns another file on the same disk, which fails when this one does.
+    /// Returns a new, empty file that shares this file's fault flags, as if both were on the same disk.
     fn beside(&self) -> Self {
         Self(Arc::default(), Arc::clone(&self.1), Arc::clone(&self.2))
     }
@@ -103,8 +103,8 @@ pub(super) struct HubState {
     /// The node that is cut off from all others as soon as a leadership transfer is requested.
     pub lost_at_transfer: Option<NodeId>,
     pub delay_ms_max: u64,
-    /// Arrival time of the latest message for each `(sender, receiver, class)`. It keeps the messages of one priority
-    /// class in order.
+    /// Arrival time of the latest message for each `(sender, receiver, priority class)`. It is used to deliver the
+    /// messages of each class in order.
     pub arrives: BTreeMap<(NodeId, NodeId, Class), Instant>,
     pub random: Xoshiro256PlusPlus,
 }
@@ -196,7 +196,7 @@ pub(super) struct Seen {
 
 pub(super) struct Node {
     pub disk: MemoryDisk,
-    /// The database's write-ahead file. Like `journal`, it fails when `disk` does.
+    /// The database's write-ahead file. Faults injected into `disk` also affect this file and `journal`.
     pub records: MemoryDisk,
     pub journal: MemoryDisk,
     pub folder: PathBuf,

@@ -23,9 +23,9 @@ use super::listeners;
 use crate::config::{AdminAccess, ClientAuth, Config, Tls, TlsFiles};
 use crate::pem::Pem;
 
-/// The listener name of the admin port. It cannot collide with a Kafka listener's name, which is upper case.
+/// The listener name of the admin port. Kafka listener names are upper case, so this name cannot collide with them.
 const ADMIN: &str = "admin";
-/// The warning about a certificate's expiry is repeated at this interval, in seconds.
+/// Interval between warnings about a certificate's expiry, in seconds.
 const WARN_EVERY_S: i64 = 3600;
 
 /// The state of one listener's certificate.
@@ -178,13 +178,13 @@ pub(crate) struct Certificates {
     sender: watch::Sender<Vec<Site>>,
     sites: watch::Receiver<Vec<Site>>,
     interval: Duration,
-    /// The digest of the certificate files that the shards last received, keyed by listen address index.
+    /// Maps the index of each listen address to the digest of the certificate files last passed to the shards.
     handed_out: BTreeMap<u8, [u8; 32]>,
 }
 
 impl Certificates {
     /// Loads the certificates of all listeners. `protocols` is the number of protocols that the embedding program adds.
-    /// Their listeners use the `security.tls` certificate.
+    /// The listeners for these protocols use the `security.tls` certificate.
     pub fn load(config: &Config, protocols: usize) -> Result<Self, String> {
         let (shared, all) = (&config.security.tls, listeners::of_sessions(config));
         let mut sites = Vec::new();

@@ -1,7 +1,8 @@
-//! Handles calls from other nodes: identity, join and membership change requests, and Raft calls of the metadata log.
+//! Handles calls from other nodes: identity queries, join requests, membership changes, and Raft calls for the metadata
+//! log.
 //!
-//! This code runs on the control core. Calls of the metadata log are accepted only from nodes
-//! of this cluster, so a node that is in no cluster yet neither votes nor stores anything.
+//! This code runs on the control core. A node accepts Raft calls only from nodes of its own cluster. Until it is in a
+//! cluster, it therefore neither votes nor stores log entries.
 
 use std::time::Duration;
 

@@ -95,8 +95,8 @@ pub(super) fn on_asking(running: &mut Running, call: Incoming) -> Option<Input> 
     Some(Input::LeaseAsked { id, asking, standing })
 }
 
-/// Returns how long ago this leader last reached a majority of the voters, and how long ago it last reached the node
-/// `asking`. Returns `None` unless it has reached both in this term.
+/// Returns the time since this leader's last contact with a majority of the voters, and with the node `asking`. Returns
+/// `None` if either contact has not happened in this term.
 fn standing(status: &Status, heard: &BTreeMap<NodeId, Duration>, asking: NodeId) -> Option<Standing> {
     let is_sole_voter = status.voters.iter().eq([&status.node]);
     let quorum_age = if is_sole_voter { Duration::ZERO } else { status.quorum_age? };

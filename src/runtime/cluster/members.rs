@@ -431,8 +431,8 @@ impl Members {
     }
 }
 
-/// Number of checks that must find a member silent before its silence is logged. A
-/// member that has just joined may not have answered yet, so one check is not enough.
+/// A member's silence is logged once this many checks have found it silent. One check is not enough, because a member
+/// that has just joined may not have answered yet.
 const SILENT_LOOKS: u32 = 8;
 
 /// Counts the checks that found each member unresponsive, so that an outage and its end are each logged once.
@@ -470,12 +470,12 @@ impl Silences {
     }
 }
 
-/// Estimates how long a peer has been silent if it has not responded in this term. For most peers the result is
-/// `leading`, the time since this node became the leader.
+/// Estimates how long a peer has been silent, for a peer that has not responded in this term. `leading` is the time
+/// since this node became the leader. For most peers, `led` equals `leading`, and so does the result.
 ///
-/// If the peer is the previous leader, `led` is the age of its last message. The result then also includes the peer's
-/// silence before this term. That extra time is capped at `patience`, so that the peer still has time to respond after
-/// a long leaderless period.
+/// For the previous leader, `led` is the age of its last message, so its silence before this term counts too. That
+/// extra time is capped at `patience`. Without the cap, the previous leader would have no time to respond after a long
+/// leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

@@ -58,7 +58,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Capacity of the queue of task results. A task waits while the queue is full; only a few tasks run at a time.
 const TOLD_MAX: usize = 256;
 
-/// The call type with which a node gathers statistics from other nodes for its admin page.
+/// The kind of the call that fetches another node's statistics for the admin page.
 pub(in crate::runtime) const CALL_QUERY: u16 = 0x0340;
 
 /// The settings for forming or joining a cluster.
@@ -68,7 +68,7 @@ pub(in crate::runtime) struct Setup {
     pub incarnation: Incarnation,
     pub may_vote: bool,
     pub seeds: Vec<Endpoint>,
-    /// How many nodes should vote in the metadata log. `None` means that the size of the cluster decides.
+    /// The desired number of Raft voters. If `None`, the number is derived from the size of the cluster.
     pub voters: Option<u32>,
     pub raft: RaftConfig,
     pub storage: raft::Storage,
@@ -320,8 +320,8 @@ impl Cluster {
         })
     }
 
-    /// Starts the metadata log if the node is in a cluster. Otherwise the node
-    /// looks for a cluster, driven by the events that [`Self::next`] returns.
+    /// Starts the metadata log if the node is in a cluster. Otherwise starts the search for a cluster. The search
+    /// advances as the caller handles the events from [`Self::next`].
     pub async fn begin(&mut self) -> Result<Vec<Effect>, NodeError> {
         match &self.state {
             State::Keeping { .. } => self.start_log().await,
@@ -393,9 +393,11 @@ impl Cluster {
         }
     }
 
-    /// Checks the Raft membership and requests a lease renewal. Call this periodically, and whenever the metadata
-    /// leader changes. A leader change is urgent for two reasons. The lease from the old leader must be renewed before
-    /// it expires, and a new leader may already know that its predecessor is dead.
+    /// Checks the Raft membership and requests a lease renewal.
+    ///
+    /// Call this periodically. Also call it as soon as the metadata leader changes, for two reasons:
+    /// - The lease from the old leader must be renewed before it expires.
+    /// - The new leader may already know that its predecessor is dead, and can act on that at once.
     pub fn look_and_renew(&mut self, image: &Image) -> Vec<Effect> {
         let mut effects = self.look(image);
         effects.extend(self.renew_lease().map(Effect::Input));

@@ -1,6 +1,6 @@
 //! Routes orders (operator requests such as reload or restart) to the process of any node in the cluster.
 //!
-//! This code runs on the control core, which treats an order as opaque. The program's main thread executes it, because
+//! This code runs on the control core and does not interpret orders. The program's main thread executes them, because
 //! an order may read files and start processes.
 
 use std::time::Duration;

@@ -11,7 +11,8 @@
 //! | `/cluster/replace` | `{"node": 3}` | lets a dead node whose disk was lost come back with an empty disk |
 //! | `/cluster/transfer-leader` | `{"to": 2}` or `{}` | makes that voter, or any other one, the metadata leader |
 //!
-//! Answers are `{"done": WORDS}` with 200, or `{"error": WORDS, "try_again": BOOL}` with 400, 403, 409 or 503.
+//! A success returns status 200 and `{"done": TEXT}`.
+//! A failure returns status 400, 403, 409 or 503 and `{"error": TEXT, "try_again": BOOL}`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -79,8 +80,8 @@ pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Comm
     }
 }
 
-/// Reads the body of a mutating request, with a size limit and a timeout. Refuses browsers, and clients on other hosts
-/// unless they are superusers. The returned body is wiped when it is dropped.
+/// Reads the body of a mutating request, with a size limit and a timeout. Browsers are always refused. A client on
+/// another host is refused unless it is a superuser. The returned body is zeroed on drop.
 pub(super) async fn body_within<B>(
     request: Request<B>,
     client: SocketAddr,

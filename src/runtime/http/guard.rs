@@ -27,10 +27,9 @@ use crate::metadata::image::Image;
 const HANDSHAKE_RECORD: u8 = 22;
 /// A wrong password is refused after this delay, which slows guessing down.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
-/// Paths that need no login in two cases:
-/// - On a port with neither TLS nor a login, other hosts may read only these paths and the health checks.
-///   `admin.access: open` lifts this restriction.
-/// - On a loopback port that requires a login by default, these paths need no password.
+/// The paths that, like the health checks, stay readable without a login on two kinds of restricted port:
+/// - A port with neither TLS nor a login. Other hosts may read nothing else, unless `admin.access` is `open`.
+/// - A loopback port that requires a login by default (see `Guard::is_loopback_login`).
 const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -43,8 +42,9 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether this is a loopback port that requires a login under the default `admin.access`. That is the case if the
-    /// node has ACLs, or has both SASL and a superuser. Such a port accepts passwords without TLS.
+    /// Whether the port listens on loopback and requires a login by default. With the default `admin.access`, a
+    /// loopback port requires a login if the node has ACLs, or has both SASL and a superuser. Such a port accepts
+    /// passwords without TLS.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,

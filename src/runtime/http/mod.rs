@@ -42,8 +42,8 @@ use operations::Operation;
 const CONNECTIONS_MAX: usize = 32;
 /// At the connection limit, a connection that has been idle for this long is closed, so that health probes get through.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(1);
-/// A connection never counts as idle after a response of more than this many bytes, because a slow client may
-/// still be reading that response.
+/// Size threshold for large responses, in bytes. After a larger response, the connection does not count as idle,
+/// because a slow client may still be reading.
 const SENT_AT_ONCE_BYTES: u64 = 64 * 1024;
 /// Maximum size of a request's line and headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;

@@ -168,8 +168,7 @@ fn respond(result: Result<String, Unchanged>) -> Answer {
     }
 }
 
-/// Prefixes a refusal's message with `topic:index`, because the message identifies the partition only by its internal
-/// id.
+/// Prefixes a refusal's message with `topic:index`. The original message has only the partition's internal id.
 fn named((at, result): (PartitionRef, Result<(), Refusal>)) -> Result<(), Refusal> {
     result.map_err(|refusal| Refusal::new(refusal.why, format!("{}:{}: {refusal}", at.topic, at.index)))
 }

@@ -1,7 +1,7 @@
 //! The routes of the admin page: its three files, and the JSON of its views under `/api/`.
 //!
-//! The routes answer only if the `Host` header has a known name of this node. Otherwise a web site could point its own
-//! name at this node's address (DNS rebinding), and read the answers through an operator's browser.
+//! The routes answer only if the `Host` header is a known name of this node. This prevents DNS rebinding, in which a
+//! web site points its own name at this node's address and reads the answers through an operator's browser.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -112,8 +112,8 @@ pub(super) fn check_host(known: &[String], headers: &HeaderMap) -> Result<(), Re
     Err((StatusCode::FORBIDDEN, why))
 }
 
-/// Checks that this client may read record contents. A request with a proxy header, such as
-/// `X-Forwarded-For`, does not count as local.
+/// Checks that this client may read record contents. The `admin.messages` setting can restrict this to local clients. A
+/// request with a proxy header, such as `X-Forwarded-For`, does not count as local.
 fn check_reader(allowed: AdminMessages, headers: &HeaderMap, client: IpAddr) -> Result<(), Refusal> {
     let (host, is_loopback) = (host_of(headers), |ip: IpAddr| ip.to_canonical().is_loopback());
     let is_forwarded =

@@ -1,4 +1,4 @@
-//! Keeps the token issuer's public keys up to date, from a file or a URL. Runs on the control core.
+//! Keeps the OAuth token issuer's public keys up to date, from a file or a URL. This code runs on the control core.
 //!
 //! The keys are reloaded periodically, and whenever a token names an unknown key. If a reload fails, the old keys stay.
 
@@ -49,8 +49,8 @@ pub(super) struct Issuer {
 }
 
 impl Issuer {
-    /// Creates the issuer's key cache, or returns `None` if no key set is configured. An unreadable key file is an
-    /// error. A key URL is not contacted yet.
+    /// Creates the cache of the issuer's keys, or returns `None` if no key set is configured. Fails if the keys are in
+    /// a file that cannot be read. Keys from a URL are fetched later, not by this call.
     pub fn new(config: &OAuth) -> Result<Option<Self>, String> {
         let (source, keys) = match (&config.jwks_file, &config.jwks_url) {
             (Some(path), _) => {

@@ -1,5 +1,5 @@
-//! Runs the login steps that a shard cannot run itself: PBKDF2, verifying token signatures, and waiting for the latest
-//! metadata. It also creates the initial user from `security.first_user_file`.
+//! Runs the login steps that a shard cannot run itself: computing PBKDF2, verifying token signatures, and waiting for
+//! the latest metadata. This module also creates the initial user from `security.first_user_file`.
 //!
 //! The steps run as tasks on the control core. Cryptography runs on one helper thread at a time, so unauthenticated
 //! clients cannot occupy more than one core.
@@ -37,8 +37,8 @@ use crate::metadata::security::users::{ITERATIONS, Scram, User};
 
 /// Maximum number of login checks in progress. Further clients are disconnected and have to retry.
 const CHECKS_MAX: usize = 1024;
-/// Minimum time between two read barriers. A barrier is a no-op metadata entry that brings this node's list of users up
-/// to date. This minimum also slows down a client that repeats a wrong password.
+/// Minimum time between two read barriers. A barrier commits a no-op metadata entry to bring this node's list of users
+/// up to date. A wrong password triggers a barrier, so the interval also slows down a client that keeps retrying.
 const CATCH_UP_GAP: Duration = Duration::from_millis(250);
 /// Delay before retrying the proposal that creates the initial user.
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
@@ -56,8 +56,10 @@ pub(super) struct LoginSetup {
 }
 
 impl LoginSetup {
-    /// Reads the initial user's file and the OAuth key file, if configured. The node proposes creating the initial user
-    /// at every start, because its stored metadata may be too old to show whether that user is needed.
+    /// Reads the initial user's file and the OAuth key file, if configured.
+    ///
+    /// The node's stored metadata may be stale, so it cannot show whether the initial user is still needed. The node
+    /// therefore proposes that user at every start. The proposal has no effect if the user is not needed.
     pub fn read(config: &Config, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
         let clients = &config.security.clients;
         let file = clients.first_user_file.as_deref();
@@ -100,7 +102,7 @@ pub(super) struct Logins {
 }
 
 impl Logins {
-    /// Starts the background tasks.
+    /// Sets up login checking. If an initial user or an OAuth issuer is configured, starts its background work.
     pub fn start(setup: LoginSetup, images: watch::Receiver<Arc<Image>>) -> Self {
         let checker = Rc::new(Checker {
             is_alone: setup.is_alone,
@@ -118,8 +120,8 @@ impl Logins {
         Self { checker, checks: JoinSet::new() }
     }
 
-    /// Starts a login check, whose verdict [`Self::next`] returns. If too many checks are in progress, returns a
-    /// verdict at once instead.
+    /// Starts a login check and returns `None`; the verdict arrives later through [`Self::next`]. If too many checks
+    /// are in progress, returns `Verdict::Unavailable` instead.
     pub fn begin(&mut self, asker: Asker, check: LoginCheck) -> Option<Verdict> {
         if self.checks.len() >= CHECKS_MAX {
             return Some(Verdict::Unavailable(format!("{CHECKS_MAX} logins are in progress already")));

@@ -1,8 +1,8 @@
 //! The lag of consumer groups by topic: high watermarks minus committed offsets.
 //!
-//! The node that coordinates a group has its committed offsets. That node reads each high watermark from a local
-//! in-sync replica, or else sends ListOffsets to the partition's leader. A `Snapshot` holds a limited number of
-//! committed offsets, which bounds the number of series and requests.
+//! A group's coordinator knows the committed offsets. It reads each high watermark from a local in-sync replica, or
+//! else sends ListOffsets to the partition's leader. The number of series and requests is bounded, because a `Snapshot`
+//! holds only a limited number of committed offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -41,9 +41,8 @@ pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
     replicas.filter(|r| is_in_sync(r.partition)).map(|r| (r.partition, r.high_watermark.0)).collect()
 }
 
-/// Returns the high watermarks needed to compute consumer lag. Each one comes from a local in-sync replica if there is
-/// one. Otherwise, if the partition has a committed offset, its leader is asked. A partition is omitted if its leader
-/// times out.
+/// Returns the high watermarks needed to compute consumer lag. Uses local in-sync replicas where possible, and asks the
+/// leaders of the remaining partitions that have committed offsets. A partition is omitted if its leader times out.
 pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>) -> HighWatermarks {
     let (image, mut known) = (&*snapshot.image, local(snapshot));
     let mut missing: BTreeMap<NodeId, Partitions<'_>> = BTreeMap::new();

@@ -1,8 +1,8 @@
 //! Renders the metrics of the node in the text format of Prometheus (version 0.0.4).
 //!
 //! All values come from a [`Snapshot`], except process statistics and other nodes' high watermarks. Metric families are
-//! declared in tables, so a new counter is one line. At most [`PARTITIONS_MAX`] partitions are listed one by one,
-//! however many the node has.
+//! declared in tables, so adding a counter takes one line. Per-partition series are exported for at most
+//! [`PARTITIONS_MAX`] partitions.
 
 mod certificates;
 mod lag;
@@ -336,8 +336,8 @@ const PARTITION: [Family<PartitionStats>; 3] = [
     gauge("partition_log_end_offset", "The offset of the next record.", |p| p.log_end.0),
 ];
 
-/// Renders all metric families without contacting other nodes. Consumer lag therefore needs local in-sync replicas: a
-/// group's lag on a topic is omitted if any partition with a committed offset has no such replica.
+/// Renders all metric families without contacting other nodes. A group's lag on a topic is reported only if this node
+/// has an in-sync replica of every partition for which the group has committed an offset.
 pub(crate) fn render_now(snapshot: &Snapshot) -> String {
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &lag::local(snapshot))
 }

@@ -1,8 +1,8 @@
 //! Metrics of replication, with one series for each shard.
 //!
-//! Only the shard that leads a partition counts it, so a sum over all nodes includes each partition once. The exception
-//! is a leaderless partition: it is counted by every shard that holds a replica. The metric
-//! `highwater_partitions_without_leader` counts such a partition only once.
+//! A partition is counted only by its leader's shard, so a sum over all nodes includes each partition once. Leaderless
+//! partitions are the exception: every shard that holds a replica counts them. For an exact number of leaderless
+//! partitions, use `highwater_partitions_without_leader`.
 
 use highwater_shards::ids::ShardId;
 use highwater_shards::stats::{FollowerStats, ReplicationStats, ShardStats};

@@ -43,7 +43,7 @@ fn latencies(nanos: &[u64]) -> Option<Histogram<u64>> {
     Some(recorded)
 }
 
-/// Returns statistics of requests that took these times in microseconds. One of the requests ended with an error.
+/// Returns request statistics with one request per latency in `micros`, and an error count of 1.
 fn requests(name: &'static str, micros: &[u64]) -> RequestStats {
     let mut stats =
         RequestStats { name, errors: vec![("NotLeaderOrFollower", 1)], ..RequestStats::default() };

@@ -1,4 +1,4 @@
-//! Answers queries about this node. They come from the admin page of this node or of another node.
+//! Answers admin page queries about this node. The page may be served by this node or by another node.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use crate::runtime::{Command, ask};
 
 /// Maximum number of queries in progress. Further ones are refused.
 const QUERIES_MAX: usize = 64;
-/// Once an answer has this many committed offsets, further groups are listed without their offsets.
+/// Limit on the committed offsets in one answer. Once it is reached, further groups are listed without offsets.
 const OFFSETS_MAX: usize = 20_000;
 /// Maximum number of messages in one answer.
 const MESSAGES_MAX: u64 = 50;

@@ -1,9 +1,12 @@
-//! The data of the admin page: figures of the whole cluster, gathered on demand by the node that serves the page.
+//! Supplies the admin page with statistics of the whole cluster. The node that serves the page gathers them on demand.
 //!
 //! Nothing runs unless someone has the page open. Queries are async tasks on the control core, but work that grows with
-//! the number of partitions runs on other threads. Read the `query` module first. Then read `sampler`, `messages` and
-//! `local`, which answer queries about a single node. `overview`, `problems`, `topics`, `groups` and `cores` make the
-//! JSON of each view, and `assets/` draws it.
+//! the number of partitions runs on other threads.
+//!
+//! Read the modules in this order:
+//! 1. `query` defines the queries and their answers.
+//! 2. `sampler`, `messages` and `local` answer queries about a single node.
+//! 3. `overview`, `problems`, `topics`, `groups` and `cores` build the JSON of each view, which `assets/` renders.
 
 mod cores;
 mod groups;
@@ -59,7 +62,8 @@ pub(super) struct Page {
     overview: Mutex<Option<(Instant, String)>>,
 }
 
-/// Carries queries between the admin page and the peer connections, which are confined to the control core's thread.
+/// Relays queries between the admin page and the peer connections. Only the control core's thread can use those
+/// connections.
 pub(super) struct Relay {
     local: Arc<Local>,
     calls: mpsc::Receiver<Call>,

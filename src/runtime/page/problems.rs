@@ -14,7 +14,8 @@ use crate::metadata::image::{Image, PartitionState, Topic};
 const SLOW_US: u64 = 1_000_000;
 /// A core that is busy for this fraction of the time is saturated.
 const SATURATED: f32 = 0.9;
-/// Fraction of free disk space below which a warning is shown. Below `DISK_CRITICAL`, the problem is critical.
+/// A warning is shown when the free fraction of a disk is below this value. Below `DISK_CRITICAL`, the problem is shown
+/// as critical.
 const DISK_LOW: f64 = 0.10;
 const DISK_CRITICAL: f64 = 0.03;
 const READ_LOG: &str = "journalctl -u highwater -n 100";
@@ -45,8 +46,9 @@ pub struct Node {
     pub figures: Option<NodeFigures>,
 }
 
-/// The `--admin` and `-b` flags that make a suggested CLI command connect to this node. Each string has a leading
-/// space, or is empty if the address is the default.
+/// The address flags to append to a suggested CLI command, so that the command connects to this node. For example,
+/// `admin` is `" --admin 10.0.0.1:9094"` and `bootstrap` is `" -b 10.0.0.1:9092"`. A field is empty if its address is
+/// the default.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Addresses {
     admin: String,
@@ -122,7 +124,8 @@ pub struct Facts<'a> {
 }
 
 impl Facts<'_> {
-    /// Returns the health of all partitions, and the problems: the most severe first, and causes before their effects.
+    /// Returns the counts of unhealthy partitions, and the cluster's problems. The most severe problems come first.
+    /// Within one severity, causes come before their effects.
     pub fn diagnose(&self) -> (Health, Vec<Problem>) {
         let mut problems: Vec<Problem> = self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
         problems.extend(self.of_controller());

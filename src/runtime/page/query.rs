@@ -61,13 +61,13 @@ pub struct CoreFigures {
     pub bytes_out: f32,
     /// Rate of bytes appended to the logs of both leader and follower replicas.
     pub bytes_written: f32,
-    /// Median latency of the sampled appends, from arrival until the high watermark covers them.
+    /// Median time from the arrival of an append until the high watermark passes it. Only sampled appends count.
     pub ack_us: Option<u64>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StreamFigures {
-    /// The leader's shard.
+    /// The shard at the leader's end of this replication stream.
     pub shard: ShardId,
     pub to: Stream,
     /// Rate of record bytes to the follower.
@@ -81,7 +81,7 @@ pub struct CoreDetail {
     pub busiest: Vec<ReplicaFigures>,
     /// Number of sampled appends.
     pub samples: usize,
-    /// Traces of the median and the slowest sampled append.
+    /// Timing traces of two sampled appends, as `(median, slowest)`.
     pub traces: Option<(Trace, Trace)>,
 }
 
@@ -143,7 +143,7 @@ pub enum Position {
     Time(i64),
 }
 
-/// The records of one partition in the offsets `from..next`.
+/// The records that were read from one partition, in the offset range `from..next`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Excerpt {
     pub partition: PartitionIndex,
@@ -163,7 +163,7 @@ pub struct Message {
     pub headers: Vec<(Preview, Option<Preview>)>,
 }
 
-/// The beginning of a key, value or header.
+/// A record's key, value or header as it is displayed. Long data is truncated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Preview {
     pub text: String,

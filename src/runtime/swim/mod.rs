@@ -59,8 +59,8 @@ pub(in crate::runtime) use self::names::Names;
 pub(in crate::runtime) use self::socket::Port;
 pub use self::socket::bind;
 
-/// Maximum number of datagrams handled before timers run. The limit exceeds the socket buffer's capacity, so one pass
-/// covers all datagrams that were pending at the start of the pass.
+/// Maximum number of datagrams handled before timers run. The socket buffer holds fewer datagrams than this, so its
+/// whole backlog is handled first.
 const TURN_DATAGRAMS_MAX: usize = 8192;
 /// Maximum number of datagrams that are handled before the resulting outputs are sent.
 const BATCH_DATAGRAMS_MAX: usize = 64;
@@ -131,8 +131,10 @@ impl Swim {
         })
     }
 
-    /// Receives, sends and runs timers until a member's state changes, and returns that change. Returns `None` once
-    /// this member has left. The future is cancel-safe, but this member sends nothing unless the future is awaited.
+    /// Runs the protocol until any member's state changes, and returns that change. Returns `None` once the local
+    /// member has left the cluster.
+    ///
+    /// The future is cancel-safe. The protocol makes progress only while the future is awaited.
     pub async fn next(&mut self) -> Option<Event> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -162,8 +164,8 @@ impl Swim {
         }
     }
 
-    /// Announces that this member leaves. The first announcements are sent before the call returns. [`Self::next`]
-    /// returns `None` once the announcement should have reached all other members.
+    /// Announces that this member is leaving the cluster. The first datagrams are sent before the call returns.
+    /// [`Self::next`] returns `None` once the announcement has had time to reach all other members.
     pub fn leave(&mut self) {
         self.input(Input::Leave);
     }

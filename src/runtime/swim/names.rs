@@ -1,4 +1,5 @@
-//! Resolves host names anew on each request, one lookup at a time, with backoff while a name does not resolve.
+//! Resolves a list of host names on demand. Each request causes a fresh lookup, and only one lookup runs at a time.
+//! Lookups back off while a name fails to resolve.
 //!
 //! This code runs on the control core. The resolver of the operating system blocks, so it runs on another thread.
 

@@ -174,8 +174,8 @@ struct Tap {
 }
 
 impl Tap {
-    /// Forwards all waiting datagrams. Each goes out through its sender's proxy, so that its source address is the one
-    /// that the sender advertises.
+    /// Forwards all waiting datagrams, and copies them to `record`. Each datagram is sent from its sender's proxy, so
+    /// that it appears to come from the sender's advertised address. `by` maps member addresses to proxy sockets.
     fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<(SocketAddr, Vec<u8>)>) {
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {

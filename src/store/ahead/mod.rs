@@ -7,13 +7,17 @@
 //! file, which restores everything that was flushed. Unflushed writes may or may not survive a crash. The two files
 //! must be kept together.
 //!
-//! After each record is flushed, an empty record is appended without a flush; the next record overwrites it. This
-//! lets recovery tell damage from a torn write. If an unreadable record has a successor in the same round, the record
-//! had been flushed, so the file is damaged and opening fails. If it has no successor, a power failure tore it.
+//! After each record is flushed, an empty record is appended without a flush; the next record overwrites it. The empty
+//! record shows that the flush completed, which lets recovery classify an unreadable record:
 //!
-//! Records use the framing of [`super::record`], and their bodies consist of parts. A part is either a write or a
-//! resize. A write is `[offset u64][length u64]` followed by `length` bytes. A resize is the new file length followed
-//! by [`SET_LEN`].
+//! - If a later record of the same round follows, the unreadable record had been flushed. The file is damaged, and
+//!   opening fails.
+//! - If no such record follows, the unreadable record is a write that was torn by a power failure.
+//!
+//! Records use the framing of [`super::record`]. A record's body is a sequence of two kinds of entries:
+//!
+//! - A write is `[offset u64][length u64]` followed by `length` bytes.
+//! - A resize is the new file length followed by [`SET_LEN`].
 
 #![expect(clippy::disallowed_types, reason = "driver: the log thread writes while the control core reads")]
 
@@ -46,8 +50,10 @@ fn unfinished(name: &str) -> String {
 /// Opens the database `name` in the folder, or creates it. No other process may have it open.
 ///
 /// Creation is atomic: a new database is built under a temporary name and then renamed. Leftovers of an interrupted
-/// creation are removed. The folder is synced before the first write-ahead record is written. Otherwise a crash could
-/// lose the write-ahead file and leave the database file inconsistent.
+/// creation are removed.
+///
+/// The folder is synced before the first write-ahead record is written. Without that sync, a crash could lose the
+/// write-ahead file and leave the database file inconsistent.
 ///
 /// # Errors
 /// When a file cannot be read or written, or the database is damaged.
@@ -142,7 +148,8 @@ impl<B: StorageBackend> Ahead<B> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Restarts the write-ahead file from its beginning. All earlier changes must be durable in the database file.
+    /// Starts a new round at offset 0 of the write-ahead file. All earlier changes must already be durable in the
+    /// database file.
     fn begin_round(&self, state: &mut State) -> io::Result<()> {
         // The new number is higher than that of every round in the file, even of rounds that were cut off.
         state.round = state.round.wrapping_add(1);
@@ -180,8 +187,8 @@ impl<B: StorageBackend> Ahead<B> {
 /// Replays the last round (pass through the write-ahead file) into the database file.
 ///
 /// # Errors
-/// When a flushed record is unreadable. An unreadable first record always means damage, because that record is too
-/// small to be torn: a power failure leaves either the old or the new first record intact.
+/// When a flushed record is unreadable. The first record of a round is too small to be torn: a power failure leaves
+/// either its old or its new version intact. An unreadable first record therefore counts as damage.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

@@ -11,8 +11,8 @@ use crate::store::crash_disk::CrashDisk;
 use crate::store::folder::Directory;
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("t");
-/// Size in bytes of a round (one pass through the write-ahead file). It is small on purpose: some rounds end after a
-/// few commits, and a database's first commit exceeds a whole round.
+/// Size of the write-ahead file in bytes. It is small on purpose, so that the file can fill up after a few commits. A
+/// database's first commit does not fit in it at all.
 const SMALL_ROUND: u64 = 256 * 1024;
 
 #[derive(Clone)]

@@ -21,8 +21,7 @@ use crate::outbox::Notice;
 use crate::wire::{self, CHALLENGE_BYTES, JOIN_BYTES, Message};
 use crate::{GREETED_MAX, SEEDS_MAX};
 
-/// Handshake challenges change once per period of this length. A challenge is valid in the period in which it was
-/// issued, and in the next period.
+/// How often handshake challenges change. A challenge is valid for the period in which it was issued, plus one more.
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of peer processes that can pass a challenge within two challenge periods. Others must retry later.
 const PROVEN_MAX: usize = 8192;
@@ -39,9 +38,8 @@ pub(crate) struct Hello {
     nonces: u64,
     greeted: Vec<Greeted>,
     greetings: u64,
-    /// The last accepted challenge response of each peer process: `(member id, boot id)` maps to
-    /// `(challenge period, sequence number)`. A new response must have a higher sequence number, which rules out
-    /// replays.
+    /// The last challenge response accepted from each peer process. The key is `(member id, boot id)`, and the value is
+    /// `(challenge period, sequence number)`. To rule out replays, a new response must have a higher sequence number.
     proven: Map<(Id, u64), (u64, u64)>,
 }
 
@@ -52,8 +50,8 @@ struct Greeted {
     boot: u64,
     addr: SocketAddr,
     session: Session,
-    /// Orders peers by when they passed their challenge. When the list of these peers is full, the peer with the lowest
-    /// value is evicted.
+    /// A serial number, assigned when the peer passed its challenge. When `Hello::greeted` is full, the peer with the
+    /// lowest number is evicted.
     greeting: u64,
 }
 
@@ -98,8 +96,8 @@ impl Hello {
         (peer.id, peer.boot, peer.addr, &mut peer.session)
     }
 
-    /// Removes a peer that became a member from the list of verified non-members, and returns its session. Returns
-    /// `None` if `(id, boot)` is not in the list.
+    /// Removes a peer from `greeted` once it has become a member, and returns its session. Returns `None` if
+    /// `(id, boot)` is not in that list.
     pub(crate) fn adopt(&mut self, id: Id, boot: u64) -> Option<Session> {
         self.greeted(id, boot).map(|at| self.greeted.swap_remove(at).session)
     }
@@ -325,8 +323,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Sends this member's record to a peer that has passed its challenge. If the member table still lists another run
-    /// of that peer (another boot id), that run's record is sent too.
+    /// Sends this member's record to a peer that has passed its challenge. If the member table still holds a record of
+    /// that peer under a different boot id, sends that record too.
     pub(crate) fn welcome(&mut self, peer: Peer) {
         auth::begin(&mut self.packet);
         Message::Records.write(&mut self.packet);

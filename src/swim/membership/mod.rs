@@ -40,7 +40,7 @@ use sync::Sync;
 pub struct Entropy(pub [u8; 32]);
 
 impl Entropy {
-    /// Derives a pseudorandom number from the secret bytes and `purpose`, a domain separator. The result reveals
+    /// Derives a pseudorandom number from the secret bytes, using `purpose` for domain separation. The result reveals
     /// neither the secret bytes nor the results for other `purpose` values.
     fn derive(&self, purpose: u8) -> u64 {
         let (key, rest) = self.0.split_at(16);
@@ -69,7 +69,7 @@ pub struct Membership {
     pub(crate) allowance: Allowance,
     pub(crate) silence: Silence,
     pub(crate) suspects: Vec<Slot>,
-    /// When to check for expired suspicions. The time may be early, but never late.
+    /// When to check for expired suspicions. This may be before the earliest expiry, but never after it.
     pub(crate) suspects_due: Option<Instant>,
     pub(crate) gossip_due: Option<Instant>,
     pub(crate) reconnect_due: Option<Instant>,
@@ -92,7 +92,8 @@ pub(crate) enum Peer {
 }
 
 impl Membership {
-    /// Creates a member that knows no others until it joins a cluster. `now` is the driver's clock, as for all inputs.
+    /// Creates a member. It knows no other members until it joins a cluster. `now` must come from the same clock as the
+    /// times passed with later inputs.
     pub fn new(
         config: SwimConfig,
         keys: Keyring,
@@ -209,7 +210,8 @@ impl Membership {
         self.keys.received()
     }
 
-    /// Takes the source address and key id of the last datagram with an unknown key. The address is not authenticated.
+    /// Returns and clears the source address and key id of the last datagram that used an unknown key. The address is
+    /// not authenticated.
     pub fn take_foreign_key(&mut self) -> Option<(SocketAddr, u8)> {
         self.foreign_key.take()
     }

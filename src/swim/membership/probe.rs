@@ -14,7 +14,8 @@ use crate::members::below;
 use crate::wire::Message;
 use crate::{RELAYS_MAX, RELAYS_PER_SECOND_MAX};
 
-/// Average number of members in a cluster that immediately probe a new suspect, as a second opinion.
+/// How many members, on average, probe a new suspect as soon as they hear of it. These extra probes are called second
+/// opinions.
 const SECOND_OPINIONS: usize = 6;
 /// Maximum number of second opinions (extra probes of new suspects) that one member has in flight.
 const OUT_OF_TURN_MAX: usize = 4;
@@ -30,7 +31,8 @@ pub(crate) struct Probes {
     next_at: Option<Instant>,
     nonce: u32,
     relays: Vec<Relay>,
-    /// When to check for relayed probes that have expired or are due a nack. The time may be early, but never late.
+    /// When to check whether a relayed probe has expired or needs a nack. This may be before the earliest such
+    /// deadline, but never after it.
     relays_due: Option<Instant>,
 }
 
@@ -165,9 +167,9 @@ impl Membership {
         ends_at
     }
 
-    /// Returns the next target of a regular probe. Skips a suspect if this member is already one of its accusers, or if
-    /// the suspicion is fully confirmed. In both cases, a probe could not shorten the suspicion timeout. Skipped
-    /// suspects are notified of the suspicion.
+    /// Returns the next target of a regular probe. Skips a suspect when probing it could not shorten its suspicion
+    /// timeout: either this member has already accused it, or the suspicion is fully confirmed. A skipped suspect is
+    /// sent a notice of the suspicion instead.
     fn next_in_turn(&mut self) -> Option<Slot> {
         let limits = self.limits();
         for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {
@@ -183,8 +185,8 @@ impl Membership {
         self.members.next_target(&mut self.rng)
     }
 
-    /// Immediately probes a new suspect, as a second opinion. Each member decides at random whether to probe, so that
-    /// [`SECOND_OPINIONS`] members probe on average.
+    /// Decides at random whether to probe a new suspect immediately. The probability is set so that, across the
+    /// cluster, [`SECOND_OPINIONS`] members do so on average.
     pub(crate) fn consider_second_opinion(&mut self, now: Instant, slot: Slot) {
         let probes = &self.probes.under_way;
         if self.config.extensions.second_opinion
@@ -216,8 +218,8 @@ impl Membership {
         self.picked = picked;
     }
 
-    /// Ends a probe that got no answer, and suspects the member. If this process was stalled or received no datagrams,
-    /// the missing answer is ignored.
+    /// Ends an unanswered probe and marks its target as a suspect. The failure is ignored if this process was stalled
+    /// or received no datagrams at all during the probe.
     fn judge_probe(&mut self, now: Instant, probe: &Probe) {
         let silent = self.is_silent_since(probe.began, now);
         if probe.void || silent {
@@ -237,8 +239,8 @@ impl Membership {
         self.suspect(now, probe.slot, Some(self.id));
     }
 
-    /// Returns how much a failed probe worsens this member's local health: 1 for the failure, and 1
-    /// for each relay that has not even sent a nack. The extension `fair_health` can reduce this.
+    /// Returns the penalty that a failed probe adds to the local health score: 1, plus 1 for each relay that sent no
+    /// nack. The extension `fair_health` can reduce this.
     fn blame(&self, probe: &Probe) -> u32 {
         let suspicion = self.members.get(probe.slot).suspicion.as_ref();
         let shared = suspicion.is_some_and(|suspicion| suspicion.is_shared(self.id));

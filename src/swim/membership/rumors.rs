@@ -1,10 +1,12 @@
 //! Applies membership updates ("news") from other members, and gossips them on.
 //!
-//! This module runs on the control core and is pure. An accusation (a claim that a member is suspect, dead or has left)
-//! applies only if it names that member's known incarnation. If the accusation names an older incarnation, the local
-//! member gossips the accused's current state. If it names a newer incarnation, the local member only asks the sender
-//! for the accused's record. Applying that accusation would be unsafe, because a forged, very high incarnation could
-//! override all future updates from the accused.
+//! This module runs on the control core and is pure. An accusation is a claim that a member is suspect, dead or has
+//! left. Its effect depends on the incarnation that it names, compared with the locally known one:
+//!
+//! - Same incarnation: the accusation is applied.
+//! - Older incarnation: the local member gossips the accused member's current state.
+//! - Newer incarnation: the local member only asks the sender for the accused member's record. Applying the accusation
+//!   would be unsafe: a forged, very high incarnation could override all future updates from that member.
 
 use std::time::Duration;
 
@@ -58,8 +60,8 @@ impl Allowance {
     }
 }
 
-/// Tracks what the updates in one datagram have caused so far: how many members they introduced, whether they accused
-/// the local member, and whether a record was requested from the sender.
+/// The effects so far of the updates in one datagram. It counts the members added, and notes whether the local member
+/// was accused and whether the sender was asked for a record.
 #[derive(Default)]
 struct Effects {
     new_members: usize,
@@ -395,7 +397,8 @@ impl Membership {
         self.suspects_due = self.suspects.iter().filter_map(|slot| deadline(&self.members, *slot)).min();
     }
 
-    /// Handles proof that the member at table index `slot` is alive: an authentic datagram came directly from it.
+    /// Handles an authentic datagram received directly from the member in `slot`, which proves that the member is
+    /// alive.
     pub(crate) fn on_sign_of_life(&mut self, now: Instant, slot: Slot) {
         match self.members.get(slot).status {
             Status::Suspect if self.config.extensions.evidence_veto => {
@@ -531,8 +534,8 @@ impl Membership {
         }
     }
 
-    /// Writes an update about a member. Returns whether the update is a full record, which can
-    /// introduce the member to others.
+    /// Writes an update about a member. Returns `true` if it wrote a full record, from which a receiver can add a
+    /// member that it does not know yet.
     fn put_news(&self, slot: Slot, packet: &mut Vec<u8>) -> bool {
         let member = self.members.get(slot);
         match (member.status, &member.suspicion) {

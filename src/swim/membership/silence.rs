@@ -2,9 +2,10 @@
 //!
 //! This module runs on the control core and is pure. A member may lose its network connection, or its socket reads may
 //! hang while its timers keep running. It would then suspect all other members and finally declare them dead. To
-//! prevent this, a member that receives nothing suspects nobody. This rule applies only for a limited time, because a
-//! cluster's last survivor must still find out that all others have crashed. The rule does not apply with only one
-//! other member, because silence then does not show which side has failed.
+//! prevent this, a member that receives nothing suspects nobody. This rule has two limits:
+//!
+//! - It expires after a while, so that a cluster's last survivor still finds out that all others have crashed.
+//! - It is off when there is only one other member, because silence then does not show which side has failed.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ const USUAL_INTERVALS: u32 = 2;
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// The end of the last stretch of silence that was added to the suspicion deadlines. It prevents counting the same
-    /// silence twice.
+    /// The time up to which silence has already been added to the suspicion deadlines. This keeps the same silence from
+    /// being counted twice.
     waited: Instant,
 }
 
@@ -40,8 +41,8 @@ impl Silence {
         self.waited = self.waited + by;
     }
 
-    /// Returns by how much to postpone suspicions: the time spent in silence since the last call. Silence counts only
-    /// after the grace period `usual`. The total for one unbroken silence is capped at `most`.
+    /// Returns the duration of silence since the last call, which the caller adds to the suspicion deadlines. Silence
+    /// starts to count after the grace period `usual`. One unbroken silence adds no more than `most` in total.
     fn wait(&mut self, now: Instant, usual: Duration, most: Duration) -> Duration {
         let start = self.heard + usual;
         let from = self.waited.max(start);
@@ -82,7 +83,8 @@ impl Membership {
         self.config.ping_interval * USUAL_INTERVALS
     }
 
-    /// Returns the maximum time by which network silence postpones suspicions: the timeout of an unconfirmed suspicion.
+    /// Returns the longest time for which silence can pause the suspicion timers. It equals the maximum suspicion
+    /// timeout.
     fn longest_silence(&self) -> Duration {
         self.limits().timeout(0)
     }

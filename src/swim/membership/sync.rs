@@ -1,10 +1,14 @@
 //! Anti-entropy: compares the local member table with those of peers, page by page, until they agree.
 //!
-//! This module runs on the control core and is pure. Every ping and ack carries one hash of the sender's table. If two
-//! tables differ, one member sends the hashes of 64 buckets, and the other lists its members in the buckets that
-//! differ. The initiator then requests the records that it lacks, and sends those that the other lacks. Anti-entropy
-//! does not spread deaths. Instead, a member that is listed as dead is notified directly, so that it can refute the
-//! claim if it is alive.
+//! This module runs on the control core and is pure. Every ping and ack carries one hash of the sender's table. If it
+//! differs from the receiver's own hash, the two members reconcile their tables:
+//!
+//! - The initiator divides its table into 64 buckets and sends the hash of each.
+//! - The peer replies with pages that list its members in the buckets that differ.
+//! - The initiator requests the records that it lacks, and sends the records that the peer lacks.
+//!
+//! Anti-entropy does not spread deaths. Instead, a member that is listed as dead is notified directly, so that it can
+//! refute the claim if it is alive.
 
 use std::time::Duration;
 
@@ -23,8 +27,8 @@ use crate::wire::{self, BUCKETS, Message, Numbers, PAGE_ENTRY_BYTES, PAGE_FIXED_
 const PAGES_MAX: usize = 4;
 /// Maximum number of datagrams of member records sent in response to one `Page` or `Pull` message.
 const RECORD_DATAGRAMS_MAX: usize = 10;
-/// Number of ping intervals between anti-entropy rounds while the gossip queue is short but not empty. Gossip spreads a
-/// small number of updates faster than anti-entropy does, so rounds can be rare.
+/// Minimum number of ping intervals between anti-entropy rounds while a few updates are queued for gossip. In that case
+/// gossip is likely to reconcile the tables sooner than anti-entropy would.
 const PATIENCE_INTERVALS: u32 = 10;
 const FEW_NEWS: usize = 16;
 

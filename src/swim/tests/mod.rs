@@ -1,4 +1,4 @@
-//! Tests on a small network in memory, which delivers every datagram after a fixed time and records it.
+//! Tests on a small in-memory network. The network records every datagram and delivers it after a fixed delay.
 
 mod encrypted;
 mod fuzz;
@@ -36,7 +36,7 @@ fn entropy(node: usize, life: u32) -> Entropy {
     Entropy(bytes)
 }
 
-/// A datagram on its way.
+/// A datagram in flight.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Sent {
     from: SocketAddr,
@@ -55,7 +55,7 @@ struct Net {
     /// All datagrams that arrived at a running member, in the order of arrival.
     delivered: Vec<Sent>,
     events: Vec<(usize, Event)>,
-    /// Number of datagrams per thousand that are lost. The hash of a counter decides which ones.
+    /// The loss rate, in datagrams per thousand. Losses are deterministic: they are chosen by hashing a counter.
     loss_permille: u64,
     deaf: Vec<usize>,
     mute: Vec<usize>,

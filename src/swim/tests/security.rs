@@ -1,4 +1,4 @@
-//! Tests for the twelve security rules of the protocol, one or more for each rule.
+//! Tests of the protocol's twelve security rules. The name of each `rule_*` test states the rule that it checks.
 
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
@@ -162,8 +162,8 @@ fn rule_3_checks_go_from_cheap_to_dear_and_at_most_one_mac_is_computed() {
     assert_eq!(&mac.finalize().into_bytes()[..16], tag);
 }
 
-/// Evaluates to whether a type implements a trait. Unlike a trait bound, this also compiles if the trait is not
-/// implemented.
+/// Evaluates to `true` if the type implements the trait. Otherwise it evaluates to `false`, where a trait bound would
+/// fail to compile.
 macro_rules! has_trait {
     ($type:ty: $bound:path) => {{
         struct Ask<T: ?Sized>(std::marker::PhantomData<T>);

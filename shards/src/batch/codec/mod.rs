@@ -1,8 +1,9 @@
 //! Compresses and decompresses the records of a batch.
 //!
-//! Compressed records come from a client, perhaps a hostile one, so the caller limits the size of the result. In
-//! addition, a codec allocates memory for its window: at most 2^[`ZSTD_WINDOW_LOG_MAX`] bytes for zstd, and 8 MiB for
-//! the others. Records are written in formats that every client can read:
+//! Compressed records may come from a hostile client, so the caller limits their decompressed size. The codec's window
+//! takes additional memory: at most 2^[`ZSTD_WINDOW_LOG_MAX`] bytes for zstd, and 8 MiB for the others.
+//!
+//! This module reads several variants of each codec, and writes one that every client can read:
 //!
 //! | codec | read | written |
 //! |---|---|---|

@@ -1,8 +1,10 @@
 //! Locates the batches of an adopted segment (a journal file that is reused as a segment). Pure.
 //!
-//! The layout is stored as the segment's `.index` file. Like any index it is never synced: if it is missing or damaged,
-//! a scan of the segment rebuilds it. The *view* is the virtual segment file that readers see. An *extent* is a run of
-//! journal chunks that one disk read fetches. All numbers are big-endian.
+//! Readers see the segment as a *view*: a virtual file in the ordinary segment format. A *layout* maps the view to the
+//! journal file. It lists *extents*: runs of consecutive journal chunks, each fetched with one disk read.
+//!
+//! The layout is stored as the segment's `.index` file. Like any index, this file is never synced. If it is missing or
+//! damaged, a scan of the segment rebuilds it. All numbers are big-endian.
 //!
 //! | bytes | field |
 //! |---:|---|
@@ -53,9 +55,11 @@ impl Layout {
         self.extents.last().map_or((self.header.name.base, FIRST_FRAME), |e| (e.offsets.end, e.in_view.end))
     }
 
-    /// Adds the next batch: `len` is its size in bytes, `next` its end offset, and `chunk` the byte range of its
-    /// journal chunk. A new chunk is added to the last extent if the result spans at most `extent_bytes` bytes of the
-    /// file. Otherwise the chunk starts a new extent.
+    /// Adds the next batch. `len` is the batch's size in bytes, `next` is its end offset, and `chunk` is the byte range
+    /// of the journal chunk that holds it.
+    ///
+    /// A new chunk joins the last extent, unless that would make the extent longer than `extent_bytes`. In that case
+    /// the chunk starts a new extent.
     pub(in crate::log) fn push(
         &mut self,
         chunk: Range<u64>,

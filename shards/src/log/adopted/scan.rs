@@ -30,13 +30,13 @@ pub enum Stopped {
 }
 
 impl ChunkScan {
-    /// Begins at the first chunk of the segment's file.
+    /// Creates a cursor at the first chunk of the segment's file.
     pub fn new(name: SegmentName) -> Self {
         Self { name, position: SECTOR as u64, next: name.base }
     }
 
-    /// Scans `window`, which holds the file from [`Self::position`] on. Calls `found` for each batch of the segment,
-    /// with the byte range of its chunk in the file.
+    /// Scans `window`, a piece of the file that starts at [`Self::position`]. Calls `found` for each batch that belongs
+    /// to the segment. The first argument of `found` is the byte range, in the file, of the chunk that holds the batch.
     pub fn scan(
         &mut self,
         mut window: Bytes,

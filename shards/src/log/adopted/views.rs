@@ -1,8 +1,10 @@
 //! Presents adopted segments (hard-linked journal files) and their indexes as virtual files in the
 //! ordinary format. Pure.
 //!
-//! One read request may need several disk reads, which run sequentially and reuse the request's operation number.
-//! Adopted segments are immutable, so cached data never becomes stale. Journal chunks are read in runs called extents.
+//! The journal file is read in *extents*, which are runs of consecutive chunks. One read request may need several disk
+//! reads. These run one after another, all under the request's `OpNo`. Cached extents never become stale, because
+//! adopted segments are immutable.
+//!
 //! If a chunk is damaged, the rest of its extent reads as zeros. Every segment reader reports such zeros as damage.
 
 use std::collections::VecDeque;
@@ -74,8 +76,8 @@ pub(in crate::log) enum Progress {
 }
 
 impl ViewRead {
-    /// Appends the part of `bytes` that this read requested to `parts`. `start` is the position of `bytes` in the
-    /// virtual segment file.
+    /// Adds `bytes` to the result, trimmed to the requested range. `start` is the position of `bytes` in the virtual
+    /// segment file.
     fn take(&mut self, start: u64, bytes: &Bytes) {
         let end = self.end.min(start + bytes.len() as u64);
         if self.position < end {

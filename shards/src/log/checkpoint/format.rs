@@ -1,4 +1,4 @@
-//! The bytes of a checkpoint file. Pure.
+//! The on-disk format of a checkpoint file. Pure.
 //!
 //! The file consists of a header, one record for each log in any order, and a trailer. Numbers of
 //! fixed length are big-endian.
@@ -37,19 +37,18 @@
 //! Each CRC is computed over the previous CRC too, so the trailer's CRC covers all records, their count and their
 //! order. A file that is truncated, or spliced from two checkpoints, is rejected.
 //!
-//! A varint has 7 bits in each byte, the lowest first. The high bit is set in every byte but the last. A signed
-//! number is zigzag coded. Ascending numbers are written as the difference to the previous one. The varints of a
-//! record are, in this order:
+//! Varints are LEB128, and signed numbers are zigzag-coded. Ascending numbers are delta-encoded. A list is a count
+//! followed by that many items. A record holds these varints, in order:
 //! - the partition index;
-//! - the journal position `moved`: chunk, entry;
-//! - the journal position `noted`: chunk minus the chunk of `moved`, entry;
-//! - start; end minus start; high watermark; cleaned;
-//! - segments: their number, then for each: base minus the previous base, end minus base, generation, bytes, max
-//!   timestamp (signed), time of the first append (signed);
-//! - epochs: their number, then for each: epoch minus the previous epoch, start minus the previous start;
-//! - producers: their number, then for each: id, epoch, number of batches, and for each batch: first, last, base;
-//! - superseded: their number, then for each: `by` minus the previous `by`, then `before`, encoded like an item of the
-//!   producers list. If `before` is `None`, the epoch is 0 and there are no batches.
+//! - the journal position `moved`: chunk number, entry index;
+//! - the journal position `noted`: chunk number minus that of `moved`, entry index;
+//! - the offsets `start`, `end - start`, `high_watermark` and `cleaned`;
+//! - the list of segments: base offset (delta), end offset minus base offset, generation, size in bytes, max timestamp
+//!   (signed), time of the first append (signed);
+//! - the list of leader epochs: epoch (delta), start offset (delta);
+//! - the list of producers: id, epoch, and a list of batches (first sequence, last sequence, base offset);
+//! - the list `superseded`: the offset `by` (delta), then `before`, encoded like a producer above. If `before` is
+//!   `None`, the epoch is 0 and there are no batches;
 //! - the transaction state (`ledger`), only if the log has transactions; see `format/ledger.rs`.
 
 mod ledger;
@@ -85,7 +84,7 @@ const CLEAN: u32 = 2;
 /// The encoder returns the file in buffers of about this many bytes, so that no single buffer has to keep growing.
 const PART_BYTES: usize = 256 * 1024;
 
-/// Encodes a checkpoint log by log, so that the shard can do other work in between.
+/// Encodes a checkpoint one log at a time, so that the shard can do other work in between.
 #[derive(Debug)]
 pub struct Encoder {
     full: Vec<Bytes>,
@@ -359,8 +358,8 @@ impl Checkpoint {
     }
 }
 
-/// Verifies the CRC stored at index `at` of `bytes`, and returns it if it is correct. The CRC is computed with its
-/// field set to `before`, the previous CRC in the chain.
+/// Returns the CRC stored at index `at` of `bytes`, or `None` if it is wrong. CRCs are chained: for the computation,
+/// the four bytes at `at` are replaced with `before`, the previous CRC in the file.
 fn check(bytes: &[u8], at: usize, before: u32) -> Option<u32> {
     let digest_of = |parts: [&[u8]; 3]| {
         let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);

@@ -1,6 +1,7 @@
 //! A shard's checkpoint: the state of its segments, and the position where journal replay starts. Pure.
 //!
-//! `format.rs` defines the bytes: [`Encoder`] writes them log by log, [`Checkpoint::parse`] reads them.
+//! `format.rs` defines the file format. [`Encoder`] writes a checkpoint one log at a time, and [`Checkpoint::parse`]
+//! reads it back.
 
 mod format;
 #[cfg(test)]
@@ -21,7 +22,7 @@ pub struct Checkpoint {
     pub shard: ShardId,
     /// Id of the journal that the checkpoint belongs to.
     pub journal: u64,
-    /// Incarnation of the journal that wrote the checkpoint.
+    /// The journal's incarnation when the checkpoint was written. Each recovery starts a new incarnation.
     pub incarnation: u64,
     /// Where recovery starts replaying the journal.
     pub resume: Resume,
@@ -34,8 +35,8 @@ pub struct Checkpoint {
 pub struct LogState {
     /// The partition that the log belongs to.
     pub partition: PartitionId,
-    /// A journal position. The segments reflect this log's journal entries up to and including this position, and no
-    /// later entries.
+    /// The journal position up to which this log's entries have been applied to its segments, inclusive. The segments
+    /// reflect no later entry.
     pub moved: Lsn,
     /// The journal position at which `high_watermark`, `epochs`, `producers`, `superseded` and `ledger` were captured.
     /// They reflect the log's entries up to and including this position. `moved <= noted`.
@@ -55,7 +56,7 @@ pub struct LogState {
     pub epochs: Vec<(LeaderEpoch, Offset)>,
     /// The idempotent producers that the partition tracks, ordered by id.
     pub producers: Vec<ProducerState>,
-    /// The undo log that restores producer state after a truncation, ordered by batch offset.
+    /// Undo records that roll back `producers` if the log is truncated. They are ordered by batch offset.
     pub superseded: Vec<Superseded>,
     /// The log's transactions, or `None` if it never had any.
     pub ledger: Option<Box<Ledger>>,

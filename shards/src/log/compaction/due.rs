@@ -9,7 +9,7 @@ use crate::mail::LogConfig;
 pub struct Sealed<'a> {
     /// The closed segments, oldest first.
     pub segments: &'a [SegmentMeta],
-    /// Compaction has processed everything before this offset.
+    /// The offset before which compaction has processed every record.
     pub cleaned: Offset,
     /// The last stable offset. Records at or after it are not compacted, since they may still be truncated or aborted.
     pub stable: Offset,
@@ -37,14 +37,17 @@ pub struct Due {
     pub dirty_permille: u32,
 }
 
-/// Returns the part of a log that is due for compaction, or `None`. Only logs of compacted topics are due. Bytes are
-/// *dirty* until a compaction has processed them, and a partly dirty segment counts in full. A log is due once its
-/// compactable part reaches the configured dirty ratio, or once the maximum compaction lag has passed.
+/// Returns the part of a log that is due for compaction, or `None`. Only logs of compacted topics can be due.
 ///
-/// The compactable part ends before the first segment that extends past `stable` or has a record younger than the
-/// minimum compaction lag. As in Kafka, a record with a future timestamp counts as young and blocks compaction of all
-/// later records. To keep such a record from blocking compaction forever, the caller first replaces a segment's
-/// implausible max timestamp with an upper bound on its last record's arrival time.
+/// A segment is *dirty* if any of its records has not been compacted yet. A log is due once dirty segments make up the
+/// configured share of its compactable bytes, or once the maximum compaction lag has passed.
+///
+/// The compactable part ends at the first segment that extends past `stable`, or that has a record younger than the
+/// minimum compaction lag. That segment is excluded.
+///
+/// As in Kafka, a record with a future timestamp counts as young, and could block compaction forever. So if a segment's
+/// max timestamp is implausible, the caller first replaces it with the latest time at which the segment's last record
+/// can have arrived.
 pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
     if !config.compact {
         return None;

@@ -19,28 +19,31 @@ use crate::transaction::ledger::Ledger;
 
 /// A running compaction job. The module [`compaction`](super) describes what it does.
 ///
-/// The owner must call [`Self::poll_op`] repeatedly until it returns `None`. This is required after [`Self::new`] and
-/// after each call of [`Self::credit`], [`Self::handle`] or [`Self::cancel`]. The job is then in one of these states:
+/// The job is rate-limited by *credit*: a budget of bytes that its owner grants with [`Self::credit`].
+///
+/// After each call of [`Self::new`], [`Self::credit`], [`Self::handle`] or [`Self::cancel`], the owner must call
+/// [`Self::poll_op`] until it returns `None`. The job is then in one of these states:
 ///
 /// - A disk operation is in flight.
 /// - The job has ended, and [`Self::outcome`] returns its result.
-/// - [`Self::wants_credit`] is true. The job is paused until the owner grants credit, a byte budget that sets its rate.
+/// - The job is paused until the next grant of credit, and [`Self::wants_credit`] is true.
 ///
 /// CPU work runs inside [`Self::poll_op`], one read buffer at a time, and also consumes credit.
 #[derive(Debug)]
 pub struct Cleaning {
     partition: PartitionId,
-    /// The segments to compact. When the first pass ends, segments that it did not reach are dropped from the list.
+    /// The segments to compact. If the first pass stops early, the segments that it did not reach are dropped from this
+    /// list.
     segments: Vec<SegmentMeta>,
     segment_bytes: u64,
     window_bytes: usize,
-    /// Maps each tracked idempotent producer to the base offset of its newest batch. Compaction keeps at least the
-    /// header of that batch.
+    /// The base offset of each idempotent producer's newest batch. Compaction keeps at least the headers of these
+    /// batches, so that the producer state can be rebuilt from the log.
     producers: Map<ProducerId, Offset>,
     rule: Rule,
     phase: Phase,
     source: Source,
-    /// Ranges of `segments`. Each range is merged into one new segment.
+    /// Index ranges into `segments`. The segments of each range are merged into one new segment.
     groups: VecDeque<Range<usize>>,
     output: Option<Output>,
     /// The new segments that this job has created. They are removed if it fails.
@@ -84,7 +87,8 @@ struct Source {
     window: Bytes,
     /// Position in the file at which `window` begins.
     window_at: u64,
-    /// Minimum size of each later disk read, in bytes. It grows whenever a frame does not fit into one read.
+    /// Size of the largest frame so far that did not fit into the read buffer, in bytes. Later reads ask for at least
+    /// this much.
     need: usize,
     /// End offset of the last batch that was read.
     end: Offset,
@@ -117,8 +121,8 @@ enum Next {
 }
 
 impl Cleaning {
-    /// Creates a compaction with an empty byte budget. If no eligible segment is dirty, it ends
-    /// with `Outcome::Nothing`.
+    /// Creates a compaction job that has no credit yet. If there is no dirty segment that the job may compact, it ends
+    /// at once with `Outcome::Nothing`.
     ///
     /// # Panics
     /// If the job's segments overlap or are out of order.

@@ -4,8 +4,8 @@ use siphasher::sip128::{Hash128, SipHasher13};
 
 use crate::ids::Offset;
 
-/// A slot of the map. The first two elements hold the key's 128-bit hash. The third is 1 plus the offset of the key's
-/// newest record, or 0 if the slot is free.
+/// A slot of the map: `[hash, hash, offset + 1]`. The first two elements are the halves of the key's 128-bit hash.
+/// `offset` is the offset of the key's newest record. In a free slot, the third element is 0.
 type Slot = [u64; 3];
 
 /// A map from each key to the offset of its newest record. Keys are identified by

@@ -1,33 +1,35 @@
-//! Compaction of one log, which keeps only the newest record of each key.
+//! Log compaction: rewrites a partition's log so that only the newest record of each key remains.
 //!
 //! This module is pure. The shard's storage layer runs one [`Cleaning`] at a time and performs its disk operations.
 //!
 //! A job takes whole closed segments and goes through them in two passes:
 //!
-//! - The first pass reads the *dirty* part, which no earlier job has seen. It maps each key, as a hash of 128 bits, to
-//!   the offset of its newest record. The memory for this map is bounded. If the map fills up, the pass stops and
-//!   leaves the remaining dirty records to the next job.
-//! - The second pass reads all segments up to where the first pass stopped. It writes the surviving records to new
-//!   segments, which get the next generation number. Adjacent small segments are merged.
+//! - The first pass reads the *dirty* part of the log, which no earlier job has processed. It builds a map from each
+//!   key's 128-bit hash to the offset of the key's newest record. The map has a fixed size. If it fills up, the pass
+//!   stops and leaves the remaining dirty records to the next job.
+//! - The second pass reads all segments up to where the first pass stopped, and writes the surviving records to new
+//!   segments. Adjacent small segments are merged. A new segment has a higher *generation* (a counter in its file name)
+//!   than the segments it replaces.
 //!
-//! A job never modifies the log's existing files. Its result survives a crash only once the shard has swapped in the
-//! new segments and a checkpoint references them. An earlier crash leaves the log unchanged.
+//! A job never modifies the log's existing files. After the job, the shard swaps in the new segments and writes a
+//! checkpoint that lists them. A crash before that checkpoint leaves the log as it was before the job.
 //!
-//! The following is kept:
+//! Compaction keeps:
 //!
-//! - Records without a key, records that are the newest of their key,
-//!   records after the dirty part, and records whose key is not in the map.
-//! - Tombstones, until their *delete horizon* has passed. A tombstone is a record without a value, which deletes its
-//!   key. When a job keeps a tombstone and removes all older values of the key, it sets the batch's horizon to now +
-//!   `tombstone_ms`. A batch's horizon is set only once. Attribute bit 6 marks such a batch. Its base timestamp field
-//!   then holds the horizon, and its timestamp deltas are relative to the horizon (KIP-534).
+//! - The newest record of each key.
+//! - Records that have no key, that come after the dirty part, or whose key is not in the map.
+//! - Tombstones (records with a key but no value), until their batch's *delete horizon* has passed. The horizon is set
+//!   once, to now + `tombstone_ms`, by the job that removes all older values of the tombstone's key. As in KIP-534, a
+//!   batch with a horizon has attribute bit 6 set and stores the horizon as its base timestamp. Its timestamp deltas
+//!   are then relative to the horizon.
 //! - Transaction markers, as long as records of their transaction remain or a replica is out of sync. After that, a
 //!   marker gets a delete horizon like a tombstone.
-//! - Intact batches whose records cannot be read (see [`Done::kept_whole`]). Since an unreadable
-//!   batch may hold values of any key, no horizon is set for later tombstones.
-//! - The header of an emptied batch, if that batch is a tracked producer's newest or a new segment's last. A scan of
-//!   the log can thus still recover the producer state and the end offset. The timestamps of such a header are -1, so
-//!   that no search for a timestamp finds it. (Kafka keeps the largest timestamp.)
+//! - Batches that have a valid CRC but unreadable records (see [`Done::kept_whole`]). Tombstones after such a batch get
+//!   no horizon, because the batch may hold older values of their keys.
+//! - The header of a batch that has lost all its records, in two cases: the batch is an idempotent producer's newest
+//!   batch, or it is the last batch of a new segment. These headers let a scan of the log recover the producer state
+//!   and the end offset. Their timestamps are set to -1, so that a lookup by timestamp never finds them. (Kafka keeps
+//!   the largest timestamp.)
 //!
 //! A batch keeps its base offset, last offset delta, leader epoch, producer and sequence. Record offsets therefore
 //! never change, and removed records leave offset gaps between and within batches. A batch in which nothing changes is
@@ -39,7 +41,8 @@
 //! A new segment has the same end offset as the segments it replaces, so it covers them completely. If a log is rebuilt
 //! without a checkpoint and two segments with valid headers overlap, the one with the higher generation is used.
 //!
-//! Records of aborted transactions are removed. Their keys never enter the map, so they replace no committed record.
+//! Records of aborted transactions are removed. Their keys never enter the map, so an aborted record never supersedes a
+//! committed one.
 //!
 //! Source: Apache Kafka, log cleaner; KIP-534.
 
@@ -76,8 +79,8 @@ pub struct CleanerLimits {
     pub window_bytes: usize,
     /// Maximum decompressed size of a batch's records, in bytes. Larger batches are copied unchanged and unexamined.
     pub decompressed_bytes_max: usize,
-    /// Maximum size of a rewritten batch, in bytes. Recompression can make a batch grow; if it would exceed this limit,
-    /// the original batch is copied unchanged. The limit must be at least the journal's maximum batch size.
+    /// Maximum size of a rewritten batch, in bytes. Recompression can make a batch grow. If the result would exceed
+    /// this limit, the original batch is copied instead. The limit must be at least the journal's maximum batch size.
     pub batch_bytes_max: usize,
 }
 
@@ -102,7 +105,7 @@ pub struct Job {
     pub segments: Vec<SegmentMeta>,
     /// Offset at which the dirty part begins. Earlier jobs have processed everything before it.
     pub dirty_from: Offset,
-    /// Offset at which the compaction ends. Segments that end after it are left alone.
+    /// Upper bound of the offsets to compact. A segment that extends past this offset is not compacted.
     pub upto: Offset,
     /// The idempotent producers that the partition tracks. Compaction keeps at least the header of each producer's
     /// newest batch before `upto`.
@@ -136,8 +139,8 @@ pub enum Outcome {
 pub struct Done {
     /// The replaced segments, ordered by base offset. They begin with the first segment of the log.
     pub replaced: Vec<SegmentName>,
-    /// The new segments, ordered by base offset. There may be fewer than in `replaced`, and none if compaction removed
-    /// every batch.
+    /// The new segments, ordered by base offset. The list may be shorter than `replaced`, because small segments are
+    /// merged. It is empty if no batch is left.
     pub by: Vec<SegmentMeta>,
     /// Offset up to which the log is now compacted. The dirty part of the next job begins at this offset.
     pub cleaned: Offset,
@@ -149,8 +152,8 @@ pub struct Done {
     pub records_in: u64,
     /// Number of records in the new segments.
     pub records_out: u64,
-    /// Number of batches that were copied uncompacted because their records could not be read, or because they would
-    /// have become too large. They are served as the client sent them.
+    /// Number of batches that were copied without being compacted. Either their records could not be read, or the
+    /// rewritten batch would have been too large. Consumers receive these batches unchanged.
     pub kept_whole: u64,
 }
 

@@ -24,8 +24,8 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
-    /// Producers whose next transaction marker must be kept, because the second pass has kept records of that
-    /// transaction.
+    /// Producers for which the second pass has kept transactional records, but has not yet reached the commit or abort
+    /// marker. That marker must be kept too.
     pub unmarked: BTreeSet<ProducerId>,
 }
 
@@ -103,8 +103,8 @@ pub(super) fn records<'a>(
     Ok(Records::new(header, plain_records(header, batch, bytes_max, unpacked)?))
 }
 
-/// Handles a batch that loses all its records. If `header_stays`, writes an empty batch with its header to `out`;
-/// otherwise the batch is removed.
+/// Handles a batch that loses all its records. If `header_stays` is set, writes a header-only version of the batch to
+/// `out`. Otherwise returns `Fate::Gone`.
 fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec<u8>) -> Fate {
     if !header_stays {
         return Fate::Gone;
@@ -116,8 +116,10 @@ fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec
 }
 
 impl Rule {
-    /// Decides whether to keep, rewrite or remove the batch in `frame`. If `header_stays`, at least its header is kept.
-    /// `is_behind_whole` means that an earlier batch was copied uncompacted and may hold older values of any key.
+    /// Decides whether to keep, rewrite or remove the batch in `frame`.
+    ///
+    /// - `header_stays`: the batch's header must be kept even if all its records are removed.
+    /// - `is_behind_whole`: an earlier batch was copied uncompacted, so older values of any key may remain.
     pub fn fate(
         &self,
         frame: &Frame,

@@ -1,8 +1,8 @@
 //! Buffers for appended batches. A batch is copied into a buffer once; the disk write and readers share that copy.
 //!
-//! A block is one allocation of about 1 MiB. Pieces are split off its front in order, and each piece is
-//! reference-counted from then on. Everything split off between two calls of [`Blocks::begin`] is contiguous in memory
-//! and starts at an address that is a multiple of [`SECTOR`].
+//! A block is one allocation of about 1 MiB. Reference-counted slices are split off its front as it fills. The slices
+//! between two calls of [`Blocks::begin`] form one *chunk*, the unit in which the journal is written. A chunk is
+//! contiguous in memory, and its address is a multiple of [`SECTOR`].
 
 use std::collections::VecDeque;
 
@@ -12,32 +12,32 @@ use crate::log::disk::SECTOR;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// Minimum free space, in bytes, for starting a chunk in the current block. With less space left, the chunk starts in a
-/// fresh block, unless the space is enough for the chunk's maximum length. This avoids undersized chunks.
+/// Free space that the current block needs for a new chunk to start in it, in bytes. This minimum avoids undersized
+/// chunks. If the chunk's maximum length is smaller, that length is the minimum instead.
 const BLOCK_REST_MIN: usize = 64 * 1024;
-/// Maximum number of used-up blocks kept for reuse. Mapping the pages of a new block costs more than filling it with
-/// batches, and reuse avoids that cost.
+/// Maximum number of full blocks that are kept for reuse. Reuse avoids the page faults of a fresh allocation, which
+/// cost more than copying the batches into the block.
 const USED_MAX: usize = 1024;
-/// Size above which the reuse pool shrinks, in blocks. Each switch to a new block then frees one unreferenced block.
+/// Target size of the reuse pool, in blocks. While the pool is larger, each switch to another block also frees one
+/// unreferenced block.
 const FREE_MAX: usize = 32;
-/// Maximum number of used-up blocks to check for reuse, oldest first. If only the oldest block were checked, a slow
-/// reader could prevent all reuse by holding that block.
+/// Maximum number of blocks that a search of the reuse pool checks, oldest first. If only the oldest block were
+/// checked, a slow reader could prevent all reuse by holding that block.
 const ASKED_MAX: usize = 4;
 
-/// The block that is being filled, and the used-up blocks that are kept for reuse.
+/// The block that is being filled, and a pool of full blocks that are kept for reuse.
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
     current: BytesMut,
     /// Size that was requested for the block `current`, in bytes.
     current_bytes: usize,
-    /// The used-up blocks, oldest first. Each element is the empty `BytesMut` that remained after the last split; it
-    /// keeps the block allocated.
+    /// The reuse pool: full blocks, oldest first. Each element is an empty `BytesMut` that keeps its block allocated.
     used: VecDeque<BytesMut>,
 }
 
 impl Blocks {
-    /// Prepares space for a chunk of at least `len_min` bytes. Returns the length that the chunk may reach, which is at
-    /// most `len_max`. All three lengths are multiples of [`SECTOR`].
+    /// Reserves space for a chunk and returns the reserved length, which is between `len_min` and `len_max` bytes. Both
+    /// arguments and the result are multiples of [`SECTOR`].
     pub fn begin(&mut self, len_min: usize, len_max: usize) -> usize {
         assert!(self.current.is_empty(), "the chunk before was sealed");
         let rest = self.current.capacity();

@@ -1,9 +1,12 @@
 //! The journal's on-disk format: encodes and validates file headers, chunk headers and entries.
 //!
-//! Pure functions over bytes. All numbers are big-endian; a chunk begins at a multiple of [`SECTOR`].
+//! The module is pure. All numbers are big-endian.
 //!
-//! A journal file is a header of 64 bytes, zeros up to the first [`SECTOR`], then chunks one after the other. A file's
-//! first chunk is written together with the file's header.
+//! A journal file starts with a 64-byte header, padded with zeros to one [`SECTOR`]. The rest of the file holds
+//! *chunks*. A chunk is a group of entries that are written together, and it begins at a multiple of [`SECTOR`]. The
+//! file header is written together with the first chunk.
+//!
+//! File headers and chunk headers record the journal's *incarnation*, a number that increases with each restart.
 //!
 //! File header:
 //!
@@ -41,23 +44,24 @@
 //! | at | bytes | field |
 //! |---:|---:|---|
 //! | 0 | 4 | CRC-32C of the entry's covered bytes, computed with the previous entry's CRC in this field |
-//! | 4 | 1 | kind: 1 for a record batch; 2, 3 and 4 for the [`Note`]s truncated, started and dropped |
+//! | 4 | 1 | kind: 1 = record batch; or a [`Note`]: 2 = truncation, 3 = log start change, 4 = log deletion |
 //! | 5 | 3 | zero |
 //! | 8 | 4 | length of the body, in bytes |
 //! | 12 | 4 | partition index |
 //! | 16 | 16 | topic id |
 //! | 32 | | the body |
 //!
-//! The body of a record batch is the batch as it is stored, with its base offset and leader epoch. The entry's CRC
-//! covers the entry header and the batch's first 21 bytes, which end with the batch's own CRC. The batch's CRC covers
-//! the rest. So every byte is covered, although writing an entry computes no CRC over its records.
+//! The body of a batch entry is the stored batch, with its base offset and leader epoch filled in. The entry's CRC
+//! covers the entry header and the batch's first 21 bytes, up to and including the batch's own CRC field. The batch's
+//! CRC covers the rest. Together they protect every byte, and the journal does not have to checksum the records again.
 //!
-//! A note is an entry that changes a log without adding a batch. Its body has 8 bytes, and the entry's CRC covers all
-//! of them. They hold the log's new end offset (truncated), its new start offset (started) or zero (dropped).
+//! A note is an entry that changes a log without adding a batch. Its 8-byte body is fully covered by the entry's CRC.
+//! The body holds the new end offset for a truncation, the new start offset for a log start change, and zero for a log
+//! deletion.
 //!
-//! Each entry's CRC starts from the CRC of the entry before, and the chunk's header holds the last one. This chain
-//! detects a torn write in which the chunk's header reached the disk, but the entries after it are left over from an
-//! earlier incarnation.
+//! The CRCs form a chain: each entry's CRC depends on the previous entry's CRC, and the chunk header stores the last
+//! entry's CRC. The chain detects a torn write that leaves a new chunk header in front of old entries from an earlier
+//! incarnation.
 //!
 //! A file that is no longer needed is recycled: it gets a higher number, and new chunks overwrite the old ones. Every
 //! file header and chunk header stores the file number. A header whose number differs from the file's current number is
@@ -122,9 +126,10 @@ pub(super) struct FileHeader {
     pub file: FileNo,
     /// The oldest file that was still needed when this header was written; `oldest <= file`.
     pub oldest: FileNo,
-    /// Sequence of the file's first chunk.
+    /// Sequence number of the file's first chunk.
     pub first: u64,
-    /// The incarnation (run of the journal) that wrote this header and the file's first chunk.
+    /// The journal's incarnation when this header and the file's first chunk were written. The incarnation increases
+    /// with each restart.
     pub incarnation: u64,
 }
 
@@ -254,8 +259,8 @@ pub(super) fn close_batch(entry: &mut [u8]) -> u32 {
     close_entry(entry, BATCH_COVERED_BYTES)
 }
 
-/// Encodes a truncation, new log start or log deletion as an entry in `out`, which must be empty. `before` is the CRC
-/// of the previous entry. Returns the CRC of the new entry.
+/// Encodes `note` as an entry in `out`, which must be empty. `before` is the CRC of the previous entry. Returns the CRC
+/// of the new entry.
 pub(super) fn put_note(out: &mut BytesMut, before: u32, partition: PartitionId, note: Note) -> u32 {
     let (kind, offset) = match note {
         Note::Truncated { end } => (KIND_TRUNCATED, end.0),
@@ -300,8 +305,8 @@ pub(in crate::log) enum Body {
     Note(Note),
 }
 
-/// Parses the entries of `chunk` into `entries`. `chunk` must hold the whole chunk, including `header`. Returns `true`
-/// if no entry is missing, incomplete or damaged.
+/// Parses the entries of `chunk` into `entries`. `chunk` must hold all bytes of the chunk, starting with its header.
+/// Returns `false` if an entry is missing, incomplete or damaged.
 pub(in crate::log) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
     entries.clear();
     let payload_len = header.payload_len as usize;
@@ -320,8 +325,8 @@ pub(in crate::log) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: 
     crc == header.last_crc && entries.len() == header.entries as usize
 }
 
-/// Reads the entry at the start of `bytes` and returns it with its length, or `None` if it is damaged. `at` is the
-/// entry's position in its chunk. `crc` is advanced from the previous entry's CRC to this entry's CRC.
+/// Parses the entry at the start of `bytes`. Returns `(entry, length in bytes)`, or `None` if the entry is damaged.
+/// `at` is the entry's position in its chunk. `crc` holds the previous entry's CRC, and is updated to this entry's CRC.
 fn read_entry(bytes: &[u8], at: usize, crc: &mut u32) -> Option<(Entry, usize)> {
     let h: &[u8; ENTRY_HEADER_BYTES] = bytes.first_chunk()?;
     let word = |at: usize| u32::from_be_bytes(h[at..at + 4].try_into().expect("four bytes"));

@@ -22,15 +22,15 @@ pub enum OnDamage {
 pub struct JournalConfig {
     /// The shard that owns the journal.
     pub shard: ShardId,
-    /// The id for a newly created journal. The driver picks it at random so that clients cannot guess it. Recovery uses
-    /// the id to reject another journal's files, and to avoid mistaking a client's records for a chunk.
+    /// The id to use if a new journal is created. Recovery checks the id in each header to reject files of another
+    /// journal. The driver picks the id at random, so that a client cannot craft records that look like a chunk header.
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,
     /// Maximum size of an appended batch, in bytes. A batch of this size must fit into one journal file.
     pub batch_bytes_max: usize,
-    /// Maximum size of a chunk in bytes, a multiple of [`SECTOR`]. A chunk exceeds this size only to hold a batch that
-    /// would not fit otherwise.
+    /// Maximum size of a chunk (a group of entries that are written together), in bytes. It must be a multiple of
+    /// [`SECTOR`]. A batch that is too large for this limit gets a larger chunk.
     pub chunk_bytes_max: usize,
     /// Maximum delay between an append with [`Urgency::Lazy`](super::Urgency::Lazy) and the start of its flush.
     pub flush_interval: Duration,

@@ -6,14 +6,15 @@
 //! - *begun*: it holds a chunk.
 //! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.
 //!
-//! A file that is hard-linked as a segment (*adopted*) is unlinked instead of recycled, so the segment keeps its data.
-//! When retention deletes the segment, the file may come back as a spare under its old number. This module does not
-//! know about links made before a restart, so the disk driver also refuses to recycle a file with another hard link.
+//! A full file may be *adopted*: hard-linked into a partition's folder as a segment. Recycling would overwrite the
+//! segment's data, so the journal unlinks an adopted file instead. When retention deletes the segment, the file may
+//! come back as a spare under its old number. After a restart, this module no longer knows which files were adopted. As
+//! a safeguard, the disk driver refuses to recycle any file that has a second hard link.
 //!
-//! Each file header records the oldest file that was needed when the header was written. Recovery without a checkpoint
-//! starts at that oldest file. So a spare is recycled or removed only once a durable header records a later file as the
-//! oldest. Otherwise recovery after a crash would report the spare as lost. A removed file that reappears after a crash
-//! is a spare again.
+//! Each file header has a field `oldest`: the oldest file that was still needed when the header was written. If there
+//! is no checkpoint, recovery starts at that file, and reports data loss if the file is missing. A spare must therefore
+//! stay until a durable header has an `oldest` greater than the spare's number. Only then is the spare recycled or
+//! removed. If a removed file reappears after a crash, it becomes a spare again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -26,15 +27,15 @@ use crate::time::Instant;
 /// Delay after a failure before the next attempt to create a journal file.
 const MAKE_RETRY: Duration = Duration::from_secs(1);
 
-/// A fake file size that marks a file as never to be written again. The mark works because every file of the wrong size
-/// is removed or replaced.
+/// A sentinel file size for a file that must never be written again. The file then appears to have the wrong size, and
+/// such files are removed or replaced rather than reused.
 pub(super) const UNUSABLE: u64 = 0;
 
 /// A journal file that holds at least one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Begun {
     pub file: FileNo,
-    /// Sequence of the file's first chunk.
+    /// Sequence number of the file's first chunk.
     pub sequence: u64,
     /// The oldest file that was still needed when the header of this file was written.
     pub oldest: FileNo,
@@ -42,8 +43,8 @@ pub(super) struct Begun {
 
 #[derive(Debug)]
 pub(super) struct FoundFiles {
-    /// The file `oldest` and all later files, with their sizes in bytes. Files past the journal's end may have a size
-    /// other than the configured one.
+    /// The files numbered `oldest` or higher, with their sizes in bytes. A file past the journal's end may not have the
+    /// configured size.
     pub ready: BTreeMap<FileNo, u64>,
     /// The files in `ready` that hold valid chunks, ordered by number.
     pub begun: Vec<Begun>,
@@ -74,11 +75,12 @@ pub(super) struct Files {
     spares: BTreeMap<FileNo, u64>,
     /// Files that hold chunks but whose headers may not be durable yet, ordered by number.
     announced: VecDeque<Begun>,
-    /// The earliest file at which recovery could start, even without a checkpoint. Only spares with a lower number may
-    /// be recycled or removed.
+    /// The highest `oldest` in any durable file header. Recovery never starts at an earlier file, even without a
+    /// checkpoint. Only spares with a lower number may be recycled or removed.
     free_below: FileNo,
-    /// File numbers under which an unusable file may already exist on disk. Such a file must be replaced with
-    /// [`DiskOp::Prepare`]. Recycling cannot replace it, because the rename must not overwrite an existing file.
+    /// File numbers that may already be taken by an unusable file on disk. These files must be created with
+    /// [`DiskOp::Prepare`], which replaces an existing file. Recycling a spare would not work, because its rename must
+    /// not overwrite a file.
     misfits: BTreeSet<FileNo>,
     making: Option<Making>,
     removing: Option<(OpNo, FileNo)>,
@@ -101,8 +103,8 @@ enum Way {
 }
 
 impl Files {
-    /// Takes over the files that recovery found. The next chunk goes to `end`. All chunks that recovery found are
-    /// durable, and `flushed` is the sequence of the last one.
+    /// Builds the state from the files that recovery found. `end` is the position of the next chunk to write. `flushed`
+    /// is the sequence number of the last recovered chunk; all recovered chunks are durable.
     pub fn new(config: &JournalConfig, found: FoundFiles, end: LogPosition, flushed: u64) -> Self {
         let FoundFiles { mut ready, begun, spares, oldest } = found;
         // Files after the end were created ahead. They may hold chunks of earlier incarnations, which recovery no
@@ -167,8 +169,8 @@ impl Files {
         *self.ready.get_mut(&file).expect("a file is adopted before it is released") = UNUSABLE;
     }
 
-    /// Whether a deleted segment's file can become a spare again under its old journal file number, `file`. This
-    /// requires that the number is unused and that there is room for another spare.
+    /// Whether the journal file `file` can come back as a spare, now that the segment that was linked to it is deleted.
+    /// Its number must be unused, and there must be room for another spare.
     pub fn wants_back(&self, file: FileNo) -> bool {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
@@ -208,9 +210,10 @@ impl Files {
         }
     }
 
-    /// Returns the file where recovery must start in order to replay chunk `sequence`. Only files whose first chunk is
-    /// durable qualify. Among them, picks the last file that begins at or before `sequence`; if all begin later, picks
-    /// the oldest. Returns `None` if no file qualifies.
+    /// Returns the file at which recovery must start in order to replay chunk `sequence`.
+    ///
+    /// Only files whose first chunk is durable are candidates. The result is the newest candidate that begins at or
+    /// before `sequence`, or else the oldest candidate. It is `None` if there is no candidate.
     pub fn resume_from(&self, sequence: u64, flushed: u64) -> Option<Resume> {
         let begins = |max: u64| self.begun.iter().rev().find(|(b, _)| b.sequence <= max);
         let oldest = || self.begun.front().filter(|(b, _)| b.sequence <= flushed);
@@ -286,8 +289,7 @@ impl Files {
         }
     }
 
-    /// Returns the oldest spare below `free_below` that `suits` accepts. `suits` receives the spare's size and the
-    /// configured file size.
+    /// Returns the oldest spare below `free_below` for which `suits(spare's size, configured file size)` is true.
     fn free_spare(&self, suits: impl Fn(u64, u64) -> bool) -> Option<FileNo> {
         let mut free = self.spares.range(..self.free_below);
         free.find(|&(_, &bytes)| suits(bytes, self.bytes)).map(|(&file, _)| file)
@@ -301,9 +303,9 @@ impl Files {
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 
-    /// Whether a spare will soon be recyclable as the file `wanted`. This is the case if a file header that is not
-    /// durable yet marks the spare as obsolete. Only headers of files before `wanted` count, since later headers cannot
-    /// be written until `wanted` exists.
+    /// Whether a spare can soon be recycled to create the file `wanted`. A spare becomes recyclable when a durable file
+    /// header marks it as obsolete, so this checks the headers that are still being written. It ignores files from
+    /// `wanted` on, because their headers cannot be written until `wanted` exists.
     fn frees_soon(&self, wanted: FileNo) -> bool {
         let on_its_way = self.announced.iter().rev().find(|begun| begun.file < wanted);
         on_its_way

@@ -11,27 +11,27 @@ use crate::log::disk::{FileNo, SECTOR};
 #[derive(Debug)]
 pub(in crate::log) struct FilledFile {
     pub file: FileNo,
-    /// Sequence of the file's first chunk.
+    /// Sequence number of the file's first chunk.
     first: u64,
     /// The end position of each chunk in the file.
     ends: Vec<u64>,
 }
 
 impl FilledFile {
-    /// Returns the sequences of the file's chunks.
+    /// Returns the sequence numbers of the file's chunks.
     pub fn chunks(&self) -> RangeInclusive<u64> {
         self.first..=self.first + self.ends.len() as u64 - 1
     }
 
-    /// Returns the byte range of the file that holds the chunk `sequence`.
+    /// Returns the byte range that chunk `sequence` occupies in the file.
     pub fn place(&self, sequence: u64) -> Range<u64> {
         let at = (sequence - self.first) as usize;
         at.checked_sub(1).map_or(SECTOR as u64, |before| self.ends[before])..self.ends[at]
     }
 }
 
-/// The tracked journal files, oldest first. A file is tracked from its first chunk until `take_full` returns it or it
-/// is released.
+/// The chunk positions of recent journal files, oldest file first. A file is added with its first chunk, and removed by
+/// `take_full` or `release`.
 #[derive(Debug, Default)]
 pub(super) struct Filling(VecDeque<FilledFile>);
 
@@ -46,8 +46,8 @@ impl Filling {
         }
     }
 
-    /// Removes and returns the oldest full file. A file is full once the next file's first chunk is durable, because
-    /// recovery then never resumes writing in the older file.
+    /// Removes and returns the oldest file if it is full. A file counts as full once the next file's first chunk is
+    /// durable. Until then, the journal could resume writing in the file after a crash.
     pub fn take_full(&mut self, flushed: u64) -> Option<FilledFile> {
         self.0.get(1).filter(|next| next.first <= flushed)?;
         self.0.pop_front()

@@ -22,7 +22,7 @@ pub struct JournalFile {
     pub file: FileNo,
     /// The oldest file that was still needed when the header was written.
     pub oldest: FileNo,
-    /// Sequence of the file's first chunk.
+    /// Sequence number of the file's first chunk.
     pub first: u64,
 }
 

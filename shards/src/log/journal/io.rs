@@ -19,7 +19,7 @@ pub enum JournalStart {
         resume: Resume,
         /// Id of the journal that the checkpoint belongs to.
         journal: u64,
-        /// The journal's incarnation at the time when the checkpoint was written.
+        /// The journal's incarnation (a number that increases with each restart) when the checkpoint was written.
         incarnation: u64,
     },
 }
@@ -38,7 +38,8 @@ pub enum Urgency {
 pub struct Placed {
     /// The batch as it is stored, with its base offset and leader epoch. It shares its buffer with the disk write.
     pub bytes: Bytes,
-    /// The batch is durable once [`JournalEvent::Flushed`] reports this marker or a higher one.
+    /// The batch's flush position. The batch is durable once [`JournalEvent::Flushed`] reports this marker or a higher
+    /// one.
     pub marker: Marker,
     /// The batch's position in the journal.
     pub lsn: Lsn,
@@ -47,7 +48,8 @@ pub struct Placed {
 /// The journal position of an appended [`Note`]: a truncation, new log start or log deletion.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Noted {
-    /// The entry is durable once [`JournalEvent::Flushed`] reports this marker or a higher one.
+    /// The entry's flush position. The entry is durable once [`JournalEvent::Flushed`] reports this marker or a higher
+    /// one.
     pub marker: Marker,
     /// The entry's position in the journal.
     pub lsn: Lsn,
@@ -128,9 +130,9 @@ pub struct RecoveryReport {
     pub cut: Option<Cut>,
 }
 
-/// The position where recovery found no valid next chunk and truncated the journal. After a crash, the bytes there are
-/// usually a torn, unacknowledged write, or stale content of a recycled file. A corrupt last chunk looks the same to
-/// recovery.
+/// The position at which recovery truncated the journal, because no valid chunk followed. After a crash, the rejected
+/// bytes are usually harmless: a torn write that was never acknowledged, or stale content of a recycled file. However,
+/// recovery cannot tell these cases apart from corruption of the last chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cut {
     /// The file in which the valid part of the journal ends.
@@ -161,13 +163,14 @@ pub enum CutReason {
     Misplaced,
     /// The chunk's sequence number is not the previous chunk's plus one.
     Sequence,
-    /// The chunk is stale data that an earlier recovery discarded: its incarnation is lower than the preceding chunk's.
+    /// The chunk has a lower incarnation than the preceding chunk, so an earlier run of the journal wrote it. It is
+    /// stale data that a previous recovery discarded.
     EarlierLife,
     /// An entry of the chunk is damaged.
     Entry,
 }
 
-/// The start of the number range for the journal's disk operations. The shard's other disk operations have lower
+/// The journal numbers its disk operations upward from this value. The shard's other disk operations have lower
 /// numbers.
 pub const OPS_FROM: OpNo = OpNo(1 << 63);
 

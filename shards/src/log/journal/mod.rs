@@ -1,12 +1,13 @@
-//! The journal of one shard: one sequence of chunks for all its partitions, in preallocated files.
+//! The journal: a write-ahead log that all partitions of one shard share. It is stored in preallocated files as a
+//! sequence of *chunks*. A chunk is a run of entries that is written to disk in one operation.
 //!
 //! This module is pure and owned by its shard. It opens no file and reads no clock: it issues disk operations
 //! ([`DiskOp`]) and handles their results ([`DiskEvent`]). It reports nothing as flushed before the disk has confirmed
 //! it, and after a failed write or sync it reports only [`JournalEvent::Fatal`].
 //!
-//! Ordering: `flushed <= sealed <= appended`, counted in chunks ([`Marker`]). Appended batches gather in the open
-//! chunk. `poll_op` is the group commit point, where the open chunk is sealed and written (`writer.rs`). `chunk.rs`
-//! defines the bytes; `recovery.rs` reads them back when the shard starts.
+//! Appended batches gather in the open chunk. `poll_op` is the group commit point: it seals the open chunk and issues
+//! its write (`writer.rs`). Progress is counted in chunks ([`Marker`]), and `flushed <= sealed <= appended` always
+//! holds. `chunk.rs` defines the on-disk format, and `recovery.rs` replays the chunks when the shard starts.
 //!
 //! Recovery keeps a chunk as a whole or not at all. Dropping a torn chunk loses nothing that was reported flushed,
 //! since a chunk is reported only once all of it is durable.
@@ -69,8 +70,8 @@ impl Journal {
     /// Creates a journal and starts its recovery. The first disk operation lists the journal files.
     ///
     /// # Panics
-    /// If the sizes in `config` contradict each other. User settings are validated earlier, so they cannot cause this
-    /// panic.
+    /// Panics if the sizes in `config` contradict each other. User settings are validated earlier, so they cannot cause
+    /// this panic.
     pub fn new(config: JournalConfig, start: JournalStart) -> Self {
         config.check();
         Self {
@@ -120,7 +121,7 @@ impl Journal {
         self.events.push_back(JournalEvent::Fatal(reason));
     }
 
-    /// Completes [`Self::stop`] once the writer has finished.
+    /// Reports `JournalEvent::Stopped` once the writer has finished after a call to [`Self::stop`].
     fn settle(&mut self) {
         if self.running().is_some_and(|writer| writer.is_stopped()) {
             self.phase = Phase::Stopped;
@@ -180,14 +181,14 @@ impl Journal {
         self.events.pop_front()
     }
 
-    /// Appends a copy of one whole, validated batch, with `base` and `epoch` written into it. No later
-    /// step copies the bytes again.
+    /// Appends a copy of one whole, validated record batch, and sets the copy's base offset to `base` and its leader
+    /// epoch to `epoch`. No later step copies the bytes again.
     ///
     /// # Errors
     /// [`AppendRefused`] says why nothing was appended.
     ///
     /// # Panics
-    /// If `batch` is longer than `batch_bytes_max` or shorter than a batch's header.
+    /// Panics if `batch` is longer than `batch_bytes_max` or shorter than a batch header.
     pub fn append(
         &mut self,
         now: Instant,
@@ -221,9 +222,9 @@ impl Journal {
         }
     }
 
-    /// Returns where recovery must start in order to replay `lsn` and everything after it. This is the start of the
-    /// file that holds `lsn`. If that file's first chunk is not durable yet, an earlier file is used. Returns `None`
-    /// until the journal is recovered.
+    /// Returns where recovery must start in order to replay `lsn` and everything after it, or `None` until the journal
+    /// is recovered. Normally this is the start of the file that holds `lsn`. While that file's first chunk is not yet
+    /// durable, an earlier position is returned.
     pub fn resume_from(&self, lsn: Lsn) -> Option<Resume> {
         Some(self.writer.as_ref()?.resume_from(lsn))
     }
@@ -274,9 +275,9 @@ impl Journal {
         self.writer.as_ref().map_or_else(JournalStats::default, |writer| writer.stats())
     }
 
-    /// Whether the caller should apply backpressure: delay acknowledging [`Urgency::Lazy`] appends until
-    /// [`JournalEvent::BacklogCleared`] is reported. This is `true` if too many bytes are unflushed, if the disk is
-    /// full, or if a write is waiting for its journal file to be created.
+    /// Whether the caller should apply backpressure. If so, it should not acknowledge [`Urgency::Lazy`] appends until
+    /// [`JournalEvent::BacklogCleared`] is reported. Backpressure is needed when too many bytes are unflushed, when the
+    /// disk is full, or when a write is waiting for a new journal file.
     pub fn over_backlog(&self) -> bool {
         match (&self.phase, &self.writer) {
             (Phase::Running, Some(writer)) => writer.over_backlog(),
@@ -294,14 +295,14 @@ impl Journal {
         self.writer.as_ref().is_some_and(|writer| writer.cannot_grow())
     }
 
-    /// Returns the next journal file that has become full. A file is returned only if its first chunk was written after
-    /// the last restart.
+    /// Returns the next journal file that has become full. Files that already held a chunk before the last restart are
+    /// never returned.
     pub(super) fn poll_full_file(&mut self) -> Option<FilledFile> {
         self.running()?.take_full_file()
     }
 
-    /// Sets whether full files are being hard-linked as segments. If so, the journal constantly needs new files and
-    /// skips zero-filling them.
+    /// Tells the journal whether *adoption* is active: full journal files are hard-linked as segments instead of being
+    /// recycled. During adoption the journal must keep creating new files, so it does not zero-fill them.
     pub(super) fn set_adopting(&mut self, is_adopting: bool) {
         if let Some(writer) = self.running() {
             writer.files.is_adopting = is_adopting;
@@ -314,8 +315,8 @@ impl Journal {
         self.writer.as_mut().expect("a full file has a writer").files.mark_adopted(file);
     }
 
-    /// Checks whether the journal can recycle a deleted segment's file. `sector` is the file's first sector. Returns
-    /// the number that the file had in the journal, or `None` if the journal cannot use the file.
+    /// Checks whether the file of a deleted segment is a former journal file that can be recycled. `sector` is the
+    /// file's first sector. Returns the file's former journal file number, or `None` if the journal cannot use it.
     pub(super) fn wants_back(&mut self, sector: &[u8]) -> Option<FileNo> {
         let (header, writer) = (chunk::FileHeader::parse(sector).ok()?, self.running()?);
         (header.journal == writer.journal_id() && writer.files.wants_back(header.file)).then_some(header.file)

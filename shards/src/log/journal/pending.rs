@@ -1,4 +1,5 @@
-//! The states of a chunk between its first entry and its flush. Pure; owned by the writer.
+//! The states that a chunk passes through from its first entry to its flush. The writer owns these types, which do no
+//! I/O.
 
 use bytes::{Bytes, BytesMut};
 

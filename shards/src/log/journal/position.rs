@@ -1,4 +1,4 @@
-//! Journal position types, shared by the writer, recovery and the checkpoint. Pure.
+//! Journal position types, shared by the writer, recovery and the checkpoint.
 
 use crate::log::disk::FileNo;
 
@@ -11,7 +11,7 @@ pub struct LogPosition {
     pub position: u64,
 }
 
-/// A flush position in the journal: the end of the chunk with this sequence number.
+/// The sequence number of a chunk, used to track flush progress. It stands for the end of that chunk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Marker(pub u64);
 

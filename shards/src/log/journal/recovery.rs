@@ -3,60 +3,63 @@
 //!
 //! This module is pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
 //!
-//! Recovery accepts chunks as long as they are complete, their sequences are consecutive and their incarnations never
-//! decrease. It continues in the next file if that file begins with the expected chunk. The log ends at the first chunk
-//! that fails these checks. This chunk is dropped as a whole, since it had not been reported flushed.
+//! Each chunk carries a sequence number and an *incarnation*, which identifies the run that wrote the chunk and grows
+//! with each restart. Recovery accepts chunks as long as they are complete, their sequences are consecutive and their
+//! incarnations never decrease. It continues in the next file if that file begins with the expected chunk. The log ends
+//! at the first chunk that fails these checks. That chunk was never reported flushed, so it is dropped as a whole.
 //!
 //! Where the log begins depends on the checkpoint:
-//! - Without a checkpoint: each file header records `oldest`, the oldest file that was needed when it was written.
-//!   Recovery takes the highest `oldest` of all headers, and the log begins at the first chunk of that file. The file
-//!   must exist, since a file is recycled or removed only once a durable header records a later file as `oldest`.
-//! - With [`Resume::From`]: the log begins with the first chunk of the file that the checkpoint references. This chunk
+//! - Without a checkpoint, the log begins at the first chunk of the oldest file that is still needed. Each file header
+//!   records in `oldest` which file that was at the time, and recovery takes the highest value. This file must exist:
+//!   no file is recycled or removed until a durable header names a later file as `oldest`.
+//! - With [`Resume::From`], the log begins at the first chunk of the file that the checkpoint references. This chunk
 //!   was durable when the checkpoint was made.
-//! - With [`Resume::Clean`]: the log begins where it ended when the checkpoint was made. If no later incarnation has
-//!   written anything at this place, nothing else is read; see below.
+//! - With [`Resume::Clean`], the log begins at the end position that the checkpoint recorded. If no later incarnation
+//!   has written anything there, nothing else is read; see below.
 //!
 //! Files before the one in which the log begins are *spares*. They are not needed, and nothing in them is replayed.
 //!
-//! In a recycled file, stale bytes remain after the new chunks. Stale chunks carry a different file number, since
-//! numbers are never reused. They are *leftovers*: they are neither part of the log nor evidence of damage. If a
-//! leftover or zeros follow the log, its end is certain. Any other bytes may be the middle of a leftover, or a torn or
-//! damaged chunk. Recovery assumes a torn or damaged chunk and reports it.
+//! In a recycled file, stale chunks from the file's previous use remain after the new chunks. These *leftovers* are
+//! recognized by their old file number, since a recycled file always gets a new number. They are neither part of the
+//! log nor evidence of damage. If a leftover's header or zeros follow the log, its end is certain. Any other bytes may
+//! be the middle of a leftover, or a torn or damaged chunk. Recovery cannot tell which, so it reports them as torn or
+//! damaged.
 //!
-//! Chunks after the end of the log may also carry their file's current number. They stay on disk but must never be
-//! replayed. Three rules ensure this, even if zeros, leftovers or chunks of earlier incarnations lie between the end
-//! and such a chunk:
-//! - Recovery searches everything after the end for the headers of such chunks. The new incarnation is higher than all
-//!   incarnations in these headers, in the file headers and in the checkpoint.
+//! A crash can also leave chunks after the end of the log that carry the file's current number. These old chunks stay
+//! on disk but must never be replayed. Three rules ensure this, whatever lies between the log's end and an old chunk
+//! (zeros, leftovers or chunks of earlier incarnations):
+//! - Recovery scans everything after the end for the headers of old chunks. It then picks a new incarnation that is
+//!   higher than any in these headers, in the file headers or in the checkpoint.
 //! - The new incarnation first writes an empty chunk at the end, the *barrier*, and writes nothing else until the
 //!   barrier is durable. Any old chunk after the new ones therefore has a lower incarnation, and replay stops there.
 //!   This holds even if later writes happen to supply the missing bytes of a torn old chunk. The barrier is needed even
 //!   if recovery found no old chunk, since unrecognized bytes may be part of one. Only a journal without any file needs
 //!   no barrier.
-//! - A chunk after a gap does not have the expected sequence.
+//! - Replay never crosses a gap, because the chunk after the gap does not have the expected sequence.
 //!
-//! A torn write cannot turn a leftover into a chunk of this file either. The CRC of a chunk's header covers the file
-//! number, the incarnation and the sequence. The CRCs of its entries start from the incarnation and the sequence.
+//! A torn write cannot make a leftover look like a current chunk. The CRC of a chunk's header covers the file number,
+//! the incarnation and the sequence. The CRCs of its entries are seeded with the incarnation and the sequence.
 //!
-//! After a clean stop, nothing past the end has to be read. The incarnation that stopped had made all its chunks
-//! durable, and every other chunk in the files had an earlier incarnation. So the checkpoint records the highest
-//! incarnation on disk. A later incarnation writes its barrier exactly at the end, and writes nothing else until the
-//! barrier is durable. A torn barrier is written again with the same bytes. Recovery therefore expects zeros, a
-//! leftover or a whole barrier at the end. Anything else may be a damaged barrier, so recovery then scans all later
+//! After a clean stop, recovery can skip the scan past the end. The stopped incarnation had made all its chunks
+//! durable, and all other chunks on disk are older. So the checkpoint already records the highest incarnation, unless a
+//! later one has run since. A later incarnation would have written its barrier exactly at the end, before anything
+//! else. (If that write was torn, the next run writes the same bytes again.) Recovery therefore expects zeros, a
+//! leftover or a whole barrier at the end. Anything else may be a damaged barrier, and recovery then scans all later
 //! bytes as usual. This is rare, since a clean stop writes zeros after its last chunk.
 //!
 //! Recovery itself writes nothing. So a crash during recovery, or before the barrier is durable, changes nothing.
 //!
-//! Damage: a chunk after the end of the log proves that flushed bytes were lost if all of this is true:
+//! *Damage* is the loss of flushed bytes. A chunk found after the end of the log proves damage if all of this is true:
 //! - It carries its file's current number.
-//! - It has the incarnation of the last good chunk or a later one. A chunk of an earlier incarnation proves nothing:
-//!   its header describes old chunks, which a previous recovery truncated before the last good chunk was written.
-//! - Its header says that the missing chunk was already durable.
+//! - Its incarnation is at least that of the last good chunk. The header of an older chunk proves nothing: it describes
+//!   chunks that a previous recovery has already truncated.
+//! - Its header says that the first missing chunk was already durable.
 //!
-//! Flushed bytes were also lost if the starting file or chunk that the checkpoint references is missing.
+//! The journal is also damaged if the file or chunk at which the checkpoint resumes is missing.
 //!
-//! After damage under [`OnDamage::Truncate`], the sequences of the lost chunks are used again, and the checkpoint names
-//! a position that no longer exists. `storage` has to replace the checkpoint before anything new is acknowledged.
+//! With [`OnDamage::Truncate`], recovery cuts the log at the damage. The sequences of the lost chunks are then reused,
+//! and the checkpoint names a position that no longer exists. The `storage` module must therefore replace the
+//! checkpoint before anything new is acknowledged.
 //!
 //! If the process ended but the machine kept running, the last chunks may be readable although they were never synced.
 //! Recovery replays them too, so it must sync their files before it reports completion.
@@ -91,7 +94,7 @@ pub(super) struct Recovered {
     pub files: FoundFiles,
     /// Position at which the next chunk is written.
     pub end: LogPosition,
-    /// Whether the last non-empty chunk is unconfirmed: no later chunk header says that it is durable.
+    /// Whether the last non-empty chunk still lacks a later chunk whose header records it as durable.
     pub unconfirmed: bool,
     /// Whether the new incarnation must write an empty chunk (the barrier) and make it durable before any other write.
     pub needs_barrier: bool,
@@ -109,7 +112,8 @@ pub(super) enum Step {
 pub(super) struct Recovery {
     config: JournalConfig,
     start: JournalStart,
-    /// The file in which the log begins and all later journal files, with their sizes in bytes, ordered by number.
+    /// The log's first file and all later journal files, in order of file number. Each is paired with its size in
+    /// bytes.
     files: Vec<(FileNo, u64)>,
     /// Files before the one in which the log begins, with their sizes in bytes.
     spares: Vec<(FileNo, u64)>,
@@ -131,8 +135,8 @@ pub(super) struct Recovery {
     entries: Vec<Entry>,
     journal: Option<u64>,
     last: Last,
-    /// The end of the valid chunks in the previous file. It is set while recovery checks whether the log continues in
-    /// the current file.
+    /// Where the valid chunks of the previous file ended. This is `Some` only while recovery checks whether the log
+    /// continues in the current file.
     tail: Option<End>,
     /// Highest incarnation seen, in the log or after its end.
     incarnation_seen: u64,
@@ -158,8 +162,8 @@ enum State {
     /// Without a checkpoint, recovery reads all file headers, last file first. With `Headers(n)`, the headers of
     /// `files[n..]` have been read.
     Headers(usize),
-    /// Recovery reads the headers at the start of the first file, then skips to this position. The position is the
-    /// log's end as recorded by a clean stop.
+    /// After a clean stop, recovery reads the headers at the start of the first file. It then skips to this position,
+    /// which the checkpoint recorded as the log's end.
     Front(LogPosition),
     /// Recovery reads the start of the file with this index in `files`.
     File(usize),
@@ -416,7 +420,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Reads the header of the file at index `above - 1`, to find the file where the log begins.
+    /// Reads the header of `files[above - 1]`. Without a checkpoint, the file headers tell where the log begins.
     fn read_headers(&mut self, above: usize) -> Result<(), FatalReason> {
         let Some(index) = above.checked_sub(1) else {
             return self.begin_without_checkpoint();
@@ -573,14 +577,14 @@ impl Recovery {
         self.entries = entries;
     }
 
-    /// Whether the current file's first chunk, described by `header`, came from the same write as the file header.
-    /// After a torn write, one of the two may be left over from an earlier incarnation.
+    /// Whether the chunk `header` was written together with the current file's header, as a file's first chunk must be.
+    /// After a torn write, either header may be left over from an earlier incarnation.
     fn begins_file(&self, header: &ChunkHeader) -> bool {
         let file = self.entered.expect("a file is entered by its header");
         (file.first, file.incarnation) == (header.sequence, header.incarnation)
     }
 
-    /// Whether a chunk header's journal id, file number and position match where it was read.
+    /// Whether a chunk header that was read at `at` names this journal, that file and that position.
     fn belongs_here(&self, header: &ChunkHeader, at: Place) -> bool {
         header.file == self.files[at.index].0
             && header.position == at.position
@@ -635,9 +639,8 @@ impl Recovery {
         self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
     }
 
-    /// Handles a `place` that holds no valid chunk. Recovery goes on to check whether the log continues in the next
-    /// file. If that file does not begin with a valid chunk either, this method is called again. The log then ends at
-    /// the `place` from the first call.
+    /// Handles a `place` that holds no valid chunk. The log may still continue in the next file, so recovery remembers
+    /// `place` in `tail` and tries that file. If it has no valid first chunk, the log ends at the remembered place.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0

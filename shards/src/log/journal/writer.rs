@@ -1,25 +1,29 @@
 //! The writer of a running journal: packs entries into chunks, commits chunks in groups, and preallocates files.
 //!
-//! A chunk goes open -> sealed -> writing -> written -> syncing -> durable; a write with sync goes from writing
-//! straight to durable. Chunks become durable in any order, but are reported in the order of their sequence.
+//! A chunk passes through the states open, sealed, writing, written, syncing and durable. If its write includes a sync,
+//! it goes from writing straight to durable. Chunks may become durable in any order, but are reported in sequence
+//! order.
 //!
-//! Group commit: `wanted` is the sequence of the last chunk whose flush was requested. When no group commit is in
-//! progress, the unflushed chunks up to `wanted` form the next group (`group`). The open chunk is sealed if it belongs
-//! to that group. Later entries wait for the next group, so groups grow with the load and no entry waits forever. If
-//! only one chunk of the group is unwritten, it is written with sync. Several unwritten chunks are written without sync
-//! and then synced together. Chunks that were written before the group was formed are synced in the same way.
+//! One group commit runs at a time. The next group consists of the unflushed chunks up to `wanted`, the last chunk
+//! whose flush was requested. The open chunk is sealed if it is among them. Later entries wait for the following
+//! group, so groups grow with the load and no entry waits forever. The group is made durable as follows:
+//! - If only one of its chunks is still unwritten, that chunk's write includes a sync.
+//! - If several are unwritten, they are written first and then synced together.
+//! - Chunks that were written before the group was formed get a separate sync too.
 //!
-//! The first chunk of an incarnation, the *barrier*, is empty, and no other chunk is written until it is durable;
-//! `recovery.rs` explains why. The barrier is written only once an entry is appended, so an incarnation that
-//! appends nothing writes nothing.
+//! The first chunk after a restart is an empty one, the *barrier*. No other chunk is written until the barrier is
+//! durable; `recovery.rs` explains why. The barrier is deferred until the first append, so a run without appends does
+//! not write it.
 //!
 //! On a copy-on-write file system, even an overwrite can fail because the disk is full. The write is then retried at
 //! the same position every second, and appends are refused until it succeeds. Meanwhile the chunk is missing or torn on
 //! disk, as after a crash. That is safe, because neither this chunk nor any later one was reported flushed.
 //!
-//! Entries with [`Urgency::Lazy`] are written without sync once they add up to [`LAZY_WRITE_BYTES`]. Their flush starts
-//! when the oldest has waited for `flush_interval`, when they fill a whole group commit, or when the unflushed bytes
-//! exceed `backlog_bytes_max`.
+//! Entries with [`Urgency::Lazy`] are written without sync once they add up to [`LAZY_WRITE_BYTES`]. They are flushed
+//! as soon as one of these is true:
+//! - The oldest entry has waited for `flush_interval`.
+//! - The unflushed entries fill a whole group commit.
+//! - The unflushed bytes exceed `backlog_bytes_max`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -47,8 +51,7 @@ use crate::log::{FatalReason, Lsn, Note};
 use crate::stats::JournalStats;
 use crate::time::Instant;
 
-/// Number of buffered bytes at which [`Urgency::Lazy`] entries are written to the file, without sync, even though their
-/// flush is not due yet.
+/// Once this many bytes of [`Urgency::Lazy`] entries are buffered, they are written without sync, ahead of their flush.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
 /// Approximate maximum number of full chunks per group commit. One group is written while the previous group is
 /// flushed. Flush time grows with the amount of data, so larger groups would stall producers longer without adding
@@ -67,8 +70,8 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// The fallback starting point for recovery, as `(position, chunk sequence)`. It is used until an unreleased
-    /// journal file holds a durable chunk.
+    /// The position and chunk sequence at which this run began writing, or those of a later clean checkpoint.
+    /// `resume_from` falls back to them while no file that is still in use holds a durable chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
     /// into the file. At position 0, the file's header has to be written first.
@@ -96,7 +99,7 @@ pub(super) struct Writer {
     over_backlog: bool,
     refused_as_full: bool,
     stop: Stop,
-    /// Whether the last non-empty chunk is unconfirmed: no later chunk header says that it is durable.
+    /// Whether the last non-empty chunk still lacks a later chunk whose header records it as durable.
     unconfirmed: bool,
     /// Whether the barrier still has to be created. The barrier is the empty chunk that is written first after
     /// recovery.
@@ -188,8 +191,9 @@ impl Writer {
         Ok(Noted { marker: Marker(lsn.chunk), lsn })
     }
 
-    /// Checks that an entry of `need` bytes may be appended, and makes room for it in the open chunk. If no new file
-    /// can be created, `kept` bytes of the last file must stay free. Returns the CRC of the previous entry.
+    /// Checks that an entry of `need` bytes may be appended, and makes room for it in the open chunk. `kept` is the
+    /// number of bytes to leave free in the last file if no new file can be created. Returns the previous entry's CRC,
+    /// which seeds the new entry's CRC.
     fn open_for(&mut self, now: Instant, need: usize, kept: u64) -> Result<u32, AppendRefused> {
         if self.stop != Stop::No {
             return Err(AppendRefused::NotReady);
@@ -240,8 +244,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether an entry of `need` bytes can be written to the files created so far, with `kept` bytes left free. The
-    /// caller passes `fits = true` if the entry goes into the open chunk, and `false` if it starts a new chunk.
+    /// Whether an entry of `need` bytes fits into the existing journal files and still leaves `kept` bytes free. `fits`
+    /// is `true` if the entry would join the open chunk, and `false` if it would start a new chunk.
     fn has_place(&self, fits: bool, need: usize, kept: u64) -> bool {
         let (at, len) = match &self.open {
             Some(open) if fits => (open.at, open.len + need),
@@ -252,8 +256,8 @@ impl Writer {
             && (self.files.is_ready(FileNo(at.file.0 + 1)) || end + kept <= self.files.size_of(at.file))
     }
 
-    /// Returns where a chunk of `len` bytes would be written. This is after the last chunk if the file has enough space
-    /// left, and otherwise at the start of the next file. At position 0, the file's header precedes the chunk.
+    /// Returns where a new chunk of `len` bytes would be written: after the last chunk if it fits into that file,
+    /// otherwise at position 0 of the next file. A write at position 0 begins with the file header.
     fn place(&self, len: usize) -> LogPosition {
         let mut at = self.next;
         if let Some(open) = &self.open {
@@ -366,8 +370,8 @@ impl Writer {
         GROUP_CHUNKS * self.config.chunk_bytes_max
     }
 
-    /// Sums the sizes of the sealed, unflushed chunks, oldest first. Returns the sequence of the chunk at which the sum
-    /// reaches `bytes`, or `u64::MAX` if the total is smaller.
+    /// Adds up the sizes of `chunks`, oldest first, until the sum reaches `bytes`. Returns the sequence of the last
+    /// chunk added, or `u64::MAX` if the sum never reaches `bytes`.
     fn last_within(&self, bytes: usize) -> u64 {
         let mut sum = 0;
         let last = self.chunks.iter().find(|chunk| {
@@ -441,8 +445,8 @@ impl Writer {
         Some(DiskOp::Write { op, file: chunk.file, position: chunk.position, parts, sync })
     }
 
-    /// Returns the next sync for the current group commit. It targets the oldest file with unsynced chunks of the
-    /// group. Returns `None` while the group still has pending writes to that file.
+    /// Returns the next sync operation of the current group commit. The group's files are synced one at a time, oldest
+    /// first. Returns `None` while the group still has pending writes to the file that is next.
     fn next_sync(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
         let group = self.group?;
         if self.syncing.is_some() {
@@ -468,8 +472,8 @@ impl Writer {
         Some(DiskOp::Sync { op, file: FileName::Journal(file) })
     }
 
-    /// Returns the first file that the writer needs but that has not been created yet. The writer needs the files of
-    /// unwritten chunks, the current file, and the files to preallocate after it.
+    /// Returns the next journal file to create, if any. The candidates are, in order: the files that unwritten chunks
+    /// go to, the current file, and the files to preallocate after it.
     fn missing_file(&self) -> Option<FileNo> {
         let waiting = self.chunks.get(self.issued).map(|c| c.file);
         let first = waiting.unwrap_or(self.next.file).0;

@@ -1,5 +1,5 @@
 //! Read cursors. A cursor records where a read ended, so that a later read from that offset is recognized as
-//! sequential. Pure.
+//! sequential. This module does no I/O.
 
 use std::collections::BTreeMap;
 

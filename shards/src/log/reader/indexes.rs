@@ -1,8 +1,8 @@
-//! Keeps the indexes of segments in memory, within a budget. Pure.
+//! An in-memory cache of segment indexes, with a memory budget. This module does no I/O.
 //!
-//! A cached index can gain entries that its file lacks: `note_moved` adds entries for newly written frames, and reads
-//! add the frames that they scan. A missing or wrong index is thus rebuilt as a side effect of ordinary reads, without
-//! a separate scan.
+//! A cached index can grow beyond what its index file contains. `note_moved` adds entries for newly written frames, and
+//! reads add entries for the frames that they scan. A missing or wrong index is thus rebuilt as a side effect of
+//! ordinary reads, without a separate scan.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -34,8 +34,7 @@ enum State {
 struct Known {
     index: Index,
     builder: IndexBuilder,
-    /// The end of the indexed part of the segment, as a byte position. `index` and `builder` cover all frames before
-    /// it.
+    /// Byte position in the segment up to which all frames have been indexed.
     covered: u64,
     used: u64,
     /// This index's share of the memory total in `Indexes::bytes`.
@@ -81,7 +80,7 @@ impl Indexes {
         }
     }
 
-    /// Whether the index of segment `name` is still being loaded by the disk read with serial number `wanted`.
+    /// Whether the index of segment `name` is being loaded, and that load has the serial number `wanted`.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }

@@ -1,14 +1,15 @@
-//! The state of one read or timestamp search over a log's segments. Pure.
+//! A *job*: the state of one read or timestamp search over a log's segments. This module does no I/O.
 //!
-//! A job scans as far as the data in memory allows, and then reports what it needs.
+//! A job scans the data that is already in memory, and then tells the reader which file range or index it needs next.
 //!
-//! A job does not trust an index. The position in an index entry must hold a frame with the entry's offset. If it does
-//! not, the scan restarts at the previous entry to find out whether the index is wrong or the frame is damaged:
+//! A job verifies each index entry that it uses: the frame at the entry's position must have the entry's offset. On a
+//! mismatch, either the index is wrong or the frame is damaged. To find out which, the job scans again from the
+//! previous entry:
 //! - If the index is wrong, its first wrong entry and all later entries are dropped.
 //! - If the frame is damaged, the index is kept, since it still leads to the frames after the damage.
-//! - If the previous entry fails too, the whole index is dropped.
+//! - If the previous entry does not match either, the whole index is dropped.
 //!
-//! Frames must follow each other without overlaps and, unless the segment was compacted, without gaps.
+//! The offset ranges of consecutive frames must not overlap. Gaps are allowed only in a compacted segment.
 
 use bytes::Bytes;
 
@@ -60,9 +61,9 @@ pub(super) struct Job {
     pub goal: Goal,
     pub from: Offset,
     pub below: Offset,
-    /// The first segments that may hold a match, at most [`SEGMENTS_MAX`].
+    /// The segments that may hold batches for this job, limited to the first [`SEGMENTS_MAX`].
     pub segments: Vec<SegmentMeta>,
-    /// Whether `segments` has all segments that may hold a match.
+    /// Whether `segments` is complete, that is, no segment was left out because of the limit.
     has_all: bool,
     /// Whether the job is running and may issue disk reads. If `false`, the job is still queued.
     pub is_active: bool,
@@ -83,8 +84,8 @@ pub(super) struct Job {
     end_before: Option<Offset>,
     /// Whether the job continues where an earlier read ended.
     is_sequential: bool,
-    /// Whether the job has needed more than one disk read. If so, its further disk reads use the same size as
-    /// sequential reads.
+    /// Whether the job has needed more than one disk read. If so, its further disk reads are as large as those of a
+    /// sequential job.
     is_long: bool,
     /// The read buffer that was scanned last.
     held: Option<Held>,
@@ -105,7 +106,7 @@ struct Held {
 #[derive(Debug)]
 pub(super) enum Walk {
     Done(Result<ReadOutput, ReadFault>),
-    /// The job needs a new disk read at this position, of this length in bytes.
+    /// The job needs a new disk read. The fields are the start of the read and its length in bytes.
     Window(Place, u32),
     /// The job must wait for the pending disk read at this position.
     Coming(Place),
@@ -333,9 +334,9 @@ impl Job {
         Some(self.hint.map_or(FIRST_FRAME, |entry| entry.position))
     }
 
-    /// Whether the job has reached the offset `below`. Frames after this offset are not checked, because they may be
-    /// missing. That happens if the file was truncated before a restart and recovery has not replayed the truncation
-    /// yet.
+    /// Whether the scan has reached `below`, the job's end offset. The job must not look at later frames, because they
+    /// may be missing from the file. This happens during recovery, when the file is already truncated but the
+    /// truncation has not been replayed from the journal yet.
     fn is_through(&mut self) -> bool {
         let is_through = self.end_before.is_some_and(|end| end >= self.below);
         if is_through && self.batches.is_empty() {
@@ -466,12 +467,12 @@ impl Job {
         Next::Elsewhere
     }
 
-    /// Returns an upper bound for the timestamps of a frame's records:
-    /// - the max timestamp in the batch header, if it is set;
-    /// - otherwise, if this job is a timestamp search that the frame may match, the largest timestamp in the records;
-    /// - otherwise the largest timestamp of the segment.
+    /// Returns an upper bound for the timestamps of a frame's records. It uses the first of these that applies:
+    /// 1. The max timestamp in the batch header, if it is set.
+    /// 2. The largest timestamp in the records, if this job is a timestamp search and the frame could match.
+    /// 3. The largest timestamp of the segment.
     ///
-    /// Returns `None` if the records must be examined but `window` does not hold all of them.
+    /// Returns `None` in case 2 if `window` does not hold all the records.
     fn max_timestamp_ms(&self, segment: &SegmentMeta, frame: &Frame, window: &[u8]) -> Option<i64> {
         let header = &frame.header;
         if header.max_timestamp_ms >= 0 || header.records == 0 {
@@ -546,8 +547,8 @@ impl Job {
         Walk::Done(Ok(ReadOutput { batches: std::mem::take(&mut self.batches), next: self.next }))
     }
 
-    /// Ends the job at a damaged frame. If the job has found batches before the damage, it returns them without an
-    /// error. The next read begins at the damage and reports it.
+    /// Ends the job at a damaged frame. If the job has already found batches, it returns them without an error, and the
+    /// caller's next read reports the damage.
     fn damaged(&mut self, known: &mut Known, segment: &SegmentMeta, position: u64, reason: BadFrame) -> Walk {
         self.position = Some(position);
         if !self.batches.is_empty() {
@@ -561,8 +562,8 @@ impl Job {
     }
 }
 
-/// Returns the position of the first frame that is damaged or extends past `window`. `window` begins at `position`, and
-/// the segment ends at `end`.
+/// Returns the position of the first frame that is damaged or not wholly inside `window`. `position` is the file
+/// position of `window`, and `end` is the size of the segment.
 fn last_boundary(seed: Seed, window: &[u8], position: u64, end: u64) -> u64 {
     let mut scanner = Scanner::new(seed, Check::Headers, window, position, end);
     loop {

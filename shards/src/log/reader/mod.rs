@@ -5,11 +5,13 @@
 //! *windows* of up to a MiB and checks each *frame* (a batch with its length and CRC). The returned batches share the
 //! memory of the windows.
 //!
-//! For a sequential reader, the next window is prefetched. Large disk reads that are not urgent yield to writes
-//! (`pace.rs`). Small disk reads do not queue behind them. Windows are read in the order in which they were requested.
+//! When a consumer reads sequentially, its next window is prefetched. Large disk reads that are not urgent yield to
+//! writes (`pace.rs`). Small and urgent disk reads have their own queue, so they are not held up. Each queue is served
+//! in FIFO order.
 //!
-//! The reader never writes. It never returns a batch with a bad checksum, from a removed file, or from the truncated
-//! part of a file. Windows and indexes never exceed their memory budgets.
+//! The reader never writes. It never returns a batch that has a bad checksum, or whose part of the file was removed or
+//! truncated. Cached windows and indexes stay within their memory budgets, except that a single index may exceed the
+//! index budget.
 
 mod cursors;
 mod indexes;
@@ -51,8 +53,8 @@ pub struct ReaderConfig {
     /// Size in bytes of a *window*, the part of a file that a sequential
     /// reader fetches with one disk read. A larger batch is read as a whole.
     pub read_bytes: u32,
-    /// Disk read size in bytes while the shard is writing. It should be below `read_bytes`, because a write may have to
-    /// wait for one such read to finish. Urgent reads still use `read_bytes`.
+    /// The window size that replaces `read_bytes` for non-urgent reads while the shard is writing. It should be smaller
+    /// than `read_bytes`, because a write may have to wait for one such disk read to finish.
     pub read_bytes_beside_writes: u32,
     /// A non-urgent disk read of at least this many bytes is a *bulk read*, which yields to writes.
     pub bulk_bytes_min: u32,
@@ -63,8 +65,8 @@ pub struct ReaderConfig {
     pub ahead_bytes_max: usize,
     /// Memory budget for indexes, in bytes.
     pub index_bytes_max: usize,
-    /// Maximum number of reads that are served at the same time. Each read holds at most one buffer, which has up to
-    /// `read_bytes` bytes or the size of one larger batch.
+    /// Maximum number of reads that are served at the same time. Each read holds at most one buffer of up to
+    /// `read_bytes` bytes. The buffer is larger only if a single batch needs it.
     pub reads_in_flight_max: usize,
     /// Maximum number of reads that wait to be served. Further reads end with [`ReadFault::Overloaded`].
     pub waiting_max: usize,
@@ -135,11 +137,13 @@ pub struct ReadOutput {
     /// Whole batches in order, with verified checksums. A read may return only some of the matching batches. A
     /// timestamp search returns at most one batch.
     pub batches: Vec<Bytes>,
-    /// Offset at which to continue, right after the last of `batches`. If `batches` is empty, nothing matches before
-    /// this offset, and comparing it with the request tells why:
-    /// - Equal to `below`: nothing in the segments matches.
-    /// - Equal to `from`: the next batch ends after `below` or is larger than `bytes_max`.
-    /// - In between: the search is incomplete. Retry the request from this offset.
+    /// The offset at which to continue reading. Normally this is the end offset of the last batch in `batches`.
+    ///
+    /// If `batches` is empty, there is no batch to return before this offset. Compare it with the request's `from` and
+    /// `below` to learn why:
+    /// - If it equals `below`, nothing in the segments matches.
+    /// - If it equals `from`, the next batch ends after `below` or is larger than `bytes_max`.
+    /// - If it lies between them, the scan is incomplete. Retry the request from this offset.
     pub next: Offset,
 }
 
@@ -228,8 +232,8 @@ pub struct Reader {
     turns: Turns,
     /// Number of jobs that are being served; at most `reads_in_flight_max`.
     active: usize,
-    /// Queued disk reads that are small or urgent, including prefetches for urgent readers. Reads that are no longer
-    /// needed are skipped.
+    /// Queued disk reads that are small or urgent, including prefetches for urgent readers. An entry may become
+    /// obsolete while it waits; it is then skipped.
     asked: VecDeque<Fetch>,
     /// Queued bulk reads, which have a lower priority than writes.
     asked_bulk: VecDeque<Fetch>,
@@ -256,7 +260,7 @@ struct Fetch {
 #[derive(Clone, Copy, Debug)]
 enum What {
     Window(Place),
-    /// The index of a segment, and the size of that segment in bytes.
+    /// A segment's index file. The `u64` is the size of the segment, in bytes.
     Index(SegmentName, u64),
 }
 
@@ -270,7 +274,7 @@ impl Reader {
     /// Creates an idle reader.
     ///
     /// # Panics
-    /// If `config` allows no read at all.
+    /// Panics if a read size or `reads_in_flight_max` in `config` is 0.
     pub fn new(config: ReaderConfig) -> Self {
         assert!(
             config.read_bytes.min(config.read_bytes_beside_writes) > 0 && config.reads_in_flight_max > 0,
@@ -331,7 +335,7 @@ impl Reader {
         self.known.indexes.note_moved(name, part, max_timestamp_ms, entries);
     }
 
-    /// Drops the cached data of a segment whose file was removed or replaced. Reads that need the file end with
+    /// Drops the cached data of a segment whose file was removed or replaced. Pending reads of that segment fail with
     /// [`ReadFault::Gone`].
     pub fn forget(&mut self, name: SegmentName) {
         self.end_where(|job| job.needs(name));
@@ -341,8 +345,8 @@ impl Reader {
         self.give_turns();
     }
 
-    /// Invalidates a segment's cached data past `bytes`, after its file was truncated to that length. Call this before
-    /// the file grows again. Reads that need the file end with [`ReadFault::Gone`].
+    /// Handles the truncation of a segment's file to `bytes` bytes: drops the cached data past that length. Pending
+    /// reads of that segment fail with [`ReadFault::Gone`]. Call this before the file grows again.
     pub fn cut(&mut self, name: SegmentName, bytes: u64) {
         self.end_where(|job| job.needs(name));
         self.known.windows.forget(name, bytes);
@@ -514,7 +518,7 @@ impl Reader {
         self.done.push_back(Done { ticket: job.ticket, result });
     }
 
-    /// Ends jobs with [`ReadFault::Gone`] because their files have changed. The predicate `is` selects the jobs.
+    /// Fails every job that matches the predicate `is` with [`ReadFault::Gone`]. This is used when files have changed.
     fn end_where(&mut self, is: impl Fn(&Job) -> bool) {
         let gone: Vec<JobId> = self.jobs.iter().filter(|(_, job)| is(job)).map(|(id, _)| *id).collect();
         for id in gone {

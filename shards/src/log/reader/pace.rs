@@ -1,13 +1,13 @@
-//! Decides when bulk reads may be issued, so that they yield to writes. A bulk read is a large disk read that
-//! is not urgent. Pure.
+//! Decides when bulk reads may be issued, so that they yield to writes. A bulk read is a large disk read that is not
+//! urgent. This module does no I/O.
 //!
-//! A single large read hardly slows the journal's writes. Several at a time fill the queue of the disk, and every write
-//! waits behind all of them. So while the shard writes, one bulk read is in flight at a time, followed by a pause. The
-//! pause is a multiple of the time that the read took, and is even longer if the read was slower than the fastest
-//! recent one. A disk that is busy with writes makes reads slow, so bulk reads then become rare.
+//! A single large read hardly slows the journal's writes. But several concurrent ones fill the disk's queue, and every
+//! write waits behind them all. So while the shard is writing, only one bulk read is in flight at a time, and a pause
+//! follows each. The pause is a multiple of the read's duration. The multiple grows if the read was slower than the
+//! fastest recent read. Heavy writing slows reads down, which lengthens the pauses and leaves the disk to the writes.
 //!
-//! While the shard is behind in copying batches from the journal to the segments, each pause has the maximum length, so
-//! reads slow down but never stop. While there are no writes, bulk reads are not paced; only the limits in
+//! If the shard falls behind in copying batches from the journal to the segments, every pause has the maximum length.
+//! Bulk reads then slow down but never stop. While there are no writes, bulk reads are not paced; only the limits in
 //! `ReaderConfig` apply.
 
 use std::time::Duration;
@@ -17,11 +17,11 @@ use crate::time::Instant;
 /// The shard still counts as writing for this long after a write. This is roughly the gap between two requests of a
 /// synchronous producer.
 const WRITES_GO_ON: Duration = Duration::from_millis(5);
-/// Ratio of the pause after a bulk read to the read's duration. A read slower than the fastest recent read gets a
-/// longer pause.
+/// The pause after a bulk read lasts this many times as long as the read took. It is longer still if the read was
+/// slower than the fastest recent read.
 const PAUSE_FACTOR: u32 = 2;
-/// Controls how quickly `Pace::fastest`, the shortest recent read duration, ages out. Each bulk read raises that
-/// duration by up to 1 / `FASTEST_FADES` of its value, so an old minimum is forgotten after a few hundred reads.
+/// Sets how quickly an old minimum in `Pace::fastest` is forgotten. Each bulk read may raise `fastest` by
+/// `fastest / FASTEST_FADES`, so the value adapts to a slower disk within a few hundred reads.
 const FASTEST_FADES: u32 = 64;
 
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! Schedules waiting reads: round-robin across logs, and FIFO within each log. Pure.
+//! Schedules waiting reads: round-robin across logs, and FIFO within each log. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 

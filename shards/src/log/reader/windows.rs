@@ -1,11 +1,11 @@
-//! A cache of segment file contents with a memory budget. It also tracks pending disk reads. Pure.
+//! A cache of segment file contents, with a memory budget. It also tracks pending disk reads, but does no I/O itself.
 //!
 //! A *window* is the part of a segment file that one disk read returns. It begins at a frame boundary. When memory is
 //! needed, fully consumed windows are evicted first, then the least recently used ones.
 //!
 //! A prefetched window is protected from eviction for a while. Otherwise sequential readers would evict each other's
-//! windows before using them. The cost is that some readers get no prefetch when the budget cannot hold one window for
-//! each.
+//! windows before using them. As a result, if the budget cannot hold one window per reader, some readers get no
+//! prefetch.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +21,8 @@ use crate::ids::PartitionId;
 const CHARGE_MIN: usize = 4096;
 /// One log may use at most 1 / `LOG_SHARE` of the cache budget.
 const LOG_SHARE: usize = 8;
-/// An unread prefetched window is protected from eviction for this many accesses to other windows.
+/// A prefetched window that has not been used yet is protected from eviction until the cache has had this many further
+/// accesses.
 const UNREAD_KEPT_USES: u64 = 1024;
 
 /// The file and the position at which a window begins.
@@ -60,8 +61,8 @@ struct Here {
     is_unread: bool,
 }
 
-/// A window's eviction key; the lowest key is evicted first. The `bool` is `true` while a reader still needs the
-/// window. The `u64` is the value of the access counter when the window was last used.
+/// A window's eviction key, as `(still needed by a reader, access counter at last use)`. The lowest key is evicted
+/// first, so consumed windows go before needed ones, and older before newer.
 type Age = (bool, u64);
 
 /// The result of [`Windows::find`].
@@ -108,7 +109,7 @@ impl Windows {
         }
     }
 
-    /// Finds the window that holds the `need` bytes of the file that start at `position`.
+    /// Looks for a cached or pending window that covers `need` bytes from `position` in the segment `name`.
     pub fn find(&mut self, (name, position): Place, need: usize) -> Found {
         let Some((&place, window)) = self.all.range_mut((name, 0)..=(name, position)).next_back() else {
             return Found::Nothing;
@@ -130,8 +131,8 @@ impl Windows {
         }
     }
 
-    /// Whether a cached or pending window contains `position`. `through` is the window that the reader has just
-    /// consumed. That window is ignored unless it starts exactly at `position`.
+    /// Whether a cached or pending window contains `position`, so that no prefetch is needed. `through` is the window
+    /// that the reader is currently using. It counts only if it starts exactly at `position`.
     pub fn has(&self, (name, position): Place, through: Option<Place>) -> bool {
         let before = self.all.range((name, 0)..=(name, position)).next_back();
         before.is_some_and(|(place, window)| {
@@ -200,13 +201,12 @@ impl Windows {
         coming.waiters
     }
 
-    /// Records that a reader has finished the window at `place`.
+    /// Marks the window at `place` as consumed, so that it is among the first to be evicted.
     pub fn spend(&mut self, place: Place) {
         self.touch(place, false);
     }
 
-    /// Drops the windows that reach past the first `bytes` bytes of the segment `name`, including
-    /// those that are being read.
+    /// Drops all cached and pending windows of the segment `name` that extend past the file position `bytes`.
     pub fn forget(&mut self, name: SegmentName, bytes: u64) {
         let places = self.all.range((name, 0)..=(name, u64::MAX));
         let places = places.filter(|(place, window)| place.1 + window.len() > bytes);

@@ -1,10 +1,9 @@
 //! The on-disk format of a segment: its header, and the frame header in front of each batch.
 //!
-//! Pure functions over bytes. All numbers are big-endian. A segment file is a header, then frames one after the other
-//! without padding; `scan.rs` reads them.
+//! This module does no I/O. All numbers are big-endian. A segment file consists of a header and then a sequence of
+//! frames, without padding. Each frame holds one batch. `scan.rs` reads the frames.
 //!
-//! An index file (`index.rs`) begins with the same header as a segment, except that the magic differs and the append
-//! time is zero. The segment header has this layout:
+//! The segment header has this layout:
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|
@@ -19,7 +18,9 @@
 //! | 48 | 8 | when the segment's first batch was appended, in ms since the Unix epoch |
 //! | 56 | 8 | zero |
 //!
-//! Frame:
+//! An index file (`index.rs`) begins with the same header, but with a different magic and a timestamp of zero.
+//!
+//! A frame has this layout:
 //!
 //! | at | bytes | field |
 //! |---:|---:|---|
@@ -27,10 +28,12 @@
 //! | 4 | 4 | length of the batch, in bytes |
 //! | 8 | | the batch as it is stored, with its base offset and leader epoch |
 //!
-//! The frame's CRC covers the batch's whole header. The batch's own CRC covers the whole batch except its first 21
-//! bytes. So the two CRCs together cover every bit, and a reader that looks for an offset can trust the headers and
-//! skip the records. The seed is made from the segment's name, so a frame is rejected if it lies in another file or in
-//! another generation of its segment.
+//! The frame's CRC covers the whole batch header, so a reader that looks for an offset can trust the headers and skip
+//! the records. The batch's own CRC covers everything after the batch's first 21 bytes. Together the two CRCs cover
+//! every bit.
+//!
+//! The CRC seed is derived from the segment's name: its partition, base offset and compaction generation. A frame from
+//! any other segment, or from another generation of the same segment, therefore fails its CRC.
 
 use bytes::BufMut;
 
@@ -48,7 +51,7 @@ pub const FRAME_PREFIX_BYTES: usize = FRAME_HEADER_BYTES + HEADER_BYTES;
 pub const SEGMENT_MAGIC: [u8; 4] = *b"HWSG";
 
 const VERSION: u32 = 1;
-/// The bytes of a segment's header that hold the segment's name.
+/// The byte range of the segment header that holds the partition, base offset and generation.
 const NAME_AT: std::ops::Range<usize> = 12..44;
 
 /// The initial CRC value for all frames of one segment, or for all entries of one index file.
@@ -121,7 +124,7 @@ impl SegmentHeader {
         Ok(Self { name, begun_ms })
     }
 
-    /// Parses the header of a file whose name is known. The header of another segment is an error.
+    /// Parses the header at the start of `bytes`, and checks that it belongs to the segment `name`.
     pub fn parse_of(name: &SegmentName, bytes: &[u8]) -> Result<Self, BadHeader> {
         let header = Self::parse(bytes)?;
         if header.name == *name { Ok(header) } else { Err(BadHeader::OtherFile) }
@@ -171,7 +174,7 @@ pub(in crate::log) fn put(magic: [u8; 4], name: &SegmentName, begun_ms: i64) -> 
     h
 }
 
-/// Parses a header and returns the segment's name and `begun_ms`.
+/// Parses the header of a segment file or an index file. Returns the segment's name and the header's timestamp.
 pub(in crate::log) fn parse(magic: [u8; 4], bytes: &[u8]) -> Result<(SegmentName, i64), BadHeader> {
     let mut h: [u8; SEGMENT_HEADER_BYTES] = *bytes.first_chunk().ok_or(BadHeader::Short)?;
     if h[..4] != magic {

@@ -1,10 +1,10 @@
 //! A segment's sparse index: maps an offset or a timestamp to the position in the segment where reading begins.
 //!
-//! This module is pure. The index is a hint. If it is incomplete or missing, readers merely start scanning earlier in
-//! the segment. Readers validate the frame at an indexed position like any other frame. If an entry does not point to a
-//! frame, they rebuild the index.
+//! This module does no I/O. The index is only a hint: if it is incomplete or missing, readers just start scanning
+//! earlier in the segment. Readers always validate the frame that an entry points to. If they find no valid frame
+//! there, they rebuild the index.
 //!
-//! An index file begins with its segment's header (`format.rs`), except that the magic is `HWIX` and the append time is
+//! An index file begins with the same header as its segment (`format.rs`), but with the magic `HWIX` and a timestamp of
 //! zero. The entries follow in strictly ascending order, each with this layout:
 //!
 //! | at | bytes | field |
@@ -14,8 +14,8 @@
 //! | 12 | 8 | position of its frame in the segment |
 //! | 20 | 8 | largest timestamp of the batches before it in the segment, ms; -1 for none |
 //!
-//! There is about one entry for every [`INTERVAL_BYTES`] of the segment, and none for the first batch. Each CRC starts
-//! from a seed that is made from the segment's name, so entries of other segments or generations are rejected.
+//! There is about one entry for every [`INTERVAL_BYTES`] of the segment, and none for the first batch. Each entry's CRC
+//! is seeded from the segment's name, so an entry of another segment or compaction generation fails its CRC.
 
 use bytes::BufMut;
 
@@ -120,9 +120,10 @@ impl IndexBuilder {
         Self { indexed_at: FIRST_FRAME, max_timestamp_ms: NO_TIMESTAMP }
     }
 
-    /// Creates a builder that continues after the entries of `index`. `max_timestamp_ms` is the largest timestamp in
-    /// the segment so far. It may be too large, for example after a truncation. That is harmless: timestamp searches
-    /// merely begin earlier.
+    /// Creates a builder that continues after the entries of `index`.
+    ///
+    /// `max_timestamp_ms` is an upper bound on the timestamps in the segment so far. An overestimate, as after a
+    /// truncation, only makes timestamp searches begin earlier.
     pub fn resume(index: &Index, max_timestamp_ms: i64) -> Self {
         let last = index.entries.last();
         let before = last.map_or(NO_TIMESTAMP, |e| e.timestamp_before_ms);
@@ -132,8 +133,8 @@ impl IndexBuilder {
         }
     }
 
-    /// Takes the next batch of the segment: its base offset, the position of its frame and its largest timestamp.
-    /// Returns the batch's index entry if it gets one.
+    /// Records the segment's next batch, whose frame begins at `position`. Returns a new index entry if the batch
+    /// should be indexed.
     pub fn add(&mut self, base: Offset, position: u64, max_timestamp_ms: i64) -> Option<IndexEntry> {
         let entry = IndexEntry { offset: base, position, timestamp_before_ms: self.max_timestamp_ms };
         self.max_timestamp_ms = self.max_timestamp_ms.max(max_timestamp_ms);
@@ -260,8 +261,8 @@ impl Index {
         self.before(|e| e.timestamp_before_ms < timestamp_ms)
     }
 
-    /// Returns the segment position stored in the last entry that matches the predicate `is`. If no entry matches,
-    /// returns the position of the segment's first frame. The matching entries must form a prefix of the index.
+    /// Returns the `position` of the last entry for which `is` returns `true`, or the position of the first frame if
+    /// there is no such entry. As with `partition_point`, all matching entries must precede all others.
     fn before(&self, is: impl Fn(&IndexEntry) -> bool) -> u64 {
         match self.entries.partition_point(is) {
             0 => FIRST_FRAME,
@@ -269,8 +270,8 @@ impl Index {
         }
     }
 
-    /// Returns the distance in bytes from the last indexed batch to the segment's end. If it is
-    /// much longer than [`INTERVAL_BYTES`] plus the largest batch, index entries are missing.
+    /// Returns the number of bytes from the last indexed batch to the end of the segment. A result far above
+    /// [`INTERVAL_BYTES`] plus the largest batch size means that index entries are missing.
     pub fn bytes_behind(&self, segment_bytes: u64) -> u64 {
         segment_bytes.saturating_sub(self.entries.last().map_or(FIRST_FRAME, |e| e.position))
     }

@@ -1,4 +1,4 @@
-//! The segments of a log: files that hold its batches in order, each with a sparse index. Pure.
+//! The segments of a log: files that hold its batches in order, each with a sparse index. This module does no I/O.
 
 pub mod format;
 pub mod index;

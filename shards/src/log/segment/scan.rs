@@ -1,12 +1,12 @@
 //! Parses the frames of a segment in place, starting at any frame. A frame is one batch, preceded by a frame header.
 //!
-//! This module is pure. It copies nothing and allocates nothing. [`Scanner`] works on a window: the bytes that one read
-//! returned, starting at a known position in the segment. The scanner returns the next frame, the number of bytes it
-//! needs, or the reason why the bytes are not a frame. It checks each frame in isolation. Callers that read a segment
-//! from its beginning use [`Order`] to check that the frames follow each other correctly.
+//! This module does no I/O, copying or allocation. A [`Scanner`] works on a *window*: a part of the segment that was
+//! read into memory. Each scan either returns the next frame, asks for more bytes, or reports why the frame is invalid.
+//! The scanner checks each frame in isolation. To check that offsets and leader epochs are in order across frames,
+//! callers that read a segment from its beginning also use [`Order`].
 //!
-//! A position from an index is only a hint. If no valid frame begins at this position, the index may be wrong and the
-//! segment intact. The caller must then start again at the segment's first frame.
+//! A position from an index is only a hint. If no valid frame begins there, the fault may lie in the index rather than
+//! in the segment. The caller must then scan again from the segment's first frame.
 
 use std::ops::Range;
 
@@ -36,7 +36,8 @@ pub struct Frame {
     pub base: Offset,
     /// The leader epoch in which the batch was appended.
     pub epoch: LeaderEpoch,
-    /// Range of the scanner's window that holds the batch. With [`Check::Headers`], it may reach past the window's end.
+    /// The batch's byte range within the scanner's window. With [`Check::Headers`], the range may extend past the end
+    /// of the window.
     pub batch: Range<usize>,
 }
 
@@ -130,8 +131,8 @@ pub struct Scanner<'a> {
 }
 
 impl<'a> Scanner<'a> {
-    /// Creates a scanner that begins with the frame at `position`. `window` holds the segment's bytes, starting at this
-    /// position. The segment is `end` bytes long. The window may end earlier or later; bytes after `end` are ignored.
+    /// Creates a scanner over `window`, which holds the segment's bytes from `position` onward. A frame must begin at
+    /// `position`. `end` is the length of the segment; the scanner ignores any part of the window beyond it.
     pub fn new(seed: Seed, check: Check, window: &'a [u8], position: u64, end: u64) -> Self {
         Self { seed, check, window, window_at: position, position, end }
     }

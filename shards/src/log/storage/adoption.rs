@@ -1,13 +1,18 @@
-//! Decides which logs *adopt* a full journal file: they hard-link it as a segment, so their batches
-//! are written only once.
+//! Decides which logs *adopt* a full journal file. To adopt a file is to hard-link it as a segment instead of copying
+//! its batches, so the batches are written to disk only once.
 //!
-//! A full file is *offered* to the logs that each own a large share of its bytes. Together they must own most of the
-//! file, and they must have the same retention settings. These logs are then *hot*: they are expected to fill the next
-//! file too, so their batches wait in memory until it is full. Batches of other logs are copied to segments as usual. A
-//! hot log stops waiting early on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`].
+//! A full file is *offered* to a group of logs if all of the following hold:
 //!
-//! An adopted file goes through the steps below. The journal marks the file so that it is not recycled, and finally
-//! unlinks its own name for the file.
+//! - Each log's batches make up a large share of the file.
+//! - Together, their batches make up most of the file.
+//! - The logs have the same retention settings.
+//!
+//! These logs become *hot*: they are expected to fill the next file too, so they keep new batches in memory until that
+//! file is full. A hot log stops waiting on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`]. All
+//! other logs copy their batches to segments as usual.
+//!
+//! An adopted file goes through the steps below. The journal first marks the file so that it is not recycled. In the
+//! last step the journal removes its own link, and only the segments' links remain.
 //!
 //! ```text
 //! file full, batches below the high watermark -> marked in the journal -> linked -> folder synced
@@ -29,11 +34,12 @@ use crate::log::segment::format::SegmentHeader;
 use crate::log::{Lsn, Slot};
 use crate::time::Instant;
 
-/// Maximum number of logs that share one journal file as a segment. Each must own at least 1 / `SHARES_MAX` of the
-/// file. This limits read amplification, since reading one log from disk also fetches the other logs' batches.
+/// Maximum number of logs that share one journal file as a segment. Each log's batches must fill at least
+/// `1 / SHARES_MAX` of the file. This limits read amplification: a disk read for one log also fetches the other logs'
+/// batches.
 const SHARES_MAX: u64 = 16;
-/// Maximum time that logs wait for the next journal file to fill, counted from when the previous file filled. If
-/// filling takes longer, traffic is low enough that copying the batches to segments is cheap.
+/// Maximum time that logs wait for the current journal file to fill, so that they can hard-link it as a segment. The
+/// time counts from when the previous file filled. If a file takes longer, traffic is low and copying is cheap.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -47,8 +53,8 @@ pub(super) struct Adoptions {
     hot_until: Instant,
     /// Sequence number of the last chunk in the most recently filled journal file.
     full: u64,
-    /// `(chunk sequence, log, bytes appended)` for the chunks after `full`. Consecutive appends to one log in one chunk
-    /// share an entry.
+    /// The appends since the last journal file filled, as `(chunk sequence number, log, bytes)`. Consecutive appends to
+    /// the same log in the same chunk are merged into one entry.
     appended: VecDeque<(u64, Slot, u64)>,
     /// Logs whose segment writes are suspended until they can link a journal file as a segment.
     waiting: Vec<Slot>,
@@ -66,8 +72,8 @@ struct Offer {
 /// How a log's next batch gets from the journal into a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
-    /// The batch is copied to a segment, along with the log's later batches. Copying stops after the journal chunk with
-    /// this sequence number.
+    /// The batch and the log's later batches are copied to a segment, up to and including the journal chunk with this
+    /// sequence number.
     Copy(u64),
     /// The batch waits until its journal file is full, or until the high watermark advances.
     Wait,
@@ -83,8 +89,8 @@ impl Adoptions {
         }
     }
 
-    /// If logs are waiting for the current journal file to fill, returns the sequence number of the last chunk in the
-    /// previous file. Otherwise returns `None`.
+    /// Returns the sequence number of the last chunk in the last full journal file. Returns `None` if no log is waiting
+    /// to hard-link the next file as a segment.
     pub fn waits_after(&self) -> Option<u64> {
         (!self.hot.is_empty()).then_some(self.full)
     }

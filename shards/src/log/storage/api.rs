@@ -1,4 +1,4 @@
-//! Configuration, events and results of a shard's log. Pure.
+//! The configuration, event and result types of a shard's log storage.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::log::reader::{ReadFault, ReaderConfig};
 use crate::log::{FatalReason, Note, Slot};
 use crate::transaction::ledger::Entry;
 
-/// Configuration and limits of one shard's log.
+/// Configuration and limits of one shard's log storage.
 #[derive(Clone, Debug)]
 pub struct StorageConfig {
     /// Settings of the journal, the write-ahead log that all partitions of the shard share.
@@ -22,8 +22,9 @@ pub struct StorageConfig {
     /// Memory budget for recent batches, in bytes, including their journal headers. While the budget is exceeded, the
     /// oldest batches are evicted as soon as they are written to a segment.
     pub tail_bytes_max: u64,
-    /// Soft limit on the batch bytes not yet written to a segment. Above it, the oldest batches are written without
-    /// delay. Producer throttling starts a quarter of the way from this limit to `unmoved_bytes_max`.
+    /// Soft limit on the size of the batches not yet written to a segment, in bytes. Above this limit, the oldest
+    /// batches are written without delay. Producers are throttled above `soft + (max - soft) / 4`, where `max` is
+    /// `unmoved_bytes_max`.
     pub unmoved_bytes_soft: u64,
     /// Limit on the size of the batches that are not yet written to a segment, in bytes. At
     /// this limit, appends are refused, and recovery pauses until enough batches are written.
@@ -34,11 +35,11 @@ pub struct StorageConfig {
     /// Maximum size of the journal in bytes, not counting files that a checkpoint has released. Above half of this
     /// limit, producers are throttled. At the limit, appends are refused.
     pub journal_bytes_max: u64,
-    /// Number of bytes that a log accumulates before its flushed batches are written to a segment. If the log's segment
-    /// size is smaller, that size is the threshold instead.
+    /// Write threshold for segments, in bytes. Once a log has this many bytes that are only in the journal, its flushed
+    /// batches are written to a segment. The threshold is capped at the log's segment size.
     pub move_bytes: u64,
-    /// Maximum number of logs whose files are written concurrently. This limit applies during recovery and while
-    /// segment writes lag far behind the journal. Otherwise a lower limit applies.
+    /// Maximum number of logs whose files are written concurrently. This maximum is used only during recovery, or while
+    /// segment writes lag far behind the journal. At other times the limit is lower.
     pub moves_in_flight_max: usize,
     /// Maximum number of concurrent syncs for a checkpoint; at least 1. The full limit applies only while the journal
     /// is filling up or the shard is stopping. At other times a lower limit may apply.
@@ -128,11 +129,11 @@ pub struct ReadRequest {
     pub from: Offset,
     /// Offset at which the read ends. Only batches that end at or before it are returned.
     pub below: Offset,
-    /// Maximum total size of the returned batches, in bytes, except as `first_whole` allows.
+    /// Maximum total size of the returned batches, in bytes. If `first_whole` is set, the first batch may exceed it.
     pub bytes_max: usize,
     /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
     pub first_whole: bool,
-    /// Whether the read is issued without delay. Other reads yield to writes.
+    /// Whether the disk read is issued without delay. Non-urgent reads yield to writes.
     pub is_urgent: bool,
 }
 
@@ -158,11 +159,12 @@ pub enum FoundBatch {
     Nothing,
 }
 
-/// An event of a shard's log. Events come in the order in which they occurred.
+/// An event that a shard's log storage reports. Events come in the order in which they occurred.
 #[derive(Clone, Debug)]
 pub enum StorageEvent {
-    /// Recovery has restored the part of a log that is stored in segments. The log's later journal entries follow as
-    /// [`Self::ReplayedBatch`] and [`Self::ReplayedNote`]. [`Self::Recovered`] follows after the entries of all logs.
+    /// Recovery has restored one log from its segments. The log's newer journal entries follow as
+    /// [`Self::ReplayedBatch`] and [`Self::ReplayedNote`] events. [`Self::Recovered`] comes last, once all logs are
+    /// replayed.
     Restored {
         /// The shard-local id assigned to the restored log.
         slot: Slot,
@@ -181,8 +183,8 @@ pub enum StorageEvent {
         /// this batch.
         is_noted: bool,
     },
-    /// The preceding [`Self::ReplayedBatch`] is transactional, and the log's restored transaction state (its ledger)
-    /// does not include that batch yet.
+    /// The batch in the preceding [`Self::ReplayedBatch`] event is transactional, and must still be applied to the
+    /// log's restored transaction state.
     ReplayedTransactional {
         /// The log that the batch was added to.
         slot: Slot,
@@ -206,8 +208,8 @@ pub enum StorageEvent {
         /// The end of the last durable journal chunk.
         upto: Marker,
     },
-    /// [`super::Storage::over_backlog`] has become false. The caller may now acknowledge the
-    /// [`crate::log::journal::Urgency::Lazy`] appends whose responses it has held back.
+    /// The journal no longer needs backpressure: [`super::Storage::over_backlog`] is `false` again. The caller may now
+    /// send the delayed acknowledgements for [`crate::log::journal::Urgency::Lazy`] appends.
     BacklogCleared,
     /// The disk has space again. This event is sent after the journal has refused appends with
     /// [`crate::log::journal::AppendRefused::Full`].
@@ -239,17 +241,17 @@ pub enum StorageEvent {
     Fatal(FatalReason),
 }
 
-/// What a shard's log was recovered from.
+/// The source from which a shard's logs were recovered at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Start {
-    /// There was nothing to recover, because the log is new.
+    /// There was nothing to recover, because the shard's storage is new.
     #[default]
     New,
-    /// The log was recovered from the final checkpoint of a clean shutdown. The journal held no later entries.
+    /// The logs were recovered from the final checkpoint of a clean shutdown. The journal held no later entries.
     Clean,
-    /// The log was recovered from a checkpoint and the journal entries after it.
+    /// The logs were recovered from a checkpoint and the journal entries after it.
     Checkpoint,
-    /// There was no usable checkpoint, so the log was rebuilt from all segments and the journal.
+    /// There was no usable checkpoint, so the logs were rebuilt from all segments and the journal.
     Rebuilt,
 }
 
@@ -262,9 +264,10 @@ pub struct StorageReport {
     pub logs: u64,
     /// Number of segments in all recovered logs.
     pub segments: u64,
-    /// Journal entries that were replayed into logs.
+    /// Number of journal entries that were replayed into logs.
     pub entries: u64,
-    /// Logs that lost acknowledged records, which is possible only with [`crate::log::journal::OnDamage::Truncate`].
+    /// Number of logs that lost acknowledged records. Such a loss is possible only with
+    /// [`crate::log::journal::OnDamage::Truncate`].
     pub damaged_logs: u64,
     /// Summary of the journal's replay.
     pub journal: RecoveryReport,

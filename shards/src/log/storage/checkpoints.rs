@@ -1,8 +1,9 @@
-//! Makes the checkpoints of one shard. Each checkpoint ends with the release of journal files.
+//! Writes the checkpoints of one shard. A checkpoint makes the segments durable and records the state of every log, so
+//! that old journal files can be released. It has four phases:
 //!
-//! 1. *Moving*: journal entries are applied to the segments, up to a target. Normally the target is the last entry that
-//!    was already flushed when the checkpoint began. While journal files are being hard-linked as segments, the target
-//!    is the end of the last full file.
+//! 1. *Moving*: journal entries are applied to the segments, up to a target position. Normally the target is the last
+//!    entry that was flushed when the checkpoint began. If logs are waiting to hard-link the current journal file as a
+//!    segment, the target is the end of the previous file.
 //! 2. *Syncing*: for each log, the checkpoint takes a snapshot of the log's state, syncs its changed segments and its
 //!    folder, and then encodes the snapshot. Batches continue to be written to segments meanwhile.
 //! 3. *Flushing*: the journal is flushed up to the newest entry that the encoded checkpoint reflects.
@@ -25,21 +26,21 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// Number of segments that count as one extra log against `LOGS_PER_TURN`. Encoding their metadata in a checkpoint
-/// costs about as much as encoding the rest of a log's state.
+/// Weight of segments in the `LOGS_PER_TURN` budget: this many segments count as one extra log, because they take about
+/// as long to encode.
 const SEGMENTS_AS_LOG: usize = 16;
-/// A shard with at most this many segments has cheap checkpoints. Such a shard makes them twice as often while journal
-/// files are being hard-linked as segments.
+/// Segment count up to which a shard's checkpoints are considered cheap. A shard within this limit checkpoints twice as
+/// often while it is hard-linking journal files as segments.
 const FEW_SEGMENTS: u64 = 10_000;
-/// Limit on concurrent syncs while the journal has enough room. It is low so that journal writes do not queue behind
-/// the syncs. In a measurement with 10,000 files, 32 concurrent syncs slowed a journal flush by a factor of 5, and 2
-/// syncs by a factor of only 1.5.
+/// Limit on a checkpoint's concurrent syncs while the journal has enough room. The limit is low so that journal writes
+/// do not queue behind the syncs. In a test with 10,000 files, a journal flush took 5 times as long with 32 concurrent
+/// syncs, but only 1.5 times as long with 2.
 const SYNCS_AT_EASE: usize = 2;
-/// Interval between checkpoints while the journal stays above `checkpoint_bytes` but hardly grows. Another checkpoint
-/// is needed to release the entries that were appended while the previous one ran.
+/// Interval between checkpoints when the journal is larger than `checkpoint_bytes` but has almost stopped growing.
+/// Without this timer, the entries appended during the last checkpoint would stay in the journal.
 const REST_MAX: Duration = Duration::from_secs(5);
-/// Files that compaction has replaced can be removed only after a checkpoint. Once they have waited this long, a
-/// checkpoint is forced.
+/// Maximum time that files replaced by compaction wait before a checkpoint is forced. Such files can be removed only
+/// after a checkpoint.
 const DOOMED_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -66,7 +67,8 @@ pub(super) struct Checkpoints {
     replaced: BTreeSet<PartitionId>,
     /// Segments that compaction has replaced, but that the last checkpoint still references.
     doomed: Vec<Doomed>,
-    /// Replaced segments that the checkpoint in progress no longer references. They are removed when it is complete.
+    /// Segments that compaction has replaced and that the checkpoint in progress does not reference. They are removed
+    /// when that checkpoint completes.
     removable: Vec<Doomed>,
     /// When the oldest entry in `doomed` was added.
     doomed_since: Option<Instant>,
@@ -127,8 +129,8 @@ struct Encoded {
 }
 
 impl Checkpoints {
-    /// Returns the journal position that the checkpoint is waiting for: all entries up to it must be applied to the
-    /// segments. Returns `None` if no checkpoint is waiting for entries.
+    /// Returns the journal position up to which entries must be applied to the segments before the checkpoint can
+    /// continue. Returns `None` unless a checkpoint is in its `Moving` phase.
     pub fn target(&self) -> Option<Lsn> {
         match self.state {
             State::Moving { target } => Some(target),
@@ -142,9 +144,11 @@ impl Checkpoints {
         matches!(self.state, State::Syncing(_))
     }
 
-    /// Forces a checkpoint, and refuses appends until it is complete. This is necessary when the journal has lost
-    /// entries that the last checkpoint covers. New entries would reuse the lost journal positions, so a recovery from
-    /// the old checkpoint would skip the new entries as already applied.
+    /// Forces a checkpoint, and refuses appends until it is complete.
+    ///
+    /// This is necessary when the journal has lost entries that the last checkpoint covers. New entries would reuse the
+    /// positions of the lost ones. After a crash, recovery from the old checkpoint would then treat the new entries as
+    /// already applied and skip them.
     pub fn need(&mut self) {
         self.is_needed = true;
     }
@@ -176,16 +180,17 @@ impl Checkpoints {
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Returns the files of the segments that compaction has replaced and that lie wholly outside `start..end`, and
-    /// stops tracking them. The caller must remove them at once.
+    /// Returns the files of replaced segments (the inputs of a compaction) that lie wholly outside the offsets
+    /// `start..end`, and stops tracking them. The caller must remove the files at once.
     ///
-    /// Replaced files normally stay until no checkpoint references them. Removing these early is safe, because recovery
-    /// would replay the journal entry (a [`Note`](crate::log::Note)) that made them obsolete. It is necessary because:
+    /// Replaced files normally stay until no checkpoint references them. Early removal is safe here, because recovery
+    /// would replay the truncation or new log start (a [`Note`](crate::log::Note)) that made the files obsolete. Early
+    /// removal is also necessary, for two reasons:
     ///
     /// - A new segment may reuse the name of a replaced segment that lies past the log's end.
-    /// - Files below the log start offset, and their replacements, must be durably deleted before the journal releases
-    ///   the entry that advanced the start. If such a file reappeared, a rebuild without a checkpoint would mistake it
-    ///   for the beginning of the log, followed by a gap.
+    /// - A file below the log start offset must not reappear after a crash. A rebuild without a checkpoint would
+    ///   mistake it for the beginning of the log, followed by a gap. So both the replaced files and their replacements
+    ///   must be durably deleted while the journal still holds the entry that advanced the start.
     pub fn take_doomed(
         &mut self,
         partition: PartitionId,
@@ -270,8 +275,8 @@ impl Storage {
         self.checkpoints.state = State::Moving { target };
     }
 
-    /// Whether the checkpoint may begin its syncs. The checkpoint of a clean shutdown guarantees that folders hold no
-    /// leftover files, so it waits for all pending file work.
+    /// Whether the checkpoint may begin its syncs. The final checkpoint of a clean shutdown first waits for all pending
+    /// file operations, since that checkpoint guarantees that the logs' folders hold no stray files.
     fn may_sync(&self) -> bool {
         !self.checkpoints.is_last || (self.untidy.is_empty() && self.works == 0 && self.removing.is_empty())
     }
@@ -448,8 +453,9 @@ impl Storage {
         syncing.encoder.log(&state);
     }
 
-    /// Encodes the dropped partitions that may still have journal entries. Each is encoded as an empty log that records
-    /// the journal position of its last entry. Recovery skips the partition's entries up to that position.
+    /// Adds a tombstone to the checkpoint for each dropped partition that may still have entries in the journal. A
+    /// tombstone is an empty log that stores the position of the partition's last journal entry. Recovery skips the
+    /// partition's entries up to that position.
     fn encode_tombs(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
         let number = self.checkpoints.number;
         let unnoted = self.undropped.iter().filter_map(|&slot| self.log(slot));

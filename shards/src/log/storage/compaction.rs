@@ -1,9 +1,9 @@
 //! Schedules the compactions of a shard: which log is next, at what rate, and what happens to the files.
 //!
-//! One job runs at a time. It reads only closed segments and writes its output to new files, so the log can take new
-//! batches meanwhile. The job is cancelled if a truncation or a new log start changes the list of segments, or if the
-//! folder is removed. Such a change is applied only after the job has ended. Replaced files stay until a completed
-//! checkpoint no longer references them (`checkpoints.rs`).
+//! One compaction job runs at a time. It reads only closed segments and writes its output to new files, so the log can
+//! accept new batches meanwhile. Some changes conflict with a job: a truncation, a new log start that deletes segments,
+//! or the removal of the log's folder. Such a change cancels the job and waits for it to end. The job's input files
+//! stay on disk until a completed checkpoint no longer references them (`checkpoints.rs`).
 //!
 //! A log is examined for compaction when:
 //!
@@ -30,8 +30,8 @@ use crate::time::Instant;
 /// Number of bytes that a compaction job may read, decompress and write in one time slice, before it yields the core.
 /// Any overrun is deducted from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// Sets the burst size of the compaction rate limit. The token bucket holds `per_second / BURST_PER_SECOND` bytes, but
-/// at least `SLICE_BYTES`.
+/// Divisor that gives the burst size of the compaction rate limit. The token bucket holds
+/// `per_second / BURST_PER_SECOND` bytes, but at least `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
 /// Delay before retrying a compaction that had to wait for the log's last stable offset to advance.
 const AGAIN_MS: i64 = 10_000;
@@ -52,7 +52,8 @@ pub(super) struct Compactions {
     /// Maps a log to the segment in which compaction found corruption. A log is not compacted while it contains that
     /// segment.
     damaged: BTreeMap<Slot, SegmentName>,
-    /// Logs whose file updates are suspended until a compaction ends or its replaced files are removed.
+    /// Logs that must wait before their files are changed, either for a compaction to end or for the files it replaced
+    /// to be removed.
     held: Vec<Slot>,
     bandwidth: Bandwidth,
     /// Whether the running job has already received a byte budget in this event loop iteration.
@@ -191,8 +192,8 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Returns an offset below which compaction has removed all aborted records. Checkpoints encoded from now on do not
-    /// reference any aborted record below this offset either.
+    /// Returns an offset below which the log holds no aborted records, because compaction has removed them. The same is
+    /// true of the segments in every checkpoint encoded after this call.
     pub fn compacted_before(&self, slot: Slot) -> Offset {
         // A pending truncation may lower `cleaned`.
         let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());
@@ -221,8 +222,8 @@ impl Storage {
         self.is_running() && self.stop == Stop::No && self.no_space_until.is_none()
     }
 
-    /// Returns the next compaction deadline: when the rate limit lets the running job continue or, if no job is
-    /// running, when the next log must be examined.
+    /// Returns the next compaction deadline. If a job is running, this is when the rate limit lets it continue.
+    /// Otherwise it is when the next log must be examined.
     pub(super) fn compaction_due(&self) -> Option<Instant> {
         if !self.may_compact() {
             return None;
@@ -456,9 +457,10 @@ impl Storage {
         }
     }
 
-    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. A truncation always counts, even
-    /// if it changes no segment. The reason is that segments created afterwards may reuse the names of files that still
-    /// await removal after a compaction.
+    /// Whether applying this journal entry ([`Note`]) removes or truncates segments.
+    ///
+    /// A truncation always returns `true`, even if it changes no segment. After a truncation, a new segment may get the
+    /// same name as a file that compaction has replaced but that is not yet removed.
     pub(super) fn changes_segments(&self, slot: Slot, note: Note) -> bool {
         match note {
             Note::Started { start } => {
@@ -469,8 +471,9 @@ impl Storage {
         }
     }
 
-    /// Cancels the log's compaction, if one is running. Suspends the log's file updates until the job has ended and all
-    /// in-flight removals of replaced files have completed. Returns `false` if there was nothing to wait for.
+    /// Whether a change to the log's files must wait, either for a compaction or for in-flight removals of the files
+    /// that a compaction replaced. If so, this call cancels any running compaction of the log, and suspends the log's
+    /// file updates until the wait is over.
     pub(super) fn waits_for_compaction(&mut self, slot: Slot) -> bool {
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;
@@ -516,8 +519,8 @@ fn is_removal(what: &UnderWay, of: Option<crate::ids::PartitionId>) -> bool {
     matches!(what, UnderWay::RemoveOld(name) if of.is_none_or(|partition| name.partition == partition))
 }
 
-/// For a log that is not due for compaction, returns when to examine it again, in ms since the epoch. `None` means that
-/// the log cannot become due until another segment is closed.
+/// Returns when to re-examine a log that is not yet due for compaction, in ms since the epoch. Returns `None` if the
+/// log cannot become due until another segment is closed.
 fn next_look(
     sealed: &[SegmentMeta],
     cleaned: Offset,

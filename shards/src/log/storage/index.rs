@@ -1,4 +1,4 @@
-//! The index file of a log's active segment: its state and its pending entries. Pure.
+//! Tracks the index file of a log's active segment, and the entries not yet written to it. This module does no I/O.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -39,8 +39,8 @@ impl Put {
     }
 }
 
-/// Takes the pending index entries, and returns the write that
-/// appends them to the index file, or `None` if there are none.
+/// Drains the pending index entries and returns a write that appends them to the index file. Returns `None` if no
+/// entries are pending.
 pub(super) fn put_index(index: &mut GrowingIndex, name: SegmentName) -> Option<Put> {
     if index.pending.is_empty() {
         return None;

@@ -37,21 +37,22 @@ pub(super) struct Log {
     pub tail: VecDeque<TailBatch>,
     /// Number of batches at the front of `tail` that are also in a segment.
     pub tail_moved: usize,
-    /// Truncations, new log starts and drops that are not applied to the
-    /// segments yet, in the order of the journal. `moved.lsn < notes[i].lsn`.
+    /// The truncations, log start advances and drops that are in the journal but not yet applied to the segments,
+    /// oldest first. All of them come after `moved.lsn`.
     pub notes: VecDeque<PendingNote>,
     /// Size of the batches in `tail` that are not yet written to a segment, in bytes.
     pub unmoved_bytes: u64,
-    /// The journal position and offset range that the segments reflect. These may lag behind `last`, `start` and `end`.
+    /// How far the journal has been applied to the log's segments. Entries reach the journal first, so the segments may
+    /// lag behind the log's current state.
     pub moved: Moved,
-    /// The log's segments, ordered by base offset. `moved` says which journal entries are applied to them.
+    /// The log's segments, ordered by base offset.
     pub segments: Vec<SegmentMeta>,
     pub segment_bytes: u64,
     /// Whether batches may be appended to the last segment.
     pub is_growing: bool,
-    /// Start time of the most recent write to any of the log's segments. If there was none since startup, this is when
-    /// the log was restored or first configured. Retention uses it as an upper bound on the arrival time of records
-    /// whose timestamps are missing or implausible.
+    /// When the latest write to the log's segments began. Until the first write after startup, this is when the log was
+    /// restored or first configured. If records have missing or implausible timestamps, retention assumes that they
+    /// arrived no later than this time.
     pub grown: Option<Instant>,
     /// The index file of the active segment.
     pub index: IndexState,
@@ -64,12 +65,12 @@ pub(super) struct Log {
     /// Whether files were created in the log's folder, or removed from it, since it was last synced.
     pub folder_unsynced: bool,
     pub tidy: Tidy,
-    /// Pending cleanup of any bytes that a failed write left in a file. It runs before any other work on the log.
+    /// A pending file operation that removes what a failed write left behind. It runs before any other work on the log.
     pub leftover: Option<Box<Amendment>>,
     /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
     pub work: Option<Box<Work>>,
-    /// The log's sort key in `Storage::waiting` or `Storage::busy`. The key is the value that [`Self::first_unmoved`]
-    /// had when the log was inserted there.
+    /// The journal position under which the log is stored in `Storage::waiting` or `Storage::busy`. It is what
+    /// [`Self::first_unmoved`] returned when the log was inserted.
     pub key: Option<Lsn>,
     /// Whether the log is in `Storage::ripe`, the queue of logs whose segments are updated next.
     pub is_ripe: bool,
@@ -77,10 +78,11 @@ pub(super) struct Log {
     pub expiry_ms: Option<i64>,
     /// Journal position of the entry that dropped the log ([`Note::Dropped`]), if any. Lookups skip a dropped log.
     pub dropped: Option<Lsn>,
-    /// Whether the log was dropped at a time when the journal could not accept its [`Note::Dropped`] entry.
+    /// Whether the log was dropped while the journal could not accept the [`Note::Dropped`] entry. Lookups skip such a
+    /// log, and the entry is appended later.
     pub is_hidden: bool,
-    /// Number of truncations and deletions ([`Note`]) applied to the log's files. If the count changes during a sync,
-    /// the file being synced may have been removed.
+    /// Number of truncations and deletions ([`Note`]) applied to the log's files. A checkpoint compares the count
+    /// before and after a sync, to tell whether a missing file may have been removed on purpose.
     pub changes: u32,
     /// Number of the last checkpoint that includes the log, or 0 if there is none.
     pub checkpointed: u64,
@@ -108,8 +110,10 @@ pub(super) struct PendingNote {
     pub note: Note,
 }
 
-/// How far the journal has been applied to a log's segments. All entries up to `lsn` are applied. Later entries are
-/// not, except for a new log start that was [applied early](Log::early_start). Replaying such an entry is harmless.
+/// How far the journal has been applied to a log's segments.
+///
+/// All entries up to `lsn` are applied. The only later entry that may also be applied is an advance of the log start
+/// offset; see [`Log::early_start`]. Recovery can safely apply such an entry a second time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moved {
     pub lsn: Lsn,
@@ -126,9 +130,9 @@ pub(super) enum Tidy {
     AsLeft,
     /// The folder may have stray files. It must be listed before anything is written to it.
     Unknown,
-    /// Like `Unknown`, but the log was rebuilt without a checkpoint. Its compacted segments must be synced before stray
-    /// files are removed. If the process died before a compaction synced its output, the stray files may hold the only
-    /// durable copy of the records.
+    /// The folder may have stray files, and the log was rebuilt without a checkpoint. The log's compacted segments must
+    /// be synced before stray files are removed. The previous process may have died before syncing a compaction's
+    /// output, in which case the stray files hold the only durable copy of the records.
     Rebuilt,
     /// The folder has no stray files.
     Tidied,
@@ -185,8 +189,9 @@ impl Log {
             && self.cleaned == Offset::ZERO
     }
 
-    /// Whether the batches not yet in a segment add up to at least `move_bytes`, or would fill a segment. The second
-    /// case lets small segments roll promptly, which matters because only closed segments can be compacted or deleted.
+    /// Whether enough batches have accumulated to write them to a segment: `move_bytes` or the segment size, whichever
+    /// is smaller. Using the segment size lets small segments roll promptly. That matters because only closed segments
+    /// can be compacted or deleted.
     pub fn is_worth_a_move(&self, move_bytes: u64) -> bool {
         self.unmoved_bytes >= move_bytes.min(u64::from(self.config.segment_bytes))
     }
@@ -219,17 +224,19 @@ impl Log {
         self.notes.front().is_some_and(|note| batch.is_none_or(|batch| note.lsn < batch))
     }
 
-    /// Returns the first entry of `notes` if it can be applied out of order, before earlier batches are written to a
-    /// segment. The entry must be durable (in a journal chunk up to `flushed`). It must set a new log start offset that
-    /// is not past `moved.end`, the end offset of the segments. Applying it early lets retention free space even on a
-    /// full disk, since no batch has to be written first.
+    /// Returns the first entry of `notes` if it can be applied ahead of the batches that precede it in the journal.
+    /// Retention can then free space even on a full disk, since no batch has to be written first. The entry qualifies
+    /// if:
+    ///
+    /// - it is durable: its journal chunk is at or before `flushed`, and
+    /// - it advances the log start offset, but not past the end of the segments (`moved.end`).
     pub fn early_start(&self, flushed: u64) -> Option<PendingNote> {
         let first = self.notes.front().filter(|first| first.lsn.chunk <= flushed)?;
         matches!(first.note, Note::Started { start } if start <= self.moved.end).then_some(*first)
     }
 
-    /// Returns the base offset of the oldest batch in memory, or the log end offset if there is none. Only lower
-    /// offsets are read from segments. At higher offsets, the segment files may still hold truncated records.
+    /// Returns the base offset of the oldest batch in memory, or the log end offset if there is none. Reads use the
+    /// segments only below this offset, because from here on the files may still hold records that were truncated.
     pub fn tail_base(&self) -> Offset {
         self.tail.front().map_or(self.end, |batch| batch.base)
     }
@@ -297,9 +304,9 @@ impl Log {
         bytes
     }
 
-    /// Evicts the batch at journal position `lsn`, if it is still the log's oldest batch in memory. Returns `Some` if
-    /// the batch was evicted or was already gone, and `None` if it must stay because it is not yet written to a
-    /// segment.
+    /// Evicts the batch at journal position `lsn`, if it is still the log's oldest batch in memory. Returns `None` if
+    /// the batch must stay because it is not yet in a segment. Returns `Some` otherwise, even if the batch was already
+    /// gone.
     pub fn evict(&mut self, lsn: Lsn) -> Option<()> {
         match self.tail.front() {
             Some(front) if front.lsn == lsn => {

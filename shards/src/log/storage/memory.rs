@@ -15,11 +15,11 @@ const BOOKKEEPING_BYTES: u64 = 128;
 #[derive(Debug, Default)]
 pub(super) struct Memory {
     held: VecDeque<Held>,
-    /// End position of the newest batch, in journal bytes since the shard started.
+    /// Where the newest batch ends in the journal. Positions count the bytes appended since the shard started.
     end: u64,
     /// Sequence number of the journal chunk that holds the newest batch.
     chunk: u64,
-    /// Start position of the newest batch's journal chunk, in journal bytes since the shard started.
+    /// Where the newest batch's chunk begins in the journal, counted in the same way as `end`.
     chunk_at: u64,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct Memory {
 pub(super) struct Held {
     pub slot: Slot,
     pub lsn: Lsn,
-    /// Start position of the batch, in journal bytes since the shard started.
+    /// Where the batch begins in the journal. Positions count the bytes appended since the shard started.
     at: u64,
 }
 

@@ -1,8 +1,8 @@
 //! The log storage of one shard. It writes the batches of all the shard's partitions first to the journal (a shared
 //! write-ahead log), and later to each partition's segment files.
 //!
-//! This module is pure and owned by its shard. It reads no clock and touches no file: it issues disk operations and
-//! handles their results. Three rules keep records safe:
+//! This module is a pure state machine that the shard drives. It reads no clock and touches no file: it issues disk
+//! operations and handles their results. Three rules keep records safe:
 //!
 //! - An entry is reported as durable only once the journal is flushed.
 //! - Only flushed entries are written to segments.
@@ -16,7 +16,10 @@
 //!    file is hard-linked as a segment (`adoption.rs`, `returns.rs`).
 //! 3. A *checkpoint* makes the segment durable (`checkpoints.rs`). After that the journal no longer needs the batch.
 //!
-//! A *note* is a journal entry that holds no batch, but truncates a log, advances its start, or drops it.
+//! A *note* is a journal entry that holds no batch. It truncates a log, advances the log start offset, or drops the
+//! log.
+//!
+//! The following orderings always hold (`a -> b` means that `a` happens before `b`):
 //!
 //! ```text
 //! checkpointed <= moved <= flushed <= appended      for each log, as positions in the journal
@@ -78,7 +81,7 @@ use recovery::Recovery;
 use returns::ReturnStep;
 use work::Work;
 
-/// The log of one shard, which stores the batches of all its partitions; see the module's documentation.
+/// The log storage of one shard, which holds the batches of all its partitions; see the module's documentation.
 #[derive(Debug)]
 pub struct Storage {
     config: StorageConfig,
@@ -97,13 +100,13 @@ pub struct Storage {
     is_pressed: bool,
     /// Every journal chunk up to this sequence number is durable.
     flushed: u64,
-    /// Logs that have unapplied journal entries and no file work in progress. They are ordered by their first
-    /// unapplied journal entry.
+    /// Logs that have journal entries not yet applied to their segments, and no file update in progress. The logs are
+    /// sorted by the position of their first unapplied entry.
     waiting: BTreeSet<(Lsn, Slot)>,
-    /// Like `waiting`, but for logs that have file work in progress.
+    /// Logs that have unapplied journal entries and a file update in progress, sorted like `waiting`.
     busy: BTreeSet<(Lsn, Slot)>,
-    /// Queue of logs whose files are due for an update. Each log is paired with the sequence number of a journal chunk
-    /// that must be durable before the update may begin.
+    /// Queue of logs whose files are due for an update, as `(journal chunk sequence number, log)`. A log's update may
+    /// begin once that chunk is durable.
     ripe: VecDeque<(u64, Slot)>,
     /// Logs whose folders must still be searched for leftover files.
     untidy: VecDeque<Slot>,
@@ -115,8 +118,8 @@ pub struct Storage {
     parked: Vec<Slot>,
     /// Partitions whose folder is being removed.
     removing: BTreeMap<PartitionId, Removing>,
-    /// Tombstones of dropped partitions. Each holds the position of the dropped log's last journal entry, and is kept
-    /// as long as the journal may hold entries of that log.
+    /// Maps each dropped partition to the position of its last journal entry. Such a tombstone is kept as long as the
+    /// journal may hold entries of the dropped log.
     tombs: BTreeMap<PartitionId, Lsn>,
     /// Dropped logs whose [`Note::Dropped`] the journal has not accepted yet.
     undropped: VecDeque<Slot>,
@@ -129,8 +132,8 @@ pub struct Storage {
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
-    /// Deleted segments that are hard-linked journal files, queued for recycling or removal. Only the head of the queue
-    /// has a disk operation in flight.
+    /// Queue of deleted segments that are hard links to journal files. Each file is either recycled or removed. Only
+    /// the head of the queue has a disk operation in flight.
     returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
     /// Follow-up disk reads that `views` has requested. Reading a segment that is a hard-linked journal file may take
@@ -160,7 +163,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// The journal is appending the `Note::Dropped` entries that it refused earlier for lack of space.
+    /// The `Note::Dropped` entries that the journal refused earlier, for lack of space, are being appended.
     Dropping,
     /// The journal is being flushed.
     Flushing,
@@ -175,8 +178,8 @@ struct Removing {
     /// Dropped logs of the partition, oldest first. Their folders are removed in this order. `None` stands for a folder
     /// left over from an earlier run.
     logs: VecDeque<Option<Slot>>,
-    /// The partition's new log, if the partition was recreated. Writes to the new log's files wait until the old
-    /// folders are removed.
+    /// The partition's new log, if the partition was recreated. The new log writes no files until the old folders are
+    /// removed.
     waits: Option<Slot>,
 }
 
@@ -217,7 +220,8 @@ fn whole_ms(now: Instant) -> i64 {
 }
 
 impl Storage {
-    /// Creates the log of a shard. It begins with recovery, whose first operation reads the checkpoint.
+    /// Creates the log storage of a shard. The storage starts in recovery, and its first disk operation reads the
+    /// checkpoint.
     pub fn new(config: StorageConfig) -> Self {
         assert!(config.unmoved_bytes_soft <= config.unmoved_bytes_max, "the soft bound comes first");
         assert!(
@@ -394,8 +398,8 @@ impl Storage {
         self.evict();
     }
 
-    /// Whether an append of `len` bytes must wait for the disk to catch up. If too many bytes are not yet in segments,
-    /// this call also sets `is_pressed`, which speeds up segment writes.
+    /// Whether an append of `len` bytes must wait for the disk to catch up. As a side effect, sets `is_pressed` if the
+    /// backlog of segment writes is too large; that flag speeds up those writes.
     pub(crate) fn is_overloaded(&mut self, len: usize) -> bool {
         // The last of the room is left to followers, offset commits and retention.
         let reserved = self.config.journal.backlog_bytes_max.min(self.config.unmoved_bytes_max as usize) / 16;
@@ -522,7 +526,8 @@ impl Storage {
         self.live(slot).map(|log| log.end)
     }
 
-    /// Returns the end offset of the durable part of the log. `start <= flushed_end <= end`.
+    /// Returns the end offset of the durable part of the log. It lies between the log start offset and the log end
+    /// offset, inclusive.
     pub fn flushed_end(&self, slot: Slot) -> Option<Offset> {
         let log = self.live(slot)?;
         let flushed = log.tail.partition_point(|batch| batch.lsn.chunk <= self.flushed);

@@ -25,13 +25,14 @@ use crate::log::{Lsn, Note, Slot};
 
 /// Number of bytes per disk read when scanning a segment to find where to truncate it.
 pub(super) const SEEK_BYTES: usize = 256 * 1024;
-/// Maximum number of logs with file work in progress, unless segments lag far behind the journal. More concurrency
-/// would only delay urgent operations on the disk and on this core.
+/// Normal limit on the number of logs with file work in progress. It is low so that this work does not delay urgent
+/// operations on the disk or on this core. A higher limit applies during recovery and when segment writes must catch
+/// up.
 const WORKS_AT_EASE: usize = 4;
 
 impl Storage {
-    /// Updates the log's key in `waiting` or `busy`. Call this when work on the log begins or ends, and when its first
-    /// unapplied journal entry changes.
+    /// Updates the log's entry in the `waiting` and `busy` sets, which order logs by their oldest unapplied journal
+    /// entry. Call this when that journal entry changes, and when work on the log begins or ends.
     pub(super) fn rekey(&mut self, slot: Slot) {
         let Some(log) = self.logs.get_mut(slot.0 as usize).and_then(|log| log.as_deref_mut()) else {
             return;
@@ -201,9 +202,11 @@ impl Storage {
         false
     }
 
-    /// Whether segment writes must wait because the journal has failed to create its next file and needs any free disk
-    /// space. The journal cannot recycle a released file until it has started writing that next file. If segment writes
-    /// took the space that a topic deletion frees, the journal would stay stuck and refuse appends forever.
+    /// Whether segment writes must pause to leave free disk space to the journal.
+    ///
+    /// This is the case when the journal has failed to create its next file. It cannot recycle old files until it is
+    /// writing the new one, so it depends on other space being freed, for example by a topic deletion. If segment
+    /// writes used up that space, the journal would refuse appends forever.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
             && self.stop == Stop::No

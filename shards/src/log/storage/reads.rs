@@ -30,8 +30,8 @@ struct Pending {
 
 #[derive(Clone, Copy, Debug)]
 enum What {
-    /// A read request, and the log's first in-memory offset at the start of the read. Only lower offsets are read from
-    /// segments.
+    /// A read of batches. The `Offset` is the log's first in-memory offset when the read began. Only offsets below it
+    /// are read from segments.
     Read(ReadRequest, Offset),
     Find(Find),
 }

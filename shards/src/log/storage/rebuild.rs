@@ -1,12 +1,14 @@
 //! Rebuilds logs from their segments when there is no usable checkpoint.
 //!
-//! Every frame of every segment is read and checked. A segment ends before the first frame that is missing or damaged.
-//! There may be gaps between segments. Whether such a gap is damage is decided after the journal has been replayed.
+//! Every frame (a batch and its on-disk header) is read and checked. A segment ends before its first missing or damaged
+//! frame. A segment without a valid header was never finished and is skipped. This may leave offset gaps between
+//! segments. Recovery decides after the journal replay whether a gap counts as damage.
 //!
-//! Two segments on disk may overlap. If neither is compacted, the first is read only up to the base offset of the
-//! second. The rest of the first segment can be ignored, because no checkpoint ever covered it. In any other overlap,
-//! the segment with the higher compaction generation wins. A segment without a valid header was never finished and is
-//! skipped.
+//! Two segments on disk may overlap:
+//!
+//! - If neither is compacted, the earlier segment is read only up to the base offset of the later one. Its remaining
+//!   data was never covered by a checkpoint and can be ignored.
+//! - Otherwise, the segment with the higher compaction generation is used.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -55,7 +57,8 @@ struct Rebuilding {
     /// Segments that are still to be read, with their sizes. They are ordered by base offset. For equal offsets, the
     /// highest compaction generation comes first.
     files: VecDeque<(SegmentName, u64)>,
-    /// Truncation marker files. A hard-linked journal file cannot be truncated, so a marker records its logical end.
+    /// Names of the marker files that record where a truncated segment ends. Only segments that are hard links to
+    /// journal files have markers, because those files cannot be physically truncated.
     end_marks: Vec<SegmentName>,
     segment: Option<Segment>,
     holes: Vec<Hole>,

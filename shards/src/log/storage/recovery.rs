@@ -4,13 +4,13 @@
 //! is replayed. Each log applies the entries that its segments do not hold yet. These entries must continue the log
 //! without an offset gap.
 //!
-//! If the checkpoint is missing or damaged, logs are rebuilt from their segments (`rebuild.rs`). A rebuilt log may end
-//! before or after its first batch in the journal. Where the segments and the journal overlap, the journal wins: it is
-//! complete from its beginning, whereas segments may have lost data that no checkpoint had synced. So each rebuilt log
-//! is truncated to the base offset of that first batch, and the journal supplies the rest.
+//! If the checkpoint is missing or damaged, logs are rebuilt from their segments (`rebuild.rs`). Segments and journal
+//! may then hold the same offsets. The journal's copy is preferred: the journal has no gaps, whereas segments may have
+//! lost unsynced data. For example, if a log's segments end at offset 100 and its first batch in the journal starts at
+//! 80, the log is truncated to 80 and the journal supplies the rest.
 //!
-//! A gap in a log is not damage if a later journal entry removes the gap, by truncating the log, advancing its start or
-//! dropping it. So gaps are judged only after the replay.
+//! An offset gap counts as damage only if it remains after the whole replay. A later journal entry may still remove the
+//! gap by truncating the log, advancing its start or dropping it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::vec;
@@ -36,8 +36,8 @@ const LOGS_PER_TURN: usize = 256;
 pub(super) struct Recovery {
     stage: Stage,
     start: Start,
-    /// For each log, the journal position of its restored replication state (leader epochs, producers and high
-    /// watermark). That state already reflects all entries up to this position.
+    /// For each log, the position of the last journal entry that is already reflected in the restored replication state
+    /// (leader epochs, producers and high watermark).
     noted: Vec<Lsn>,
     /// Rebuilt logs for which at least one batch has been replayed from the journal.
     met: BTreeSet<Slot>,
@@ -179,8 +179,8 @@ impl Storage {
         }
     }
 
-    /// Marks the recovery as a rebuild. Call this when a shard without a checkpoint turns out not to be new: either it
-    /// has segments, or its journal holds a log whose beginning was deleted.
+    /// Marks the recovery as a rebuild. A shard without a checkpoint is assumed to be new until this is called. Call it
+    /// on finding a segment, or a log whose first batch in the journal starts above offset 0.
     pub(super) fn is_rebuilt(&mut self) {
         self.recovery().expect("rebuilding is recovering").start = Start::Rebuilt;
     }
@@ -289,8 +289,10 @@ impl Storage {
         }
     }
 
-    /// Truncates a rebuilt log to `base`, the base offset of its first batch in the journal. Call this for each
-    /// replayed batch. Returns `true` only for the first batch of a rebuilt log, and does nothing for other batches.
+    /// Makes a rebuilt log end no later than its first batch in the journal, by truncating the log if necessary.
+    ///
+    /// Call this for every replayed batch, with the batch's base offset in `base`. Returns `true` for the first batch
+    /// of a rebuilt log. For any other batch, does nothing and returns `false`.
     fn meet(&mut self, slot: Slot, base: Offset, lsn: Lsn) -> bool {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         // Without a checkpoint and without segments, the shard counts as new until the journal shows that it is not.
@@ -341,9 +343,10 @@ impl Storage {
         self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted });
     }
 
-    /// Determines which replayed entries are durable. Only those may be written to segments. Otherwise a power loss
-    /// could leave a batch in a segment but not in the journal, and a rebuild without a checkpoint would treat it as
-    /// durable.
+    /// Advances `flushed` past the replayed journal entries that are known to be durable.
+    ///
+    /// An entry must be durable before it is written to a segment. Otherwise a power loss could leave a batch in a
+    /// segment but not in the journal, and a later rebuild from the segments would wrongly treat the batch as durable.
     fn note_durable(&mut self) {
         let durable = self.journal.as_ref().map_or(0, |journal| journal.replayed_durably());
         self.flushed = self.flushed.max(durable);
@@ -403,12 +406,12 @@ impl Storage {
         self.slot(*partition).is_none() && !self.removing.contains_key(partition)
     }
 
-    /// Queues a partition's deletion entry ([`Note::Dropped`]) again, since the journal may have had no room for it
-    /// before the restart. The entry is written before anything else is appended, and the folder is removed when the
-    /// entry is durable.
+    /// Queues a [`Note::Dropped`] for a partition that was deleted before the restart. The journal may have been too
+    /// full to record the deletion then. The note is written before any other append. Once it is durable, the
+    /// partition's folder is removed.
     ///
-    /// If the entry were missing, a rebuild without the checkpoint would find the old log. If the partition was
-    /// recreated, the rebuild would then append the new log's entries to the old log.
+    /// Without the note, a rebuild after losing the checkpoint would bring the deleted log back. If the partition had
+    /// been recreated, the rebuild would also append the new log's entries to the deleted log.
     fn drop_again(&mut self, partition: PartitionId) {
         let gone = self.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
         let slot = self.add(Log::new(partition, gone));

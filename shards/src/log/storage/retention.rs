@@ -40,9 +40,9 @@ impl Clocks {
     }
 }
 
-/// Returns the timestamp that determines the age of segment `at`, in ms since the epoch. Normally this is the segment's
-/// largest record timestamp. If that is missing or implausible, returns the latest time at which the segment's last
-/// record can have arrived.
+/// Returns the timestamp from which the age of the segment at index `at` is measured, in ms since the Unix epoch.
+/// Normally this is the segment's largest record timestamp. If that is missing or implausible, an upper bound on the
+/// time of the segment's last write is used instead.
 fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     let timestamp_ms = log.segments[at].max_timestamp_ms;
     match log.segments.get(at + 1) {
@@ -108,8 +108,8 @@ impl Storage {
         Clocks { now: self.now, wall_ms: self.wall_ms() }
     }
 
-    /// Returns the metadata of the log's first `count` segments. If a segment's `max_timestamp_ms` is missing or
-    /// implausible, it is replaced with the latest time at which the segment's last record can have arrived.
+    /// Returns the metadata of the log's first `count` segments. A missing or implausible `max_timestamp_ms` is
+    /// replaced with an upper bound on the time of the segment's last write.
     pub(super) fn aged(&self, log: &Log, count: usize) -> Vec<SegmentMeta> {
         let clocks = self.clocks();
         let aged = |at| SegmentMeta { max_timestamp_ms: newest_ms(log, at, clocks), ..log.segments[at] };

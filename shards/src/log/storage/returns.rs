@@ -1,10 +1,13 @@
 //! Hands the files of deleted segments back to the journal for reuse. This applies only to segments that were created
-//! as hard links to journal files.
+//! as hard links to journal files. Reuse pays because overwriting a file is faster than writing to newly allocated
+//! blocks.
 //!
-//! The journal reuses files because overwriting is faster than writing to newly allocated blocks. A file's header
-//! identifies the journal that created it. If that journal needs no spare file, or the file has another hard link, the
-//! segment is removed like any other. Several segments may share one file. Segments are processed one at a time, so the
-//! last one sees a link count of 1 and can recycle the file.
+//! The file is simply removed in these cases:
+//!
+//! - Its header shows that a different journal created it.
+//! - The journal needs no spare file.
+//! - It has another hard link, because several segments share it. Segments are processed one at a time, so the last of
+//!   them sees a link count of 1 and can recycle the file.
 
 use super::{Storage, UnderWay};
 use crate::log::Slot;

@@ -1,4 +1,4 @@
-//! Drives the log: handles journal events, returns disk operations, and takes care of timeouts and shutdown.
+//! Drives `Storage`: handles journal events, returns disk operations, and takes care of timeouts and shutdown.
 
 use super::{Noted, Phase, Stop, Storage, StorageEvent, UnderWay};
 use crate::log::adopted::Progress;
@@ -7,9 +7,10 @@ use crate::log::journal::{AppendRefused, JournalEvent};
 use crate::time::Instant;
 
 impl Storage {
-    /// Returns the next disk operation. After each round of inputs, the caller must drain the events and then the
-    /// operations, and repeat until both are empty. The journal writes all entries of one round together (group
-    /// commit).
+    /// Returns the next disk operation.
+    ///
+    /// After passing in a group of inputs, the caller must drain the events and then the operations, and repeat until
+    /// both are empty. The journal writes the entries from all these inputs together (group commit).
     pub fn poll_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         let op = self.poll_real_op(now, noted);
         if let Some(op) = &op
@@ -159,8 +160,8 @@ impl Storage {
         self.events.push_back(StorageEvent::Room);
     }
 
-    /// Retries recording dropped logs in the journal, which had no room when they were dropped. Fails if the journal
-    /// still refuses an entry.
+    /// Writes the queued `Note::Dropped` entries, which record log deletions, to the journal. An entry stays queued
+    /// while the journal has no room for it. Returns an error if the journal refuses one.
     pub(super) fn write_drops(&mut self) -> Result<(), AppendRefused> {
         while let Some(&slot) = self.undropped.front() {
             let Some(log) = self.log_mut(slot) else {
@@ -210,8 +211,9 @@ impl Storage {
         }
     }
 
-    /// Stops the log. It accepts no more entries, flushes the journal, brings all segments up to date, and makes a
-    /// clean checkpoint. The next start then has nothing to replay. [`StorageEvent::Stopped`] follows.
+    /// Begins a graceful shutdown. The storage stops accepting entries, flushes the journal, brings all segments up to
+    /// date, and writes a clean checkpoint. The next start then has nothing to replay. [`StorageEvent::Stopped`]
+    /// follows.
     pub fn stop(&mut self, now: Instant) {
         self.now = now;
         match &self.phase {

@@ -440,9 +440,11 @@ impl Storage {
         self.amend(slot, &removed, todo, then);
     }
 
-    /// Applies a replayed truncation whose position is past the end of the file. This happens if the previous process
-    /// had already applied a later truncation ([`Note`]), which cut the file even shorter. The segment accepts no
-    /// writes until that later truncation is replayed too.
+    /// Handles a replayed truncation when the segment file already ends before the truncation point.
+    ///
+    /// For example, the journal holds truncations ([`Note`]) to offset 100 and then to 50, and both were applied before
+    /// the restart. When the first is replayed, the file already ends at 50. The segment then accepts no writes until
+    /// the second is replayed too.
     fn cut_loosely(&mut self, slot: Slot, position: u64) {
         let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
         let Seek { lsn, end, at, .. } = *seek;
@@ -596,8 +598,9 @@ impl Storage {
         self.folder_removed(log.partition);
     }
 
-    /// Continues after the folder of one of the partition's dropped logs has been removed. Starts removing the next
-    /// such folder or, if none is left, resumes the work on the partition's new log.
+    /// Takes the next step after a dropped log's folder has been removed. A partition that was deleted and recreated
+    /// repeatedly may have more dropped logs, and the next one is then removed. If none is left, resumes the work on
+    /// the partition's current log.
     pub(super) fn folder_removed(&mut self, partition: PartitionId) {
         let Some(removing) = self.removing.get_mut(&partition) else { return };
         removing.logs.pop_front();

@@ -1,8 +1,8 @@
-//! The work in progress on one log's files. Pure.
+//! The work in progress on one log's files. This module does no I/O.
 //!
-//! A log has at most one piece of work in progress. So its files are written, truncated and removed in the order of its
-//! journal entries. The result takes effect in memory when the whole piece is done. Until then the log is unchanged, so
-//! work that fails because the disk is full is simply retried.
+//! A log has at most one piece of work in progress, which keeps its file changes in the order of its journal entries.
+//! The log's in-memory state is updated only after the whole piece has succeeded. Work that fails because the disk is
+//! full can therefore simply be retried.
 
 use std::collections::VecDeque;
 
@@ -68,8 +68,8 @@ pub(super) struct Seek {
     /// Position in the file from which to read next.
     pub position: u64,
     pub need: usize,
-    /// Expected base offset of the first scanned batch, according to the index; a mismatch means that the index is
-    /// wrong. `None` if the search began at the segment's first batch.
+    /// The base offset that the index gives for the first scanned batch. If the batch has a different offset, the index
+    /// is wrong. The value is `None` if the scan began at the start of the segment.
     pub hint: Option<Offset>,
     /// End offset of the last frame that was scanned, or `None` if there is none yet.
     pub reached: Option<Offset>,
@@ -98,12 +98,14 @@ pub(super) enum Amendment {
     SyncFolder(SegmentName),
 }
 
-/// If `file` is an *end mark*, returns the `SegmentName` in its file name. `bytes` is the file's size.
+/// Parses the name of an *end mark*, or returns `None` if `file` is not one. `bytes` is the file's size.
 ///
-/// A segment that is a hard-linked journal file cannot be truncated. Instead, an end mark tells a later rebuild where
-/// the segment ends. The mark is an empty index file, named after the segment's generation and new end offset. A mark
-/// is needed only when committed records are lost, as in an unclean election. It is kept until the folder is deleted,
-/// because a removed segment may reappear after a crash.
+/// A segment that is a hard-linked journal file cannot be physically truncated. Instead, an end mark tells a later
+/// rebuild where the segment ends. The mark is an empty index file, named after the segment's generation and new end
+/// offset.
+///
+/// Such a segment is truncated only when committed records are lost, as in an unclean election. The mark is kept until
+/// the folder is deleted, because a removed segment may reappear after a crash.
 pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
     match file {
         FileName::Index(name) if name.is_adopted() && bytes == 0 => Some(name),
@@ -133,7 +135,7 @@ pub(super) enum Then {
 /// Whether batches may be appended to the last segment once a truncation or a new log start is applied.
 #[derive(Debug)]
 pub(super) enum Growth {
-    /// The active segment, if any, stays active unless it was removed.
+    /// Nothing changes: if the active segment still exists, it stays active.
     AsBefore,
     /// The last segment was truncated, and this is its new index. Batches may be appended unless the segment was
     /// written by compaction.

@@ -12,11 +12,11 @@ use crate::log::segment::format::{
 };
 use crate::log::segment::index::NO_TIMESTAMP;
 
-/// Minimum size of a batch that is written without copying, in bytes. Smaller batches are copied into one buffer.
+/// Batches smaller than this are copied into a shared write buffer. All others are written without a copy.
 const PART_BYTES_MIN: usize = 4096;
 /// Largest size of one write, in bytes, unless a single batch is larger.
 const PUT_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Pending index entries are written once there are this many of them, and when the segment is closed.
+/// Number of pending index entries that triggers an index write. Closing the segment also writes the pending entries.
 const INDEX_PUT_ENTRIES: usize = 16;
 
 /// The writes that append batches to a segment.
@@ -30,7 +30,7 @@ pub(super) struct Puts {
 /// The state that decides which batches may be written, and when a new segment begins.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Sequence number of a durable journal chunk. Only batches in this chunk or an earlier one may be written.
+    /// Sequence number of the last journal chunk whose batches may be written to the segment. That chunk is durable.
     pub flushed: u64,
     /// The current time on the wall clock, in ms since the epoch.
     pub wall_ms: i64,

@@ -4,7 +4,8 @@
 //! The leader tracks its own replica like a follower, so the high watermark advances in the same way with or without
 //! followers (rule R11).
 //!
-//! The module works standalone. It takes replica progress, and yields the high watermark and ISR proposals:
+//! The module can be used on its own. Given each replica's progress, it computes the high watermark and proposes ISR
+//! changes:
 //!
 //! ```
 //! use std::time::Duration;
@@ -29,7 +30,7 @@
 //! assert_eq!(replicas.common_end(Durability::Replicated), Some(Offset(70)));
 //! assert_eq!(replicas.common_end(Durability::Fsync), Some(Offset(60)));
 //!
-//! // It stays behind for longer than 10 s, so the leader proposes to go on without it.
+//! // Follower `b` lags for longer than 10 s, so the leader proposes to remove it from the ISR.
 //! let bar = EntryThreshold {
 //!     high_watermark: Offset(70),
 //!     epoch_start: Offset(0),
@@ -41,11 +42,13 @@
 //! assert_eq!(proposed.into_iter().map(|(node, _)| node).collect::<Vec<_>>(), [leader, a]);
 //! ```
 //!
-//! Only the cluster's metadata decides what the ISR is. While an ISR proposal is pending, the leader counts the members
-//! of the committed ISR and those of the proposed one. The union of the two is called the *maximal* ISR (KIP-497). The
-//! high watermark waits for all its members: for a joining replica as soon as the proposal is made, and for a leaving
-//! replica until the change is committed. At most one proposal is pending (rule R6). It stays pending until the
-//! partition's next committed change or a definite refusal (rule R10).
+//! The leader can only propose an ISR change. The change takes effect when it is committed to the cluster's metadata.
+//! At most one proposal is pending (rule R6). It stays pending until any change to the partition is committed, or until
+//! the controller definitely refuses it (rule R10).
+//!
+//! Meanwhile the high watermark waits for every member of the *maximal* ISR, which is the union of the committed ISR
+//! and the proposed ISR (KIP-497). So a joining replica counts as soon as the proposal is made, and a leaving replica
+//! counts until the change is committed.
 
 use std::time::Duration;
 
@@ -87,7 +90,8 @@ pub struct NodeStatus {
     pub eligible: bool,
 }
 
-/// The offsets that a replica must have reached to enter the ISR, and the log end from which lag is measured.
+/// The leader's offsets that decide ISR membership. To enter the ISR, a replica must reach both `high_watermark` and
+/// `epoch_start`.
 #[derive(Clone, Copy, Debug)]
 pub struct EntryThreshold {
     /// The leader's high watermark, which a replica must reach to enter the ISR.
@@ -96,7 +100,7 @@ pub struct EntryThreshold {
     pub epoch_start: Offset,
     /// The leader's log end offset, from which lag is measured.
     pub log_end: Offset,
-    /// Selects which offset of a replica must reach the threshold: its flushed end or its log end.
+    /// Selects whether a replica's flushed end or its log end is compared with the threshold.
     pub durability: Durability,
 }
 
@@ -107,7 +111,7 @@ pub struct InSync {
     replicas: Vec<Replica>,
     /// The partition epoch on which the pending ISR proposal is based; `None` if no proposal is pending.
     isr_proposal: Option<PartitionEpoch>,
-    /// No ISR proposal is made before this time.
+    /// The earliest time for the next ISR proposal.
     wait_until: Instant,
 }
 
@@ -118,9 +122,9 @@ struct Replica {
     in_sync: bool,
     /// Whether the proposed ISR contains this replica. This equals `in_sync` while no proposal is pending.
     proposed: bool,
-    /// The end offsets that the replica has acknowledged in this leader epoch, under the broker epoch `registration`.
-    /// Older leader epochs do not count, because their records may still be truncated. Older broker epochs do not
-    /// count, because the node may have lost records in a restart.
+    /// The end offsets that the replica has acknowledged. An acknowledgement counts only if it was made:
+    /// - in this leader epoch, because records from older epochs may still be truncated
+    /// - under the broker epoch `registration`, because the node may have lost records in a restart
     ends: Ends,
     log_start: Offset,
     registration: Option<RegistrationEpoch>,
@@ -232,8 +236,8 @@ impl InSync {
     }
 
     /// Updates the leader's own progress. If the log has grown, followers that were at the previous log end are marked
-    /// as caught up at `now`. Their caught-up time would otherwise be stale, because an idle follower sends no
-    /// acknowledgements.
+    /// as caught up at `now`. An idle follower sends no acknowledgements, so without this step it would seem to have
+    /// lagged for the whole idle period.
     pub fn on_local(&mut self, now: Instant, ends: Ends) {
         assert!(ends.flushed <= ends.log, "a replica cannot have flushed what it does not have");
         let this = self.this;
@@ -248,9 +252,9 @@ impl InSync {
         }
     }
 
-    /// Resets a follower's progress when it subscribes. Its log ends at `log`, and agrees with the
-    /// leader's log up to that offset. No earlier progress counts, because the node may have restarted
-    /// and lost records (KIP-903). None of the log counts as flushed until the follower acknowledges it.
+    /// Resets a follower's progress when it subscribes. `log` is the follower's log end offset, up to which its log
+    /// matches the leader's. Earlier progress is discarded, because the node may have restarted and lost records
+    /// (KIP-903). No record counts as flushed until the follower acknowledges the flush.
     pub fn on_subscribed(&mut self, node: NodeId, registration: RegistrationEpoch, log: Offset) {
         if let Some(replica) = self.get_mut(node) {
             replica.ends = Ends { log, flushed: Offset::ZERO };
@@ -325,7 +329,7 @@ impl InSync {
     }
 
     /// Whether the ISR is large enough for the leader to acknowledge committed records to producers (rule R13).
-    /// Proposed members count too, because they also hold all committed records.
+    /// Replicas that are proposed for the ISR count too, because they already hold all committed records.
     pub fn has_maximal_quorum(&self, configured: u32) -> bool {
         self.replicas.iter().filter(|r| r.counts()).count() >= self.quorum(configured)
     }
@@ -336,8 +340,8 @@ impl InSync {
         self.replicas.iter().filter(|r| r.counts()).map(|r| r.ends.of(durability)).min()
     }
 
-    /// Returns the log end offset of `node` if it can serve a read at `offset`, otherwise `None`. The node must be a
-    /// follower in the committed ISR, with `log start <= offset <= log end`.
+    /// Returns the log end offset of `node` if that node can serve a read at `offset`, otherwise `None`. To serve the
+    /// read, the node must be a follower in the committed ISR, with `log start <= offset <= log end`.
     pub fn end_of_holder(&self, node: NodeId, offset: Offset) -> Option<Offset> {
         let replica = self.replicas.iter().find(|r| r.node == node && r.node != self.this)?;
         let is_known = replica.in_sync && replica.registration.is_some();
@@ -403,8 +407,8 @@ impl InSync {
         self.propose_isr(now, partition_epoch, lag_max, bar, standing)
     }
 
-    /// Handles a definite refusal: drops the pending ISR proposal if it was based on `partition_epoch`. The committed
-    /// ISR remains valid (rule R10).
+    /// Drops the pending ISR proposal after the controller has definitely refused it. Does nothing if the proposal was
+    /// not based on `partition_epoch`. The committed ISR remains valid (rule R10).
     pub fn on_refused(&mut self, now: Instant, partition_epoch: PartitionEpoch) {
         if self.isr_proposal == Some(partition_epoch) {
             self.isr_proposal = None;

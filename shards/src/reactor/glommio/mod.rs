@@ -1,8 +1,8 @@
 //! Runs shards as tasks on glommio executors. The executors are started by the node or by the embedding program.
 //!
 //! The executor owns the thread, schedules the shard among other tasks, and parks the thread when idle. The shard still
-//! uses a separate io_uring for its sockets and files, because glommio's TCP takes 1.3 to 3.4 times the CPU and has no
-//! vectored sends.
+//! uses a separate io_uring for its sockets and files, because glommio's TCP sockets use 1.3 to 3.4 times as much CPU
+//! and do not support vectored sends.
 //!
 //! This module avoids three faults of glommio 0.9, and a program that hosts a shard should avoid them too:
 //! - With a short preempt timer or `Latency::Matters`, the executor can sleep although tasks are runnable.

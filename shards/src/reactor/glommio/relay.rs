@@ -14,8 +14,9 @@ use crate::reactor::mailbox::Doorbell;
 /// Lets a glommio task await futures that other threads complete, such as the futures of in-process producers and
 /// consumers.
 ///
-/// In glommio 0.9, dropping a task's waker on another thread can free the task while it is in use. A relay gives
-/// futures a substitute waker, which writes to an eventfd. Each task that waits needs its own relay.
+/// In glommio 0.9, dropping a task's waker on another thread can free the task while it is in use. To avoid this, a
+/// relay polls the future with a substitute waker that only writes to an eventfd. Each waiting task needs its own
+/// relay.
 pub struct Relay {
     /// The substitute waker, which writes to the eventfd and is safe to use on other threads.
     foreign: Waker,

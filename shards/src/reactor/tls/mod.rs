@@ -1,6 +1,7 @@
 //! The TLS settings that the control core gives to shards, and the interface between a driver and its TLS library.
 //!
-//! Without the feature `tls` the settings cannot be created, so drivers need no conditional code.
+//! The types also exist in builds without the feature `tls`, where they cannot be constructed. So drivers need no `cfg`
+//! attributes.
 
 #[cfg(feature = "tls")]
 mod session;
@@ -65,12 +66,13 @@ pub(super) trait Session {
     /// Processes received bytes and passes their plaintext to `each`. Returns whether the other end has closed.
     fn decrypt(&mut self, records: &[u8], each: &mut dyn FnMut(&[u8])) -> Result<bool, String>;
 
-    /// Encrypts `plain`, and appends any pending protocol messages and the new TLS records to `records`. `is_last` adds
-    /// `close_notify`. Returns `false` if the session keys have reached their usage limit, which is 2^24 records with
-    /// TLS 1.2.
+    /// Encrypts `plain` and appends the resulting TLS records to `records`, along with any pending TLS protocol
+    /// messages. If `is_last` is set, a `close_notify` alert follows. Returns `false` if the session keys have reached
+    /// their usage limit, which is 2^24 records with TLS 1.2.
     fn encrypt(&mut self, plain: &[IoSlice<'_>], is_last: bool, records: &mut Vec<u8>) -> bool;
 
-    /// Returns the client's certificate and its expiry in ms since 1970, if the client has presented one.
+    /// Returns the client's certificate and its expiry time in ms since 1970, or `None` if the client presented no
+    /// certificate.
     fn certificate(&self) -> Result<Option<(ClientCertificate, i64)>, String>;
 
     /// Verifies the client's certificate again, with the new settings in `listener`.

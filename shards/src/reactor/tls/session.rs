@@ -18,8 +18,8 @@ use x509_cert::der::Decode as _;
 use super::{ListenerTls, Session};
 use crate::front::ClientCertificate;
 
-/// Returns the crypto provider for all TLS in a node: the `ring` crate, with the fastest ciphers first. The key
-/// exchange on P-384 is left out: rustls would prefer it, and it takes six times as long as X25519.
+/// Returns the crypto provider for all TLS in a node: the `ring` crate, with the fastest ciphers first. The P-384 key
+/// exchange is disabled, because rustls would prefer it although it is six times slower than X25519.
 pub fn provider() -> Arc<CryptoProvider> {
     let fastest = [
         cipher_suite::TLS13_AES_128_GCM_SHA256,

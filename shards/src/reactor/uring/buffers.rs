@@ -1,8 +1,8 @@
 //! Memory that the kernel writes into: aligned buffers for direct I/O, and the ring of buffers that all receives share.
 //!
-//! The memory belongs to one shard core and is allocated on its thread. Received bytes
-//! are copied out of a buffer when their completion is reaped, and the kernel can use
-//! the buffer again immediately. So a few dozen buffers serve any number of connections.
+//! The memory belongs to one shard core and is allocated on its thread. A few dozen receive buffers serve any number of
+//! connections, because none is held for long. When a completion is reaped, its bytes are copied out and the buffer
+//! goes straight back to the kernel.
 
 #![expect(unsafe_code, reason = "driver: memory shared with the kernel")]
 

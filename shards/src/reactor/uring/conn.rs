@@ -1,11 +1,11 @@
 //! One connection of a shard: receives bytes from the socket, splits them into frames, sends, and closes.
 //!
 //! A connection belongs to one shard core, and is kept in a slot of [`super::links`]. A receive has one of three forms:
-//! - Usually it is a multishot operation, which picks buffers from the shard's ring of buffers.
+//! - Usually it is a multishot operation, which picks from the shard's ring of provided buffers.
 //! - If much of a large frame is missing, it is a single-shot operation that writes directly into the frame's body.
-//! - If the kernel has no multishot receives, it is a single-shot operation that writes into a plain buffer, outside
-//!   the ring of buffers. This form is also used between consecutive large frames, to avoid cancelling a multishot
-//!   receive for every frame.
+//! - If the kernel has no multishot receives, it is a single-shot operation that writes into an ordinary heap buffer (a
+//!   *plain buffer*). This form is also used between consecutive large frames. Otherwise each of those frames would
+//!   have to cancel a multishot receive.
 //!
 //! With TLS, the handshake uses plain buffers. The ciphertext of a large frame is received into large intermediate
 //! buffers, because it must be decrypted before it goes into the frame's body.
@@ -36,7 +36,7 @@ const BULK: usize = 64 * 1024;
 /// Maximum size of the receive buffer for a large frame's TLS records, in bytes. This size fits in the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
 
-/// An event of a connection, which is passed to the state machine.
+/// A connection event for the shard's state machine.
 pub(super) enum Event {
     Client(ClientInput),
     Peer(PeerInput),
@@ -104,7 +104,7 @@ pub(super) enum Recv {
     Multi,
     Single(Box<[u8]>),
     Bulk(Body),
-    /// The receive writes the TLS records of a large frame into this buffer.
+    /// The receive in flight writes a large frame's TLS records into this buffer.
     Records(Vec<u8>),
 }
 
@@ -326,11 +326,12 @@ impl Conn {
         }
     }
 
-    /// Sends the queued parts unless a send is in flight. If `may_at_once` is set, a small send uses a direct system
+    /// Sends the queued buffers unless a send is in flight. If `may_at_once` is set, a small send uses a direct system
     /// call instead of io_uring.
     ///
-    /// Without TLS, returns the number of bytes sent directly. With TLS, returns the plaintext size of the records
-    /// that were fully sent since the last call.
+    /// Returns the number of bytes to report as sent:
+    /// - Without TLS, the bytes that the direct system call wrote.
+    /// - With TLS, the plaintext bytes of all records that were fully sent since the last call.
     pub fn start_send(&mut self, ring: &mut Ring, may_at_once: bool) -> usize {
         let tag = self.tag(Kind::Send);
         let socket = self.socket.as_fd();

@@ -1,10 +1,12 @@
-//! The event loop of one shard core: each iteration (*turn*) takes in completions, runs the state machine and submits
-//! its operations with one system call.
+//! The event loop of one shard core.
 //!
-//! The loop runs on the thread that created it, and owns the shard's sockets, files and mailboxes. Each turn reads the
-//! clock once. It reaps the completions, passes all of them to the state machine, drains the state machine's outputs,
-//! and calls `io_uring_enter` once. That call submits the resulting operations and waits for the next completion. Only
-//! a few small sends bypass that call: they are made earlier, by direct system calls.
+//! The loop runs on the thread that created it, and owns the shard's sockets, files and mailboxes. Each iteration
+//! (*turn*) reads the clock once, and then:
+//! - reaps the completions and passes all of them to the state machine;
+//! - converts the state machine's outputs into io_uring operations;
+//! - calls `io_uring_enter` once, to submit these operations and wait for the next completion.
+//!
+//! Only a few small sends bypass io_uring. They are made earlier in the turn, by direct system calls.
 //!
 //! The loop contains no protocol logic and inspects only three kinds of control message. It stops accepting connections
 //! on `Stop`, adds the driver's counters to `Stats`, and exits on `Stopped`.
@@ -35,12 +37,13 @@ use crate::reactor::places::Places;
 use crate::shard::{ClientInput, FatalReason, Input, Machine, Output, PeerInput, WALL_CLOCK_EVERY};
 use crate::time::Instant;
 
-/// When a shard ends, it waits at most this long for the operations in flight.
+/// How long an exiting shard waits at most for its operations in flight to complete.
 const TEARDOWN_MAX: Duration = Duration::from_secs(5);
 
-/// How many times one event loop iteration may pass new events to the state machine. Most sends complete immediately,
-/// so a second round can report them and let the state machine send more. Without a limit, a client that reads as fast
-/// as the shard sends could occupy the core forever.
+/// Maximum number of rounds per event loop iteration. In each round, the state machine receives the new events and its
+/// outputs are carried out. Most sends complete immediately, so a second round lets the state machine see their
+/// completion and send more. Without a limit, a client that reads as fast as the shard sends could occupy the core
+/// forever.
 const ROUNDS: usize = 2;
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -79,8 +82,8 @@ pub(super) struct Driver<M: Machine> {
     wall_clock_due: Instant,
     exit: Option<ShardExit>,
     counters: LoopCounters,
-    /// The ring must be the last field, so that it is dropped last. A driver
-    /// is dropped only when no operation is in flight, see [`Driver::finish`].
+    /// The io_uring instance. It must be the last field, so that it is dropped last. A driver is dropped only when no
+    /// operation is in flight, see [`Driver::finish`].
     pub ring: Ring,
 }
 
@@ -125,8 +128,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported after the
-    /// cancellation. A failure is reported before the cancellation.
+    /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported once the operations
+    /// have been cancelled. A failure is reported first.
     ///
     /// Returns whether all operations have ended. If not, the kernel may
     /// still use this driver's memory, so the driver must not be dropped.
@@ -274,8 +277,9 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Returns how long the core may sleep. This call may spin for a while first. Any result except [`Wait::No`]
-    /// marks the core as asleep, so senders on other cores wake it. [`Self::wake_up`] clears the mark.
+    /// Returns how long the core may sleep. This call may spin for a while first. Unless the result is [`Wait::No`],
+    /// the core is marked as asleep, which tells other cores to wake it when they send it a message. [`Self::wake_up`]
+    /// clears the mark.
     pub fn wait(&mut self, now: Instant) -> Wait {
         let deadline = [self.machine.poll_timeout(), self.links.next(), self.listeners.next()]
             .into_iter()

@@ -1,7 +1,8 @@
 //! Runs a shard on the thread of an async executor. The shard keeps its own io_uring, but never blocks on it.
 //!
-//! The executor only has to watch one eventfd, the shard's doorbell. Other cores write to the eventfd, and the kernel
-//! signals it for each completion. Deadlines are io_uring timeouts, so they produce completions too.
+//! The executor only has to watch the shard's wake-up eventfd (its *doorbell*). Other cores signal the eventfd to wake
+//! the shard, and the kernel signals it for each completion. Deadlines are io_uring timeouts, so they produce
+//! completions too.
 
 #![expect(unsafe_code, reason = "driver: a timeout of the ring points to its duration")]
 
@@ -33,8 +34,8 @@ pub(crate) struct Guest<M: Machine> {
 }
 
 impl<M: Machine> Guest<M> {
-    /// Runs a shard until it ends. The callback `rung` must wait until the shard's wake-up eventfd is readable, and
-    /// then read it.
+    /// Runs a shard until it ends. The callback `rung` must wait for the shard's wake-up eventfd to become readable,
+    /// and then read the eventfd.
     pub async fn run(start: Start<M>, rung: impl AsyncFn()) {
         let doorbell = Arc::clone(&start.mail.doorbell);
         let set_up = start.set_up(Sleep::InExecutor).and_then(|resources| {

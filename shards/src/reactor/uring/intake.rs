@@ -2,10 +2,11 @@
 //! bytes until the shard drops it.
 //!
 //! The limit applies to one shard core. A connection reserves memory for a request before it receives the request's
-//! body. At the limit, the shard stops reading from that connection. The client waits, and the kernel buffers at most
-//! one TCP window for it. Below the limit, a request is admitted whatever its size, so that large requests do not
-//! starve. So the memory in use is at most the limit plus one request. Apache Kafka limits its requests in the same way
-//! (KIP-72).
+//! body. Apache Kafka limits its requests in the same way (KIP-72).
+//! - At the limit, the shard stops reading from a connection that needs memory. The client waits, and the kernel
+//!   buffers at most one TCP window of its data.
+//! - Below the limit, a request of any size is admitted, so that large requests do not starve. Memory use can therefore
+//!   exceed the limit by at most one request.
 
 use std::collections::VecDeque;
 
@@ -26,8 +27,11 @@ impl Intake {
         Self { bytes_max, reserved: 0, delivered: Vec::new(), waiting: VecDeque::new() }
     }
 
-    /// Raises the reservation of the connection in `slot` from `has` to `wanted` bytes. Returns `false` if the memory
-    /// limit is reached. [`Self::freed`] then returns `slot` as soon as the connection may try again.
+    /// Raises a connection's reservation to `wanted` bytes. `slot` is the connection's table index, and `has` is its
+    /// current reservation.
+    ///
+    /// Returns `false` if the memory limit is reached. The connection may try again when [`Self::freed`] returns its
+    /// slot.
     pub fn reserve(&mut self, slot: u32, has: &mut usize, wanted: usize) -> bool {
         let more = wanted.saturating_sub(*has);
         let taken = self.taken();
@@ -57,8 +61,8 @@ impl Intake {
         !self.waiting.is_empty()
     }
 
-    /// Removes from the memory count all delivered requests that the shard has since dropped. Returns the table indexes
-    /// of the connections that may try again.
+    /// Stops counting the requests that the shard has dropped. Returns the table indexes of the connections that may
+    /// try again.
     pub fn freed(&mut self) -> impl Iterator<Item = u32> + use<> {
         self.delivered.retain(|frame| !frame.is_unique());
         let has_room = self.taken() < self.bytes_max;

@@ -11,8 +11,8 @@
 //! - `buffers` holds memory shared with the kernel.
 //! - `guest` runs the same event loop on the thread of an async executor.
 //!
-//! Sockets and files are not registered with the ring: a multishot operation looks its socket up only once anyway, and
-//! reading a peer's address needs a descriptor.
+//! Sockets and files are not registered with the ring (as fixed files). The gain would be small, because a multishot
+//! operation looks up its socket only once. Also, `getpeername` needs an ordinary descriptor.
 
 mod accept;
 mod buffers;

@@ -1,12 +1,12 @@
-//! Messaging between one shard and the other cores: message rings (bounded queues, not io_urings) in both directions,
-//! overflow queues for full rings, and wake-ups.
+//! Messaging between one shard and the other cores. Each pair of cores has a bounded queue (a *mailbox*) in each
+//! direction.
 //!
 //! This state belongs to one shard core. A batch of messages to another core costs at most one wake-up. The wake-up is
 //! an `IORING_OP_MSG_RING` if the kernel supports that, and otherwise a write to the other core's eventfd.
 //!
-//! When a ring is full, messages are queued in order and retried in each event loop iteration. The queue is bounded,
-//! because each message belongs to an in-flight operation, and shards and the control core limit their in-flight
-//! operations. [`OVERFLOW_MAX`] is far above that bound, so only a bug can exceed it.
+//! When a mailbox is full, further messages wait in order in an overflow queue, and are retried in each event loop
+//! iteration. Each message belongs to an in-flight operation, and every core limits its in-flight operations. That
+//! bounds the overflow queue far below [`OVERFLOW_MAX`], which only a bug can exceed.
 
 #![expect(unsafe_code, reason = "driver: operations of the ring")]
 
@@ -28,8 +28,8 @@ use crate::reactor::outside::{FromOutside, Gate, OUTSIDE, OnObserved, Visitors};
 /// Maximum number of messages in the overflow queue for one receiving core.
 const OVERFLOW_MAX: usize = 1 << 20;
 
-/// The longest time that a sender sleeps while its messages wait for room in a full ring. The sender must poll, because
-/// a receiver does not signal that its ring has room.
+/// The longest time that a sender sleeps while its messages wait for room in a full mailbox. The sender must poll,
+/// because a receiver does not signal that its mailbox has room.
 const RETRY: Duration = Duration::from_micros(200);
 
 struct Outbox<T> {
@@ -84,7 +84,7 @@ pub(crate) struct Mailboxes<F: Front> {
     pub from_control: Receiver<ToDriver<F>>,
     /// The handle through which other threads of the process reach this shard.
     pub gate: Gate,
-    /// The doorbell that wakes this shard.
+    /// The handle with which other cores wake this shard.
     pub doorbell: Arc<Doorbell>,
 }
 
@@ -150,7 +150,7 @@ impl<F: Front> Post<F> {
         self.counters.overflowed += u64::from(!self.to_control.overflow.is_empty());
     }
 
-    /// Calls `each` with every received message. It takes at most one queue's capacity from each sender, so that one
+    /// Calls `each` with every received message. One call takes at most a full mailbox from each sender, so that one
     /// busy sender cannot keep this core from its other work.
     pub fn drain(&mut self, mut each: impl FnMut(Came<F>)) {
         for ring in &self.from_shards {
@@ -200,8 +200,8 @@ impl<F: Front> Post<F> {
         }
     }
 
-    /// Falls back to the target core's eventfd if a wake-up through io_uring failed. This happens if the target's
-    /// io_uring is closed, or is full on an old kernel.
+    /// Falls back to the target core's eventfd if a wake-up through io_uring failed. Such a wake-up fails if the
+    /// target's io_uring is closed. On an old kernel, it also fails if that io_uring is full.
     pub fn on_wake_completion(&self, c: &Completion) {
         if c.result < 0
             && let Some(Some(outbox)) = self.to_shards.get(c.tag.slot as usize)
@@ -210,8 +210,7 @@ impl<F: Front> Post<F> {
         }
     }
 
-    /// Returns how long this core may sleep while messages wait for room in a full mailbox, or `None` if no message is
-    /// waiting.
+    /// Returns how soon the messages in the overflow queues must be retried, or `None` if there are none.
     pub fn retry(&self) -> Option<Duration> {
         let waits = !self.to_control.overflow.is_empty()
             || self.to_shards.iter().flatten().any(|o| !o.overflow.is_empty());

@@ -43,7 +43,8 @@ pub enum KernelUse {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Sleep {
     InRing,
-    /// The thread sleeps in an executor, so the kernel must not defer completions until the next `io_uring_enter`.
+    /// The thread sleeps in an executor, outside `io_uring_enter`. The kernel must therefore post completions without
+    /// waiting for that call.
     #[cfg(feature = "glommio")]
     InExecutor,
 }
@@ -66,8 +67,8 @@ pub(super) struct Tag {
     /// The table index of a connection, a listener or a file operation. For a wake-up, it is the target shard's id. The
     /// value fits in 24 bits.
     pub slot: u32,
-    /// The generation (lower 32 bits) that tells apart successive connections in the same `slot`. It is 0 for an
-    /// operation that is not on a connection.
+    /// The lower 32 bits of the slot's generation, which tells apart successive connections in the same `slot`. The
+    /// value is 0 if the operation does not belong to a connection.
     pub generation: u32,
 }
 
@@ -158,8 +159,8 @@ pub(super) struct RingCounters {
 
 pub(super) struct Ring {
     uring: IoUring,
-    /// Operations waiting for room in the submission queue. The in-flight limits of connections, files and cross-core
-    /// messages bound their number.
+    /// Operations waiting for room in the submission queue. Their number is bounded, because connections, files and
+    /// cross-core messages each have an in-flight limit.
     backlog: VecDeque<squeue::Entry>,
     pub kernel: Kernel,
     pub counters: RingCounters,
@@ -240,7 +241,7 @@ impl Ring {
         !self.backlog.is_empty() || !self.uring.submission().is_empty()
     }
 
-    /// Whether the completion queue has entries, or the kernel holds completions that [`Self::enter`] would post. A
+    /// Whether any completion is ready, either in the completion queue or deferred until the next [`Self::enter`]. A
     /// spinning core polls this.
     pub fn has_completions(&mut self) -> bool {
         !self.uring.completion().is_empty() || self.kernel_has_work()
@@ -282,7 +283,8 @@ impl Ring {
         }
     }
 
-    /// Whether the kernel holds completions that it moves to the queue only when this thread enters the kernel.
+    /// Whether the kernel has deferred completions. They are posted to the queue only when this thread enters the
+    /// kernel.
     fn kernel_has_work(&mut self) -> bool {
         let queue = self.uring.submission();
         queue.taskrun() || queue.cq_overflow()

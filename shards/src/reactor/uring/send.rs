@@ -1,19 +1,22 @@
 //! The send queue of one connection. It sends buffers (parts) in order, with at most one operation in flight. The
 //! buffers stay alive until their operation has completed.
 //!
-//! If few connections have something to send, small sends are made immediately by a non-blocking system call. The
-//! receiver then wakes before the event loop continues, and this core needs no extra loop iteration to reap a
-//! completion. A leader with two followers thus needs three iterations per record instead of five. This saves 4 % of
-//! its CPU time and about 3 % of the p50 latency. Three kinds of sends become io_uring operations instead:
-//! - large sends
-//! - all sends of an iteration in which many connections send; they share the cost of the extra iteration
-//! - bytes for which the socket had no room
+//! Small sends are normally made at once, by a non-blocking system call. The receiver wakes sooner, and this core needs
+//! no extra event loop iteration to reap a completion. For example, a leader with two followers needs three iterations
+//! per record instead of five, which saves 4 % of its CPU time and about 3 % of the p50 latency.
 //!
-//! The queue belongs to one shard core. Parts are sent in place by vectored writes. Only runs of small parts are
-//! coalesced first, because the kernel copies them anyway and handles one part faster than many. Pipelined 1 KiB
-//! responses cost 0.32 us each when coalesced, and 0.49 us each when sent as 512 separate parts (measured with
-//! `examples/echo.rs`). Zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each
-//! send costs a second completion.
+//! A send goes through io_uring in three cases:
+//! - The send is large.
+//! - Many connections send in the same iteration, so they share the cost of the extra iteration.
+//! - The socket had no room for some of the bytes.
+//!
+//! The queue belongs to one shard core. Parts are sent in place by vectored writes, except that adjacent small parts
+//! are first copied into one. The kernel handles one part faster than many, and copies the bytes in either case.
+//! Pipelined 1 KiB responses cost 0.32 us each when coalesced, and 0.49 us each when sent as 512 separate parts
+//! (measured with `examples/echo.rs`).
+//!
+//! Zero-copy sends are not used: over loopback the kernel copies the bytes on delivery, and each send costs a second
+//! completion.
 
 #![expect(unsafe_code, reason = "driver: message headers carry raw addresses")]
 
@@ -76,9 +79,9 @@ impl SendQueue {
         }
     }
 
-    /// Sends the queued parts unless an operation is in flight. If `may_at_once` is set and there are few bytes, they
-    /// are sent immediately by a system call. Whatever remains becomes an io_uring operation. Returns the number of
-    /// bytes that the system call has sent.
+    /// Sends the queued parts unless an operation is in flight. If `may_at_once` is set, a small send is first tried by
+    /// a direct system call. All remaining bytes go through io_uring. Returns the number of bytes sent by direct system
+    /// calls.
     pub fn start(&mut self, ring: &mut Ring, socket: BorrowedFd<'_>, tag: Tag, may_at_once: bool) -> usize {
         let mut taken = 0;
         while !self.in_flight {
@@ -131,7 +134,7 @@ impl SendQueue {
         unsafe { ring.push(entry, tag) };
     }
 
-    /// Moves parts from `waiting` to `flying` and copies each run of small ones into one part.
+    /// Moves parts from `waiting` to `flying` and coalesces adjacent small parts.
     fn load(&mut self) {
         while self.flying.len() < PARTS_MAX
             && let Some(part) = self.waiting.pop_front()

@@ -1,18 +1,19 @@
-//! Decides when a shard core spins before it parks. Each shard core decides for itself.
+//! Decides whether a shard core busy-polls for work (*spins*) before it sleeps (*parks*). Each core decides for itself.
 //!
-//! Waking a parked core costs the waker and the sleeper a total of about [`BUDGET`]. So spinning for that long before
-//! parking costs at most twice as much as the optimal choice in hindsight (the deterministic strategy in Karlin et
-//! al., "Competitive randomized algorithms for nonuniform problems").
+//! Waking a parked core costs the waker and the sleeper a total of about [`BUDGET`]. A core therefore spins for that
+//! long before it parks. This costs at most twice as much as the best choice in hindsight (the deterministic strategy
+//! in Karlin et al., "Competitive randomized algorithms for nonuniform problems").
 //!
 //! With [`Spin::Auto`], a core spins only while that pays off:
 //! - It gains a credit for each park that is shorter than the budget, and loses one for each longer park.
 //! - It spins once its credits reach a threshold, the *price*.
-//! - A spin that finds nothing takes all credits and doubles the
-//!   price. A spin that finds work lowers the price by a quarter.
+//! - A spin that finds nothing resets the credits to zero and doubles the price. A spin that finds work lowers the
+//!   price by a quarter.
 //!
-//! So an idle shard never spins, and a shard that becomes idle stops spinning after one unsuccessful spin. A shard that
-//! shares its core with client processes almost never spins: the clients cannot run during a spin, so the spin finds no
-//! work. If the shard is preempted during a spin, the host is oversubscribed, so spinning pauses for [`PAUSE`].
+//! Under these rules, an idle shard never spins, and a shard that becomes idle stops spinning after one unsuccessful
+//! spin. A shard that shares its core with client processes almost never spins: the clients cannot run during a spin,
+//! so the spin finds no work. Preemption during a spin shows that the host is oversubscribed, and disables spinning for
+//! [`PAUSE`].
 
 use std::time::Duration;
 
@@ -21,8 +22,8 @@ use crate::time::Instant;
 /// How long a shard spins before it parks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Spin {
-    /// Spins for a fixed time before a park, as long as spins find work
-    /// often enough. Never spins if the process has no core to spare.
+    /// Spins for a fixed time before a park, as long as spins find work often enough. Never spins unless the process
+    /// has more cores than shards.
     #[default]
     Auto,
     /// Spins for this many microseconds before every park. With 0 it never spins.

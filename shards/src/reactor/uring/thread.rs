@@ -22,7 +22,7 @@ use crate::reactor::lifecycle::{ExitReporter, ShardExit, StartError, pin};
 use crate::reactor::places::Places;
 use crate::shard::Machine;
 
-/// Everything that a shard's thread is started with.
+/// The arguments of a shard's thread.
 pub(crate) struct Start<M: Machine> {
     pub shard: ShardId,
     pub core: Option<usize>,
@@ -99,8 +99,8 @@ impl<M: Machine> Start<M> {
 }
 
 pub(super) struct Running<M: Machine> {
-    /// The driver may be dropped only when no operation is in flight. On a panic, operations may still be in flight, so
-    /// the driver is leaked.
+    /// The shard's driver. It is leaked after a panic, because it must not be dropped while operations may be in
+    /// flight.
     pub driver: ManuallyDrop<Driver<M>>,
     exit: ExitReporter,
 }

@@ -26,15 +26,15 @@ pub(super) struct Layer {
     pub held: Vec<u8>,
     /// Whether any handshake bytes from the other end have been processed.
     pub has_begun: bool,
-    /// The listener settings against which the client's certificate was last verified; `None` on connections between
-    /// nodes.
+    /// The listener settings that were last used to verify the client's certificate. Connections between nodes have
+    /// `None`.
     pub listener: Option<Arc<ListenerTls>>,
     /// The expiry of the client's certificate, in ms since 1970.
     pub expiry_ms: Option<i64>,
     pub plain: VecDeque<Bytes>,
     /// The plaintext size of the records in the connection's send queue.
     pub sending: usize,
-    /// Whether the session keys have reached their limit of TLS records, so that the client must reconnect.
+    /// Whether the session keys have encrypted the maximum number of TLS records. If so, the client must reconnect.
     pub is_spent: bool,
 }
 
@@ -81,7 +81,7 @@ impl Layer {
     }
 }
 
-/// Overwrites the stack below the caller, where the TLS library leaves copies of keys.
+/// Zeroes the unused stack below the caller's frame, to erase copies of keys that the TLS library left there.
 #[inline(never)]
 pub(super) fn wipe_stack() {
     std::hint::black_box(&mut [0u8; STACK_BYTES]);

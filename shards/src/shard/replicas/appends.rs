@@ -29,7 +29,7 @@ pub(super) struct Terms {
 pub(super) struct Held {
     to: ReplyTo,
     answer: Answer,
-    /// The records are durable once the journal is flushed up to this position.
+    /// The journal position that must be flushed for the appended records to be durable.
     marker: Marker,
     deadline: Instant,
 }
@@ -165,8 +165,8 @@ impl Replicas {
         self.answer_appended(waiter, is_flushed);
     }
 
-    /// Answers an append. While the journal's backlog is too large, the answer is
-    /// delayed, unless the records are known to be flushed. This slows producers down.
+    /// Answers an append. If the journal has too large a backlog, the answer is delayed to slow the producer down.
+    /// There is no delay if `is_flushed` says that the records are already on disk.
     fn answer_appended(&mut self, waiter: Waiter, is_flushed: bool) {
         let Waiter { since, deadline, reply_to: to, appended, .. } = waiter;
         let nanos = u64::try_from((self.now - since).as_nanos()).unwrap_or(u64::MAX);

@@ -1,5 +1,5 @@
-//! Handles DeleteRecords requests. A deletion is answered once it is durable on this node and known to every in-sync
-//! follower, so that no later leader serves the deleted records again.
+//! Handles DeleteRecords requests. A request is answered once the new log start offset is durable on this node and
+//! known to every in-sync follower. This ensures that no later leader serves the deleted records.
 
 use std::collections::VecDeque;
 
@@ -13,8 +13,7 @@ use crate::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Deletion {
-    /// The deletion is durable once the journal is flushed up to this position. `None` means that it is
-    /// already durable.
+    /// The journal position that must be flushed for the deletion to be durable, or `None` if it is durable already.
     marker: Option<Marker>,
     to: ReplyTo,
     slot: Slot,

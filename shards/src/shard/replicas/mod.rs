@@ -1,4 +1,4 @@
-//! The replicas of a shard with their logs, and the operations on them. Pure.
+//! A shard's partition replicas, their logs, and the operations on them. This module does no I/O.
 //!
 //! Clients and followers reach the replicas only through this module, which knows nothing of their connections. Each
 //! answer is queued with a token that identifies its request. [`Replicas::changed`] lists the replicas with updates for
@@ -48,7 +48,8 @@ pub enum Timer {
     Deletions,
     /// The leadership lease has expired.
     Lease,
-    /// The transaction verification with this number is still unanswered, and must be retried or failed.
+    /// The coordinator has not answered the transaction verification with this number. The verification must be retried
+    /// or failed.
     Verification(u64),
 }
 
@@ -68,15 +69,16 @@ pub struct Replicas {
     pub is_stopping: bool,
     /// Leadership lease expiry; `None` means no limit.
     lease: Option<Instant>,
-    /// Append responses that are delayed while the disk is behind. The delay slows producers down, and so limits the
-    /// unflushed records that a crash can lose under `Durability::Replicated`.
+    /// Append responses that are held back while the disk is behind, to slow producers down. Under
+    /// `Durability::Replicated`, this limits how many unflushed records a crash can lose.
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     excess: Excess,
-    /// The time of the current event loop iteration, and the value of `excess` before the iteration's first append.
+    /// The baseline for limiting decompression work per event loop iteration:
+    /// `(time of the iteration, excess at its start)`.
     ///
-    /// `excess` counts the bytes decompressed beyond an ordinary compression ratio. If that count grows too much within
-    /// one iteration, further appends that need decompression are refused.
+    /// `excess` counts decompressed bytes beyond what an ordinary compression ratio would yield. Once it is too far
+    /// above the baseline, appends that need decompression are refused until the next iteration.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,
@@ -130,9 +132,11 @@ impl Replicas {
         }
     }
 
-    /// Executes an operation on a partition of this shard. The answer is given during this call, unless the operation
-    /// has to wait, for example for followers or for the disk. `timestamp_ahead_ms_max` returns how far the timestamps
-    /// of a partition's records may be ahead of this node's clock.
+    /// Executes an operation on a partition of this shard. The answer is queued at once, unless the operation has to
+    /// wait, for example for followers or for the disk.
+    ///
+    /// The callback `timestamp_ahead_ms_max` returns a partition's limit on how far record timestamps may lie in the
+    /// future.
     pub fn run(
         &mut self,
         to: ReplyTo,
@@ -228,7 +232,7 @@ impl Replicas {
         self.answer(to, Answer::Located(result));
     }
 
-    /// Returns the log id of this shard's replica of a partition, if it has one.
+    /// Returns the slot (shard-local log id) of `id`, or `None` if this shard has no replica of that partition.
     pub fn slot(&self, id: PartitionId) -> Option<Slot> {
         self.storage.slot(id).filter(|&slot| self.partitions.get(slot).is_some())
     }

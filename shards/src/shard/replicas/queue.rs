@@ -22,8 +22,8 @@ pub(super) struct AppendQueue {
 #[derive(Debug)]
 struct Queued {
     id: PartitionId,
-    /// The leader epoch in which the append arrived. If the epoch changes while the append is queued, the append is
-    /// refused. The log may have changed with the epoch, and the sender may rely on its earlier contents.
+    /// The leader epoch in which the append arrived. The append is refused if the epoch changes while it is queued,
+    /// because the log may then no longer hold what the sender expects.
     epoch: LeaderEpoch,
     terms: Terms,
     records: Bytes,
@@ -68,8 +68,8 @@ impl Replicas {
         None
     }
 
-    /// Pops the first queued append once the log has room for it. A stopping shard pops it regardless,
-    /// in order to refuse it.
+    /// Pops the oldest queued append if the log has room for it. During shutdown, appends are popped even without room,
+    /// so that they can be refused.
     pub fn next_admitted(&mut self) -> Option<(ReplyTo, PartitionId, Op)> {
         loop {
             let len = self.queue.appends.front()?.records.len();

@@ -25,16 +25,16 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
     pub is_committed: bool,
-    /// The value of `Ledger::forgotten` when the read began. Aborted transactions below that offset are no longer
-    /// tracked.
+    /// The offset below which the partition no longer tracks aborted transactions (`Ledger::forgotten`), as of the time
+    /// the read began.
     ///
-    /// While the read waits for the disk, deletion or compaction may advance `Ledger::forgotten` past the read's start.
-    /// A `read_committed` read is then repeated, because the aborted records in its result can no longer be identified.
+    /// Deletion or compaction may advance that offset past `from` while the read waits for the disk. The aborted
+    /// records in the result can then no longer be identified, so a `read_committed` read is retried.
     pub forgotten: Offset,
 }
 
-/// Pending disk reads, keyed by ticket. A ticket is a request id, which the log returns with the read's result. There
-/// is at most one read per partition of a client request, and one per follower subscription.
+/// Pending disk reads, keyed by ticket: a request id that the log returns with the result. A client request has at most
+/// one pending read per partition. A follower's subscription has at most one.
 #[derive(Debug, Default)]
 pub struct Reads {
     pending: Map<u64, Pending>,
@@ -133,8 +133,8 @@ impl Replicas {
         }
     }
 
-    /// Answers a read with the records that were found. If their size is below `watch_below_bytes`, the client is
-    /// notified later when more can be read.
+    /// Answers a read with `records`. If they total less than `op.watch_below_bytes` and nothing more is readable yet,
+    /// the client is notified when more records become readable.
     fn finish_read(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, records: Vec<Bytes>) {
         let Some(partition) = self.partitions.get_mut(slot) else {
             let error = ReadError { error: PartitionError::NotOwned, ends: None };
@@ -162,8 +162,8 @@ impl Replicas {
         self.answer(to, Answer::Read(Ok(out)));
     }
 
-    /// Completes a disk read. A read for a follower is not handled here: it is returned to the caller, together with
-    /// its result.
+    /// Completes a disk read. If the read was for a replication stream, returns the read and its result for the caller
+    /// to handle. Otherwise returns `None`.
     pub fn on_read(
         &mut self,
         ticket: u64,

@@ -1,9 +1,10 @@
-//! Searches a log for a record by its timestamp, one batch at a time. Pure.
+//! Searches a log for a record by its timestamp, one batch at a time. The caller does the I/O.
 //!
-//! The log supports only one lookup: the first batch with a record at or after a given timestamp.
+//! The log offers only one kind of lookup: given a timestamp, it returns the first batch that has a record at or after
+//! that time.
 //! - Finding the first record at or after a timestamp takes one lookup.
-//! - Finding the largest timestamp starts with a lookup of the log's recorded maximum. If the batch with that timestamp
-//!   is deleted or not committed yet, a binary search over the timestamps follows.
+//! - To find the largest timestamp, the search first looks up the maximum that the log has recorded. If that batch is
+//!   deleted or not committed yet, the search falls back to a binary search over timestamps.
 
 use bytes::Bytes;
 
@@ -70,7 +71,8 @@ impl Search {
         }
     }
 
-    /// Applies the lookup result for [`Self::question`]: the first batch with a record at or after that timestamp.
+    /// Advances the search with a lookup's result. `batch` is the first batch that has a record at or after the
+    /// timestamp returned by [`Self::question`].
     pub fn take(&mut self, batch: Option<Bytes>) {
         let asked_ms = self.question().expect("it is an answer to a question");
         self.questions += 1;
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
     use crate::batch::BatchBuilder;
 
-    /// Searches a log of batches with these timestamps. Returns the largest timestamp found, and the number of lookups.
+    /// Searches a log that has one batch per timestamp in `log`. Returns `(largest timestamp, number of lookups)`.
     fn largest(log: &[i64], believed_ms: i64) -> (Option<i64>, u32) {
         let mut search = Search::largest(believed_ms, Offset(0));
         while let Some(at_ms) = search.question() {

@@ -58,8 +58,8 @@ impl Partitions {
         slots.into_iter()
     }
 
-    /// Registers that the log in `slot` is on disk up to `end` once the journal is flushed up to `marker`. Consecutive
-    /// appends with the same `marker` and `slot` share one entry, which keeps the latest `end`.
+    /// Records an unflushed append: the log in `slot` will be durable up to `end` once the journal is flushed up to
+    /// `marker`. Consecutive appends with the same `marker` and `slot` are merged into one entry.
     pub fn note_flushing(&mut self, marker: Marker, slot: Slot, end: Offset) {
         match self.flushing.back_mut() {
             Some((m, s, e)) if *m == marker && *s == slot => *e = end,
@@ -67,8 +67,8 @@ impl Partitions {
         }
     }
 
-    /// Pops the next append that is durable now that the journal is flushed up to `upto`. Returns its log's slot and
-    /// its end offset. Call this until it returns `None`.
+    /// Pops the oldest append that a journal flush up to `upto` has made durable, and returns its `(slot, end offset)`.
+    /// Call this until it returns `None`.
     pub fn pop_flushed(&mut self, upto: Marker) -> Option<(Slot, Offset)> {
         let &(marker, slot, end) = self.flushing.front()?;
         if marker > upto {
@@ -78,8 +78,8 @@ impl Partitions {
         Some((slot, end))
     }
 
-    /// Caps the log's pending flush entries at `end` after a truncation, so that no truncated offset is
-    /// reported as durable.
+    /// Handles a truncation of the log in `slot` to `end`. Lowers the end offsets of its unflushed appends to at most
+    /// `end`, so that a later flush does not report truncated records as durable.
     pub fn forget_flushing(&mut self, slot: Slot, end: Offset) {
         for (_, _, flushing) in self.flushing.iter_mut().filter(|(_, s, _)| *s == slot) {
             *flushing = end.min(*flushing);

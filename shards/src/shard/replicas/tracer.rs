@@ -13,7 +13,7 @@ use crate::observation::{FollowerTrace, Trace, micros};
 use crate::partition::Partition;
 use crate::time::Instant;
 
-/// How long sampling continues after a call to `observe`, and how long a finished trace is reported.
+/// How long sampling continues after a call to `observe`. Finished traces are kept for the same duration.
 const WINDOW: Duration = Duration::from_secs(10);
 /// Minimum time between the starts of two traces.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -23,7 +23,8 @@ pub struct Tracer {
     /// An append is traced only if it is written to the log during `from..until`.
     from: Instant,
     until: Instant,
-    /// The reply address and arrival time of the last append that left the queue of appends waiting for journal space.
+    /// `(reply address, arrival time)` of the most recently dequeued append. It lets a trace include the time that the
+    /// append spent waiting for journal space.
     dequeued: Option<(ReplyTo, Instant)>,
     running: Option<Running>,
     /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.

@@ -140,8 +140,8 @@ impl Replicas {
         self.answer(to, Answer::Appended(Err(error)));
     }
 
-    /// Runs an [`Op::WriteTransactional`]. A duplicate marker is not appended again. The original may still be
-    /// uncommitted, so the answer waits until the high watermark reaches the current log end.
+    /// Runs an [`Op::WriteTransactional`]. A duplicate transaction marker is not appended. Its answer still waits until
+    /// the high watermark reaches the current log end, because the original marker may not be committed yet.
     pub(super) fn write_transactional(
         &mut self,
         slot: Slot,
@@ -186,7 +186,7 @@ impl Replicas {
         }
     }
 
-    /// Updates the replica's transactions after the batch at `base` was appended.
+    /// Updates the replica's transaction state for a batch that was just appended at offset `base`.
     #[inline]
     pub fn note_transactional(&mut self, slot: Slot, header: &BatchHeader, base: Offset, batch: &[u8]) {
         if let Some(entry) = Entry::of(header, base, batch) {

@@ -1,10 +1,10 @@
 //! Fills offset gaps in the batches that a leader sends to followers. Compaction leaves such gaps.
 //!
-//! Missing offsets are sent as batches without records, each carrying the leader epoch of its offsets in
-//! the leader's log. This serves two purposes:
-//! - Followers' logs have no gaps. So a gap in a follower's journal or segments is always damage.
-//! - All replicas report the same epoch end offsets. A replica that assigned a gap to the wrong epoch could accept a
-//!   follower whose log diverges within that gap.
+//! The leader sends empty batches in place of the missing offsets. Each empty batch carries the leader epoch that its
+//! offsets have in the leader's log. This serves two purposes:
+//! - A follower never receives a gap, so any gap in its journal or segments indicates corruption.
+//! - All replicas agree on where each leader epoch ends. Otherwise a replica could attribute a gap to the wrong epoch
+//!   and, as leader, fail to notice that a follower's log diverges within the gap.
 
 use bytes::Bytes;
 
@@ -12,8 +12,8 @@ use crate::batch::{self, FILLER_OFFSETS_MAX};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::partition::Partition;
 
-/// Appends batches without records for the offsets `from..to`. Each batch gets the leader epoch that
-/// covers its offsets, or `epoch` if none does.
+/// Pushes empty batches for the offsets `from..to` onto `parts`. Each batch gets the leader epoch that its offsets have
+/// in the log, or `epoch` if that is unknown.
 fn fill(partition: &Partition, mut from: Offset, to: Offset, epoch: LeaderEpoch, parts: &mut Vec<Bytes>) {
     while from < to {
         let known = partition.epoch_of(from).unwrap_or(epoch);
@@ -25,8 +25,8 @@ fn fill(partition: &Partition, mut from: Offset, to: Offset, epoch: LeaderEpoch,
     }
 }
 
-/// Fills the offset gaps in `batches` with empty batches. Returns all batches and their end offset. A gap between
-/// `next` and the first batch is filled too. The result is `None` if `batches` are not valid stored batches.
+/// Fills the offset gaps in `batches` with empty batches, starting at offset `next`. Returns the gapless sequence and
+/// its end offset, or `None` if `batches` are not valid stored batches.
 pub(super) fn without_gaps(
     partition: &Partition,
     mut next: Offset,

@@ -1,14 +1,16 @@
 //! The leader's side of replication streams: tracks subscriptions, and sends records and high watermarks to followers.
 //!
-//! A subscription is a position in a log, from which new records are pushed to the follower. In-sync followers come
-//! first. They get their records from memory, while the journal is still being written. If several partitions have
-//! records to send, they are served round-robin, up to a size limit each. Followers outside the ISR get the remaining
-//! capacity. Their records are read from segments if necessary.
+//! A subscription tracks one follower's position in one log. The leader pushes new records from that position.
+//! - In-sync followers are served first. They get records from memory, in parallel with the leader's journal write.
+//!   Partitions take turns, and each turn has a size limit.
+//! - Followers outside the ISR get the remaining capacity. Their records are read from segments if necessary.
 //!
-//! Followers outside the ISR have a low in-flight limit, which protects produce latency: in a follower's journal, new
-//! records queue behind catch-up records. A follower whose log is under load lowers the limit further (see
-//! [`super::following`]). Each follower outside the ISR is still served occasionally. If its lag does not shrink, it
-//! gets priority, even at the cost of produce latency (see [`super::urgency`]). So no follower starves.
+//! Catch-up traffic to followers outside the ISR has a low limit on bytes in flight. The limit protects produce
+//! latency, because new records queue behind catch-up records in the follower's journal. A follower under load slows
+//! catch-up traffic further (see [`super::following`]).
+//!
+//! No follower starves, though. Every follower outside the ISR is served occasionally. If its lag does not shrink, it
+//! gets priority, even at the cost of produce latency (see [`super::urgency`]).
 //!
 //! A stream pauses when its credit is used up or it has too many unsent bytes. Its followers fall
 //! behind, but lose no records.
@@ -34,7 +36,8 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, Subscribe};
 use crate::time::Instant;
 
-/// A follower outside the ISR is sent records again after this interval, even if it is over its in-flight limit.
+/// The interval at which followers outside the ISR are sent records despite being over their in-flight limit. This
+/// prevents starvation.
 const CATCH_UP_TURN: Duration = Duration::from_millis(50);
 
 /// The leader's side of one stream: the remote shard's subscriptions and the flow-control state.
@@ -57,8 +60,8 @@ pub(super) struct Outflow {
     catching_up: usize,
     /// The number of segment reads in progress.
     reads: usize,
-    /// The current sample of an in-sync follower's acknowledgement latency, as
-    /// `(subscription, end offset of the records sent, send time)`. Only one send is measured at a time.
+    /// The send whose acknowledgement latency is being measured, as `(subscription, end offset, send time)`. Only sends
+    /// to in-sync followers are measured, one at a time.
     timed: Option<(Handle, Offset, Instant)>,
     /// Record bytes sent since the stream was opened.
     bytes_sent: u64,
@@ -74,14 +77,14 @@ struct Sub {
     told: ReadEnds,
     /// Whether the subscription is in `Outflow::ready` or `Outflow::behind`, or waits for a segment read.
     is_busy: bool,
-    /// `(bytes, end offset)` of the records sent while the follower was outside the ISR. All these bytes count as in
-    /// flight until the last record is acknowledged.
+    /// The catch-up records in flight, as `(total bytes, end offset)`. These are records sent while the follower was
+    /// outside the ISR. The whole total counts as in flight until the follower acknowledges the end offset.
     under_way: (usize, Offset),
     urgency: CatchUpUrgency,
 }
 
 impl Outflow {
-    /// Ends all subscriptions, and returns the log ids of their partitions.
+    /// Ends all subscriptions, and returns the slots of their partitions.
     pub fn leave(&mut self) -> Vec<Slot> {
         self.ready.clear();
         self.behind.clear();
@@ -123,8 +126,8 @@ impl Outflow {
         Some((handle, true))
     }
 
-    /// Returns the time from which the first subscription in `behind` may be served. The result
-    /// is `None` if `behind` is empty, or if credit or an acknowledgement must arrive first.
+    /// Returns the earliest time at which the next follower outside the ISR may be served. Returns `None` if no such
+    /// follower is waiting, or if credit or an acknowledgement must arrive first.
     fn catch_up_turn(&self, in_flight_max: usize) -> Option<Instant> {
         let front = self.behind.front()?;
         let urgency = self.subs.get(front).map_or_else(CatchUpUrgency::default, |sub| sub.urgency);
@@ -363,8 +366,8 @@ impl Replication {
         replicas.changed = changed;
     }
 
-    /// Sends the pending high watermark and log start updates on their own, because no records were sent in time to
-    /// carry them.
+    /// Sends the pending high watermark and log start updates as separate messages. These updates normally piggyback on
+    /// records, but no records were sent in time.
     pub fn tell_news(&mut self, replicas: &mut Replicas) {
         for conn in std::mem::take(&mut self.news) {
             let Self { streams, active, .. } = self;

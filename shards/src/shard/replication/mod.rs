@@ -36,9 +36,11 @@ use following::{Following, Inbox};
 pub use leading::StreamRead;
 use leading::{Outflow, Subscriber};
 
-/// Followers outside the ISR are sent records only while less than 1/`CATCH_UP_SHARE` of the stream's
-/// credit is in use. That fraction rises to 1/2 for followers with raised catch-up priority, and for
-/// the periodic sends that prevent starvation.
+/// Limits catch-up traffic: followers outside the ISR are sent records only while less than 1/`CATCH_UP_SHARE` of the
+/// stream's flow-control window is in use.
+///
+/// The threshold is 1/2 instead for a follower with raised catch-up priority, and for the periodic sends that prevent
+/// starvation.
 const CATCH_UP_SHARE: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -47,7 +49,7 @@ enum Timer {
     Link(NodeId, ShardId),
     /// Retries appending replicated records that the log could not accept.
     Stalled,
-    /// Sends the pending high watermark updates on their own, because no records were sent in time to carry them.
+    /// Sends the pending high watermark updates that could not piggyback on records in time.
     News,
     /// Followers outside the ISR may be sent more records.
     CatchUp,
@@ -158,7 +160,7 @@ impl Replication {
         }
     }
 
-    /// Returns the encoder of a stream, to add a message to its next frame.
+    /// Returns a stream's encoder, so that the caller can add a message to the next outgoing frame.
     fn say(&mut self, conn: ConnId) -> Option<&mut Encoder> {
         let stream = self.streams.get_mut(&conn).filter(|stream| !stream.closing)?;
         self.active.insert(conn);
@@ -312,8 +314,8 @@ impl Replication {
         self.streams.get(&conn).is_some_and(|stream| stream.greeted)
     }
 
-    /// Closes a stream, and ends the subscriptions over it. Acknowledged progress
-    /// remains valid. To continue, a follower must subscribe again over another stream.
+    /// Closes a stream and ends its subscriptions. The offsets that the follower has acknowledged remain valid. To
+    /// continue, the follower must resubscribe on a new stream.
     fn close_stream(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(stream) = self.streams.get_mut(&conn).filter(|stream| !stream.closing) else { return };
         stream.closing = true;

@@ -68,9 +68,9 @@ impl Replication {
 
     /// Removes a partition that is no longer assigned to this node, and deletes its records.
     ///
-    /// A shard that is stopping deletes nothing. Its last checkpoint must contain the whole partition, because the
-    /// partition may be assigned to this node again after the restart. If the partition is still unassigned then, the
-    /// restarted shard removes its log.
+    /// During shutdown, nothing is deleted. The partition may be assigned to this node again after the restart, so the
+    /// final checkpoint must contain all of it. If the partition is still unassigned after the restart, its log is
+    /// removed then.
     pub fn unassign(&mut self, replicas: &mut Replicas, id: PartitionId) {
         if replicas.is_stopping {
             return;

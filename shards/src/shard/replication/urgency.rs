@@ -1,9 +1,9 @@
-//! Sets the catch-up priority (urgency) of a follower outside the ISR, based on whether its lag shrinks. Pure.
+//! Sets the catch-up priority (urgency) of a follower outside the ISR, based on whether its lag shrinks.
 //!
-//! Catch-up traffic yields to records that producers wait for. With that rule alone, a follower would stay behind
-//! as long as producers saturate the disks and cores, and the partition would stay under-replicated. So each
-//! follower's urgency is checked once per [`LOOK_EVERY`]. It rises by one step if the lag shrinks too slowly, and
-//! falls by one step if the lag shrinks fast.
+//! Catch-up traffic normally yields to replication within the ISR, which producers wait for. With that rule alone, a
+//! follower could never catch up while producers saturate the disks and cores. To prevent this, each follower's
+//! progress is checked once per [`LOOK_EVERY`]. Its urgency rises by one step if its lag shrinks too slowly, and falls
+//! by one step if its lag shrinks fast.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub(super) struct CatchUpUrgency {
     urgency: u8,
     /// The values at the last check: `(time, next offset to send to the follower, leader's log end offset)`.
     seen: Option<(Instant, Offset, Offset)>,
-    /// Whether the follower has been sent the whole log since the last check.
+    /// Whether sending has reached the leader's log end at any time since the last check.
     was_at_end: bool,
 }
 
@@ -46,7 +46,7 @@ impl CatchUpUrgency {
         }
     }
 
-    /// Registers that the follower was sent the whole log.
+    /// Notes that the follower has been sent all records up to the leader's log end.
     pub fn reached_end(&mut self) {
         self.was_at_end = true;
     }
@@ -55,7 +55,7 @@ impl CatchUpUrgency {
         self.urgency > 0
     }
 
-    /// Returns how many bytes may be in flight at the present urgency, if `bytes` is the normal limit.
+    /// Scales the normal in-flight limit `bytes` by the current urgency. Each step of urgency doubles the limit.
     pub fn scale(&self, bytes: usize) -> usize {
         bytes.saturating_mul(1 << self.urgency)
     }

@@ -333,14 +333,14 @@ impl Cluster {
         self.run();
     }
 
-    /// Simulates a crash of the node. Returns its files, which lack any unflushed data.
+    /// Simulates a crash of the node. Returns its files as they survive the crash, without unflushed data.
     pub fn kill(&mut self, node: NodeId) -> BTreeMap<FileName, Vec<u8>> {
         let rig = self.rigs.remove(&on(node)).expect("it runs");
         self.break_streams(node);
         rig.files
     }
 
-    /// Starts the next incarnation of the node. It knows no metadata yet.
+    /// Restarts the node from `files`, as a new incarnation that has no metadata yet.
     pub fn restart(&mut self, node: NodeId, files: BTreeMap<FileName, Vec<u8>>) {
         self.start(on(node), files);
         self.lives.entry(node).and_modify(|life| life.0 += 1);
@@ -482,7 +482,7 @@ impl Cluster {
         all
     }
 
-    /// Whether the node has been assigned the partition since it started, or has a log of it.
+    /// Whether the node has a log for the partition, either recovered from disk or created by an assignment.
     pub fn knows(&self, node: NodeId, index: u32) -> bool {
         self.rigs[&on(node)].shard.replicas.storage.slot(partition(index)).is_some()
     }

@@ -147,8 +147,8 @@ fn r21_an_answer_that_logs_part_moves_neither_the_high_watermark_nor_progress() 
     cluster.assert_same(0, 2);
 }
 
-/// Returns a cluster in which all nodes have one record. A has appended another record, which is on
-/// its way to B and C. A second partition keeps the streams open, whatever happens to the first one.
+/// Returns a cluster in which all nodes share one record, and a second record is still in flight from leader A to B and
+/// C. An extra partition keeps the streams open, whatever happens to the partition under test.
 fn with_a_late_record() -> Cluster {
     let mut cluster = led_by_a();
     cluster.assign(1, A, 1, &[A, B, C], quorum(2));

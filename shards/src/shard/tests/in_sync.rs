@@ -1,4 +1,4 @@
-//! Tests of the high watermark, and of who is in the ISR.
+//! Tests of the high watermark and of ISR membership.
 
 use super::cluster::*;
 use super::*;

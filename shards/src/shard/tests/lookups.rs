@@ -1,5 +1,5 @@
-//! Tests of lookups by offset, timestamp and leader epoch after the log
-//! has changed, and of the timestamps that clients may produce.
+//! Tests of lookups by offset, timestamp and leader epoch after the log has changed. Also tests which record timestamps
+//! a producer may send.
 
 use super::cluster::*;
 use super::*;

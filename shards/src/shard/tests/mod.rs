@@ -1,5 +1,5 @@
-//! Tests of one shard over a disk that the test controls. Operations come as messages from another shard. The
-//! submodules also test several connected shards.
+//! Tests of a single shard on a simulated disk. A test submits operations as if another shard had sent them. The
+//! submodules also test clusters of several shards.
 
 mod catching_up;
 mod cluster;
@@ -81,7 +81,7 @@ fn partition(index: u32) -> PartitionId {
     PartitionId { topic: TopicId(7), index: PartitionIndex(index) }
 }
 
-/// A shard with its disk, its answers and its other outputs.
+/// A test harness: one shard, its simulated disk, and the answers and other outputs that the shard has produced.
 struct Rig {
     shard: Shard<Echo>,
     now: Instant,
@@ -173,7 +173,7 @@ impl Rig {
         do_disk(&mut self.files, op)
     }
 
-    /// Executes all waiting disk operations, and those that follow from them.
+    /// Executes all waiting disk operations, including any that their completions trigger.
     fn run_disk(&mut self) {
         while let Some(op) = self.slow.pop_front() {
             let event = self.do_disk(op);

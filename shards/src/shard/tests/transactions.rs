@@ -70,7 +70,8 @@ impl Rig {
         ending
     }
 
-    /// Consumes the log in reads of `limit` bytes. Returns the records and the number of markers seen.
+    /// Consumes the log in reads of `limit` bytes. Returns the record values, joined by spaces, and the number of
+    /// transaction markers seen.
     fn consume(&mut self, is_committed: bool, limit: u32) -> (String, usize) {
         let (mut found, mut markers, mut next) = (Vec::new(), 0, self.replica().log_start());
         loop {
@@ -116,8 +117,8 @@ impl Rig {
     }
 }
 
-/// Writes interleaved transactions: `a` is aborted, `b` and `c` are committed, `d` stays open at offset
-/// 6, and the later `e` is committed.
+/// Writes five interleaved transactions with one record each. `a` is aborted, and `b` and `c` are committed. `d`, at
+/// offset 6, stays open. `e` comes after `d` and is committed.
 fn interleave(rig: &mut Rig) {
     rig.send(P, 0, "a");
     rig.send(Q, 0, "b");

@@ -52,7 +52,7 @@ struct World {
 struct FakeShard {
     told: VecDeque<FromControl<Arc<Image>, Reply>>,
     owned: BTreeMap<PartitionId, Assignment>,
-    /// Partitions that the shard was told to drop although they were never assigned to it. This happens when the shard
+    /// Partitions that the shard was told to drop without ever having been assigned them. This happens when the shard
     /// holds a leftover log.
     unassigned: Vec<PartitionId>,
     revision: Revision,

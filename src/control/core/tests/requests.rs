@@ -302,8 +302,8 @@ fn a_failed_proposal_refuses_its_requests_and_the_next_one_goes_on() {
     world.check_shards();
 }
 
-/// Starts a node with an uncommitted entry that deletes topic `x`. A second request also deletes `x`. The node plans to
-/// refuse that deletion, on the assumption that the entry will be committed.
+/// Starts a node whose uncommitted entry holds two requests that both delete topic `x`. The node expects the first
+/// deletion to succeed, so it plans to refuse the second.
 fn relying_on_an_entry() -> World {
     let mut world = World::serving(1);
     world.ask(0, create(&["x", "y"], 1));

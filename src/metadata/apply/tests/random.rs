@@ -65,7 +65,7 @@ impl Random {
         (0..self.below(5)).map(|_| self.replica_set()).collect()
     }
 
-    /// Returns a random ISR proposal. Most are what the partition's leader could send, but some contain a mistake.
+    /// Returns a random ISR proposal. Most proposals are valid, but some contain a deliberate mistake.
     fn alter_isr(&mut self, image: &Image) -> Command {
         let topic = self.topic_id();
         let index = PartitionIndex(self.below(3));

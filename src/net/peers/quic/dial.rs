@@ -33,8 +33,8 @@ use crate::{CallError, Class};
 const ROUTES_MAX: usize = 1024;
 /// Capacity of the TLS session cache for one peer.
 const SESSIONS_MAX: usize = 16;
-/// UDP is considered blocked if QUIC to the peer has never worked, and an attempt to open a stream takes at least this
-/// long to fail.
+/// Threshold for deciding that UDP to a peer is blocked. UDP counts as blocked if opening a stream takes at least this
+/// long to fail, and QUIC to that peer has never worked.
 const BLOCKED_AFTER: Duration = Duration::from_millis(900);
 /// How long new connections skip QUIC once UDP is considered blocked.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(60);
@@ -53,7 +53,7 @@ pub(super) struct Route {
     blocked_until: Cell<Option<Instant>>,
 }
 
-/// A guard for an attempt to open a stream. It records the outcome on drop, even if the caller was cancelled.
+/// A guard that records on drop whether an attempt to open a stream succeeded. A cancelled attempt counts as a failure.
 struct Attempt<'a> {
     quic: &'a Quic,
     route: &'a Rc<Route>,
@@ -106,9 +106,10 @@ impl Inner {
         });
     }
 
-    /// Opens a QUIC stream. Returns `None` if the peer is not known to offer QUIC, or if UDP to it seems blocked.
-    /// `early` holds frames to send before the TLS handshake and the node handshake complete, as 0-RTT data if
-    /// possible.
+    /// Opens a QUIC stream. Returns `None` if the peer is not known to offer QUIC, or if UDP to the peer seems blocked.
+    ///
+    /// The frames in `early` are sent without waiting for the peer's answer to the node handshake. If possible, they go
+    /// out as 0-RTT data, before the TLS handshake completes.
     pub(in crate::peers) async fn connect_quic(
         &self,
         at: &Endpoint,

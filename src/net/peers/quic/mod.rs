@@ -46,7 +46,7 @@ pub struct QuicOptions {
     pub port: u16,
     /// Whether congestion control is BBR instead of CUBIC.
     pub uses_bbr: bool,
-    /// The kinds of calls that [`Peers::call_endpoint`] may send as 0-RTT data. Running such a call twice must do no harm.
+    /// The kinds of calls that [`Peers::call_endpoint`] may send as 0-RTT data. These calls must be idempotent.
     pub early_kinds: &'static [u16],
 }
 
@@ -58,7 +58,8 @@ pub(super) struct Quic {
     routes: RefCell<BTreeMap<(String, u16), Rc<Route>>>,
     /// The connections that this node has opened. Closed ones are removed when the next is added.
     dialed: RefCell<Vec<(PeerIdentity, Connection)>>,
-    /// The QUIC server settings for each pair of secret and credential, with the TLS sessions that dialers may resume.
+    /// The QUIC server settings for each combination of cluster secret and kind of TLS key. Each entry has its own
+    /// cache of resumable TLS sessions.
     servers: RefCell<BTreeMap<Token, Arc<quinn::ServerConfig>>>,
     tasks: [AbortHandle; 2],
 }

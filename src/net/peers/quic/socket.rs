@@ -102,8 +102,10 @@ impl SharedSocket {
         std::future::poll_fn(|cx| self.received().gossip.poll_ready(cx)).await;
     }
 
-    /// Moves the next gossip datagram into `buffer`, and returns its length and sender. If none is queued, reads from
-    /// the socket. This lets gossip drain the kernel's receive buffer after a process stall, before its timeouts fire.
+    /// Moves the next gossip datagram into `buffer`, and returns its length and sender.
+    ///
+    /// If the queue is empty, this reads the socket directly. After a process stall, gossip can thus handle the
+    /// datagrams that wait in the kernel before it handles its expired timeouts.
     pub fn receive_gossip(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         for _ in 0..QUEUED_MAX {
             if let Some(meta) = self.received().gossip.pop(buffer) {

@@ -1,9 +1,11 @@
 //! The dialer's initial QUIC connection id. The id proves that the dialer knows the cluster's secret.
 //!
 //! This module does no I/O. The id is 8 random bytes and a 12-byte MAC. The MAC covers the random bytes and the kind of
-//! TLS key to use ([`Credential`]). An acceptor ignores ids without a valid MAC, so a dialer without the secret causes
-//! no public-key operations and never sees the acceptor's public key. The id also selects the key that the acceptor
-//! presents. An eavesdropper can copy an id, but then fails in the TLS handshake.
+//! TLS key to use ([`Credential`]). By checking the MAC, the acceptor learns which of its TLS keys to present.
+//!
+//! The acceptor ignores a connection attempt whose id has no valid MAC. A dialer without the secret therefore cannot
+//! trigger public-key operations or see the acceptor's public key. An eavesdropper can copy a valid id, but then fails
+//! the TLS handshake.
 
 use hmac::{Hmac, Mac as _};
 use quinn::ConnectionId;
@@ -14,7 +16,7 @@ use crate::auth::{Credential, NONCE_LEN, QUIC_TOKEN, Secret};
 const RANDOM_LEN: usize = 8;
 const TAG_LEN: usize = 12;
 
-/// The secret and credential that a valid connection id selects.
+/// The result of verifying a connection id: which cluster secret and which kind of TLS key the dialer uses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Token {
     /// Index of the dialer's secret among the acceptor's secrets.

@@ -10,8 +10,8 @@ use crate::frame::{FRAME_MAX, Header, Opened, Type, open, seal};
 
 type Outcome = Result<Box<Judged>, HandshakeError>;
 
-/// Runs a handshake over a pipe that delivers only the dialer's first `dialers` bytes and the acceptor's first
-/// `acceptors` bytes.
+/// Runs a handshake over a pipe that cuts off each direction after a number of bytes. `dialers` is the number for the
+/// dialer's data, and `acceptors` for the acceptor's data.
 async fn handshake_cut(dialers: usize, acceptors: usize) -> (Outcome, Outcome) {
     let secret = Secret::new(SECRET).unwrap();
     let own = Own {

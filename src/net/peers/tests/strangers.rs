@@ -21,8 +21,8 @@ fn address(of: &Node) -> SocketAddr {
     SocketAddr::new(ip(1), of.at.port)
 }
 
-/// Returns the peak heap use in bytes while `count` unauthenticated peers connect. With `is_node` they connect to a
-/// node. Otherwise they connect to a bare accept loop, as a baseline.
+/// Returns the peak heap use, in bytes, while `count` unauthenticated clients connect. If `is_node` is true, the server
+/// is a real node. Otherwise the server is a bare accept loop, which gives a baseline.
 fn held_for_strangers(count: usize, hello: &[u8], is_node: bool) -> u64 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = tokio::task::LocalSet::new();

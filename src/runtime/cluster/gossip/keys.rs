@@ -1,10 +1,11 @@
 //! Stores the gossip keys in a file in the data directory, so that key changes made at run time survive a restart.
 //!
-//! This code runs on the control core. The first key change creates the file. Until then a node uses the key that is
-//! derived from the cluster's secret. The file lists the whole key ring, beginning with the key in use. The next
-//! start loads that list instead of the derived key, so a removed key does not come back. The file is written under
-//! another name and then renamed, and only its owner can read it. Between changes this module keeps no key in memory,
-//! except the derived ones.
+//! Initially there is no file, and a node uses the key derived from the cluster secret. The first key change creates
+//! the file. It lists the whole key ring, beginning with the key in use. On restart, the node loads that list instead
+//! of the derived key, so a removed key does not come back.
+//!
+//! This code runs on the control core. It writes the file under a temporary name and then renames it. Only the file's
+//! owner can read it. Between key changes, this module keeps only the derived keys in memory.
 //!
 //! | line | content |
 //! |---|---|
@@ -13,9 +14,9 @@
 //! | `key NUMBER HEX` | a key of 32 bytes; there is one line for each key |
 //! | `end` | the end of the file, which is missing if the file was cut off |
 //!
-//! The file is stale if the cluster secret has changed and the file lacks the new secret's key. A stale file is
-//! removed, unless a secret rotation is in progress. During a rotation from the old secret, the file's keys are still
-//! accepted.
+//! The file is stale if the cluster secret has changed and the file lacks the key derived from the new secret. A stale
+//! file is removed, except during a secret rotation. While the old secret is still configured as the second secret, the
+//! node keeps accepting the file's keys.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};

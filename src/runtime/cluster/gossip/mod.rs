@@ -1,8 +1,8 @@
 //! Runs gossip for the node, and sets its gossip metadata, seeds and keys. Membership events go to [`crate::control`]
 //! as hints; this code decides nothing itself.
 //!
-//! Gossip runs on the control core. It starts when the node is in
-//! a cluster, because every datagram is bound to the cluster's id.
+//! Gossip runs on the control core. It starts only once the node is in a cluster, because a datagram is valid only for
+//! one cluster id.
 
 mod keys;
 
@@ -54,7 +54,7 @@ pub(super) struct Gossip {
     seeds: Vec<HostPort>,
     /// The gossip port of all nodes. `None` if each node uses the port number of its cluster address.
     port: Option<u16>,
-    /// The node endpoints most recently copied from the cluster metadata to the gossip seeds.
+    /// The node endpoints from the cluster metadata, as of the last update of the gossip seeds.
     nodes: Vec<Endpoint>,
     /// When this node last warned that other nodes use unknown keys.
     warned_of_keys: Option<Instant>,
@@ -119,7 +119,7 @@ pub enum KeyChange {
 pub struct KeySecret(Secret);
 
 impl KeySecret {
-    /// Copies `bytes`. The caller has to wipe `bytes` itself.
+    /// Creates a secret from a copy of `bytes`. The caller is responsible for zeroing the original.
     ///
     /// # Errors
     /// When there are too few bytes.
@@ -365,9 +365,8 @@ fn foreign_key(from: SocketAddr, key: u8, own: &str) -> String {
     )
 }
 
-/// Whether `ip`, a resolved address of this node's host name, can be advertised to other nodes. `bound` is the gossip
-/// socket's address. The socket must support the address family of `ip`. A loopback `ip` is accepted only if `bound` is
-/// loopback too.
+/// Whether this node can advertise `ip`, an address that its host name resolves to. The gossip socket, which is bound
+/// to `bound`, must support the address family of `ip`. A loopback `ip` is accepted only if `bound` is loopback too.
 fn fits(ip: IpAddr, bound: IpAddr) -> bool {
     let family = bound.is_ipv6() || ip.is_ipv4();
     family && can_be_told(ip) && (!ip.is_loopback() || bound.is_loopback())

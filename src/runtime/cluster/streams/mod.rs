@@ -1,5 +1,5 @@
-//! Connections between shards of different nodes. This code opens the connections that a
-//! shard requests, accepts those that other nodes open, and hands both to the shard's driver.
+//! Sets up streams, which are connections between shards of different nodes. This code opens outbound streams at a
+//! shard's request and accepts inbound streams. It hands each stream to the local shard's driver.
 //!
 //! This code runs on the control core. The handshake checks each peer against the node registrations in the cluster
 //! metadata. [`Cluster::learn`] supplies those registrations. A shard gets exactly one response to each of its

@@ -1,4 +1,5 @@
-//! Tests of compaction against a model. Random logs are compacted, and decoded after each job.
+//! Model-based tests of compaction. They compact random logs, decode the log after each job, and compare it with the
+//! expected result.
 
 mod directed;
 
@@ -165,7 +166,7 @@ fn name_of(segment: &SegmentMeta) -> SegmentName {
     SegmentName { partition: PARTITION, base: segment.base, generation: segment.generation }
 }
 
-/// A log's simulated disk, together with the metadata that the storage would keep in memory.
+/// A test log: a simulated disk, plus the metadata that the storage layer would keep in memory.
 #[derive(Clone, Default)]
 struct Log {
     disk: Disk,
@@ -179,7 +180,8 @@ impl Log {
         self.segments.last().map_or(0, |s| s.end.0)
     }
 
-    /// Adds a segment that consists of these batches. Their base offsets are 0, as producers send them.
+    /// Appends a segment that holds `batches`, and assigns their offsets. Each batch is passed in with base offset 0,
+    /// as a producer would send it.
     fn add_segment(&mut self, batches: &[Bytes]) {
         let base = Offset(self.end());
         let name = SegmentName { partition: PARTITION, base, generation: 0 };

@@ -42,8 +42,8 @@ impl File {
 #[derive(Clone, Debug)]
 pub struct InFlight {
     pub op: DiskOp,
-    /// The `Layer::no` of the latest write at the time this operation was issued. If the operation is a sync, it makes
-    /// all writes up to that number durable.
+    /// The number (`Layer::no`) of the last write before this operation was issued. A sync makes all writes up to that
+    /// number durable.
     covers: u64,
 }
 
@@ -190,8 +190,8 @@ impl Disk {
         }
     }
 
-    /// Returns the part of an unsynced write that survives a crash: nothing, everything, or some whole or partial
-    /// sectors.
+    /// Returns the disk content that an unsynced write of `bytes` leaves after a crash, or `None` if the write is lost.
+    /// A torn write mixes whole and partial sectors of `bytes` with the old content, `below`.
     fn torn(random: &mut Random, below: &[u8], bytes: &Bytes) -> Option<Bytes> {
         match random.below(4) {
             0 => None,
@@ -212,7 +212,7 @@ impl Disk {
         }
     }
 
-    /// Ends the operations in progress as a crash does: each takes effect as a whole, in part or not at all.
+    /// Simulates a crash for the operations in flight: each takes effect fully, partly or not at all.
     fn end_in_flight(&mut self, random: &mut Random) {
         while !self.in_flight.is_empty() {
             let index = random.below(self.in_flight.len());

@@ -5,8 +5,8 @@ use super::super::*;
 use super::rig::*;
 use crate::log::random::Random;
 
-/// Restarts a journal repeatedly, with random appends, disk completions, clean stops and crashes; [`Rig::settle_life`]
-/// checks each recovery.
+/// Runs one journal through many restarts, with random appends, disk completions, clean stops and crashes.
+/// [`Rig::settle_life`] checks each recovery.
 fn random_lives(seed: u64) -> Tally {
     let mut random = Random(seed);
     let len_fixed = random.one_in(2).then(|| 20 + random.below(6000));
@@ -130,7 +130,7 @@ fn random_lives(seed: u64) -> Tally {
 /// Counts what happened in random runs, to check that they covered the hard cases.
 #[derive(Default, Debug)]
 struct Tally {
-    /// Entries that crashes lost; none of them had been flushed.
+    /// Number of entries that were lost in crashes. None of them had been flushed.
     lost: usize,
     cuts: usize,
     total: usize,

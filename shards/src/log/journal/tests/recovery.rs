@@ -444,9 +444,9 @@ fn spare_of_another_size_is_prepared_again() {
     assert_eq!(rig.flushed, 33);
 }
 
-/// Flips one bit in each byte of a journal, and runs recovery after each flip. After a clean stop, recovery must either
-/// fail or, if the bit is unused, replay all batches unchanged. Without a clean stop, recovery may also drop the last
-/// chunk.
+/// Corrupts each byte of a journal in turn by flipping one bit, and runs recovery each time. Recovery must either fail
+/// or, if the byte is unused, replay all batches unchanged. If the journal was not stopped cleanly, recovery may also
+/// drop the last chunk.
 #[test]
 fn every_flipped_byte_is_noticed_or_means_nothing() {
     for closed in [true, false] {

@@ -79,10 +79,10 @@ pub struct Rig {
     pub released: u64,
     /// Number of bytes read from disk since the last restart.
     pub read_bytes: u64,
-    /// One pair per chunk appended since the last restart: the chunk's marker, and the length of `log` after the
-    /// chunk's last entry.
+    /// The chunks appended since the last restart. Each pair holds a chunk's marker and the number of entries in `log`
+    /// up to the end of that chunk.
     pub markers: Vec<(Marker, usize)>,
-    /// Number of entries of `log` that were reported flushed, or replayed.
+    /// Number of entries at the front of `log` that were reported flushed or were replayed.
     pub flushed: usize,
     pub replayed: Vec<Logged>,
     pub report: Option<RecoveryReport>,
@@ -186,7 +186,7 @@ impl Rig {
         self.chunk_at[&self.log[entry].lsn.chunk]
     }
 
-    /// Makes a durable checkpoint, which says that segments hold everything before `lsn`.
+    /// Simulates a durable checkpoint, as if all entries before `lsn` had been copied to segments.
     pub fn save(&mut self, lsn: Lsn) -> Resume {
         let resume = self.journal.resume_from(lsn).unwrap();
         self.save_resume(resume);
@@ -213,7 +213,7 @@ impl Rig {
         self.released = self.released.max(saved.sequence());
     }
 
-    /// Stops the journal and makes a checkpoint, which says that segments hold everything.
+    /// Stops the journal and simulates a checkpoint, as if all entries had been copied to segments.
     pub fn stop_clean(&mut self) {
         self.stop();
         let (end, sequence) = self.journal.end().unwrap();
@@ -316,7 +316,7 @@ impl Rig {
         self.poll();
     }
 
-    /// Returns a string that names the kind of each operation in flight; `write+` is a write with sync.
+    /// Lists the kinds of the operations in flight, for example `"sync write"`. `write+` is a write with sync.
     pub fn doing(&self) -> String {
         let mut kinds: Vec<_> = self
             .disk

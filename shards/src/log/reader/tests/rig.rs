@@ -1,4 +1,5 @@
-//! A test rig: a reader on in-memory files, and a plain list of the files' batches to check the results against.
+//! A test rig that runs a reader on in-memory files. It also keeps a plain list of all batches, which gives the
+//! expected results.
 
 use std::collections::BTreeMap;
 
@@ -119,7 +120,8 @@ impl Log {
         log
     }
 
-    /// Truncates the log to the beginning of a batch in its last segment. Returns the segment and its new size.
+    /// Truncates the log just before `batches[batch]`, which must be in the last segment. Returns that segment's name
+    /// and its new size.
     pub fn cut(&mut self, batch: usize) -> (SegmentName, u64) {
         let at = self.batches[batch].clone();
         let before = batch.checked_sub(1).map(|i| self.batches[i].clone());

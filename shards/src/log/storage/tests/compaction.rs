@@ -166,9 +166,9 @@ fn script(rig: &mut Rig, done_max: u64, after: &dyn Fn(&mut Rig)) -> bool {
     is_whole
 }
 
-/// Runs `script` repeatedly, and crashes each run `stride` disk operations later than the previous run. Stops when a
-/// run finishes before its crash point. Returns that crash point, which is roughly the number of disk operations in the
-/// script.
+/// Runs `script` repeatedly, crashing it after 1 disk operation, then after `1 + stride`, and so on. Stops once the
+/// script finishes before the crash. Returns the last crash point, which is roughly the script's number of disk
+/// operations.
 fn crash_everywhere(seed: u64, stride: u64, after: &dyn Fn(&mut Rig)) -> u64 {
     let mut at = 1;
     loop {
@@ -201,7 +201,7 @@ fn crash_at_every_operation_keeps_the_newest_of_each_key() {
     crash_everywhere(2, 3, &|_| {});
 }
 
-/// Planted bug: removes replaced files while the last checkpoint still names them.
+/// Planted bug: removes the segments that compaction has replaced, even if the last checkpoint still references them.
 fn remove_too_early(rig: &mut Rig) {
     let files: Vec<SegmentName> = rig
         .disk
@@ -235,7 +235,7 @@ fn job_is_running(rig: &Rig) -> bool {
     rig.storage.compactions.is_busy()
 }
 
-/// Returns a log that has closed segments and is being compacted. The job has begun to write its output.
+/// Returns a rig and the slot of a log that is being compacted. The compaction job has begun to write its output.
 fn with_running_job(seed: u64) -> (Rig, Slot) {
     let mut rig = started(seed);
     rig.log_config.compact = false;

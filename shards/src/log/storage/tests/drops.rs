@@ -6,7 +6,7 @@ use crate::log::disk::{DiskOp, FileName};
 use crate::log::journal::{AppendRefused, Urgency};
 use crate::log::storage::{Start, StorageConfig};
 
-/// Drops partition 0 and stops the log. Only the checkpoint records the drop.
+/// Drops partition 0 and shuts the storage down. The drop is recorded in the checkpoint, but not in the journal.
 fn stopped_with_an_untold_drop(seed: u64) -> Rig {
     // The limit is high, so that no checkpoint is made on the full disk.
     let mut rig = Rig::with(StorageConfig { checkpoint_bytes: 1 << 20, ..small_config() }, seed);
@@ -16,8 +16,8 @@ fn stopped_with_an_untold_drop(seed: u64) -> Rig {
     rig
 }
 
-/// Drops partition 0 while the disk is full. Afterwards there is room to record the drop, but the journal has not
-/// detected the free space yet.
+/// Drops partition 0 while the disk is full, so that the journal cannot record the drop. Then frees disk space, and
+/// returns before the journal retries.
 fn with_an_untold_drop(mut rig: Rig) -> Rig {
     // Each record is enough to be moved at once. Nothing is moved while the journal lacks a file.
     for _ in 0..10 {

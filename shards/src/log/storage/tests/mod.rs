@@ -1,4 +1,5 @@
-//! Tests of the log on a simulated disk that loses unsynced data. Results are checked against a model of the appends.
+//! Tests of the log storage on a simulated disk that loses unsynced data. Results are checked against a reference
+//! model.
 
 mod adoption;
 mod compaction;

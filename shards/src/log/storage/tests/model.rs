@@ -18,7 +18,7 @@ pub struct File {
     version: u64,
     /// A `(version, content)` snapshot of the file for each change since the last sync.
     since: Vec<(u64, Vec<u8>)>,
-    /// Whether the name of the file survives a power loss.
+    /// Whether the file's directory entry is durable, so that it survives a power loss.
     is_named: bool,
 }
 

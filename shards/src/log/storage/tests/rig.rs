@@ -77,7 +77,7 @@ pub struct Rig {
     pub now: Instant,
     pub random: Random,
     pub known: Known,
-    /// Every change made to the logs, as `(number of the journal chunk that holds it, partition, change)`.
+    /// Every change made to the logs. The `u64` is the sequence number of the journal chunk that holds the change.
     pub history: Vec<(u64, PartitionId, Effect)>,
     pub flushed: u64,
     pub report: Option<StorageReport>,
@@ -88,7 +88,7 @@ pub struct Rig {
     pub started: Vec<(Slot, Offset)>,
     /// Whether the high watermark of all logs is held at 0.
     pub withheld: bool,
-    /// Planted bug: appended entries count as flushed.
+    /// Planted bug: entries are treated as flushed as soon as they are appended.
     pub trusts_unflushed: bool,
 }
 
@@ -243,7 +243,7 @@ impl Rig {
         while self.complete_one() {}
     }
 
-    /// Completes all disk operations, and lets enough time pass for lazy flushes.
+    /// Completes all disk operations, and advances the clock far enough for timer-driven flushes to run.
     pub fn rest(&mut self) {
         for _ in 0..4 {
             self.settle();

@@ -1,4 +1,5 @@
-//! One directory operation: flushes or removes a folder, or replaces, links, renames or removes a file.
+//! A job that performs one directory operation. It flushes or removes a folder, or it replaces, links, renames or
+//! removes a file.
 //!
 //! The job belongs to one shard core. Each step is an io_uring operation, because flushing waits for the disk, and
 //! unlinking a large file takes milliseconds.
@@ -112,8 +113,8 @@ impl DirJob {
         Self { op, task: Task::RemoveFolder { partition, left }, name: c_string(folder) }
     }
 
-    /// Whether this is background work, which may be queued. Other jobs must not be
-    /// delayed, because the journal waits for them.
+    /// Whether this job is background work, which may have to wait in a queue. All other jobs must start at once,
+    /// because they hold up the journal.
     pub fn is_slow(&self) -> bool {
         matches!(self.task, Task::SyncFolder { .. } | Task::Remove { .. } | Task::RemoveFolder { .. })
     }

@@ -44,11 +44,11 @@ pub(super) struct FileJob {
     /// The path that is to be opened or created. The kernel reads it while the operation is in flight.
     path: CString,
     folder_made: bool,
-    /// The open flags. If the segment is a hard link to a journal file, it is opened read-only and with `O_DIRECT`,
-    /// because it was also written with direct I/O.
+    /// The open flags. A segment that is a hard link to a journal file is opened read-only. Such a segment also gets
+    /// `O_DIRECT`, because the journal wrote it with direct I/O.
     access: OFlags,
-    /// Whether the path was unlinked before the open completed. If so, the job may get either the
-    /// deleted file or a new file at the same path.
+    /// Whether the path was unlinked before the open completed. If so, the descriptor may refer to the deleted file or
+    /// to a new file at the same path.
     is_name_gone: bool,
     /// The flush to perform. Only a sync job has one, and only after its file has been opened.
     flush: Option<Flush>,
@@ -89,7 +89,7 @@ impl FileJob {
         self.is_name_gone |= self.stage != Stage::Act && is_gone(self.file);
     }
 
-    /// Whether this is background work, which may be queued. True for every job except a read.
+    /// Whether this is background work, which may have to wait in a queue. True for every job except a read.
     pub fn is_slow(&self) -> bool {
         !matches!(self.act, Act::Read(_))
     }

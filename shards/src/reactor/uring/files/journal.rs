@@ -1,7 +1,7 @@
 //! The journal's directory, and writes to journal files. Writes use direct I/O and cover whole sectors.
 //!
-//! A write with `sync` is a plain write followed by an fdatasync, and not one write with RWF_DSYNC. On a pre-written
-//! ext4 file, the two steps are a little slower on an idle core, and far faster on a busy one:
+//! A write with `sync` set is a plain write followed by an fdatasync. Compared with a single RWF_DSYNC write, this is a
+//! little slower on an idle core and far faster on a busy core. Latencies on a pre-written ext4 file:
 //! - Idle core, p50 for 4 KiB, 64 KiB and 1 MiB: 106, 123 and 280 us, against 96, 114 and 271 us with RWF_DSYNC.
 //! - Loaded host with a thread that keeps the core busy, 4 KiB: 0.3-2.7 ms, against 3.9-7.3 ms with RWF_DSYNC.
 //!

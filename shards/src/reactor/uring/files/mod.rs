@@ -1,14 +1,14 @@
 //! The files of one shard: runs [`DiskOp`]s as io_uring operations and reports their completions as [`DiskEvent`]s.
 //!
-//! The files belong to one shard core. Journal files are opened when they are first needed, for direct I/O if the file
-//! system supports it, and stay open. Segments and indexes go through the page cache, and a limited number of them
-//! stays open. An operation owns its memory and its file until it has completed. Short writes and reads continue where
-//! they stopped. Errors are reported once, and failed operations, including flushes, are never retried.
+//! The files belong to one shard core. Journal files are opened on first use and stay open. They use direct I/O if the
+//! file system supports it. Segments and indexes go through the page cache, and only a limited number of them are kept
+//! open. An operation owns its memory and its file until it has completed. Short writes and reads continue where they
+//! stopped. Errors are reported once, and failed operations, including flushes, are never retried.
 //!
-//! For each ring, the kernel runs blocking operations on a limited number of threads. An operation is submitted
-//! without delay if the journal or a reader waits for it. Background work, such as copying batches into segments,
-//! comes in bursts of hundreds of operations. At most [`SLOW_MAX`] background operations are in flight at a time, and
-//! the rest are queued in order.
+//! The kernel runs the blocking operations of a ring on a limited number of threads, so operations have two priorities:
+//! - Operations that hold up the journal or a reader are submitted at once.
+//! - Background work, such as copying batches into segments, comes in bursts of hundreds of operations. At most
+//!   [`SLOW_MAX`] of them are in flight at a time, and the rest are queued in order.
 
 #![expect(unsafe_code, reason = "driver: file operations carry raw addresses")]
 
@@ -295,7 +295,7 @@ impl Files {
         }
     }
 
-    /// Continues the operation that `c` belongs to, or ends it.
+    /// Handles a disk completion: submits the next step of its operation, or ends the operation.
     pub fn on_completion(&mut self, ring: &mut Ring, c: &Completion) {
         let mut op = self.ops[c.tag.slot as usize].take().expect("an operation completes once");
         let result = self.after_faults(&op, c.result);
@@ -514,8 +514,8 @@ impl Files {
         self.push(ring, slot);
     }
 
-    /// Submits the next step of the operation at index `slot`. Background work is queued instead if too
-    /// much of it is in flight.
+    /// Submits the next step of the operation at index `slot`. A background operation is queued instead if `SLOW_MAX`
+    /// others are in flight.
     fn push(&mut self, ring: &mut Ring, slot: u32) {
         let op = self.ops[slot as usize].as_mut().expect("the operation was put there");
         if op.is_slow() {
@@ -578,7 +578,7 @@ impl Files {
 }
 
 impl Op {
-    /// Whether this is background work, of which at most [`SLOW_MAX`] operations are submitted at a time.
+    /// Whether this is a background operation. At most [`SLOW_MAX`] such operations are in flight at a time.
     fn is_slow(&self) -> bool {
         match self {
             Self::File(job) => job.is_slow(),

@@ -3,12 +3,12 @@
 //!
 //! The cache belongs to one shard core. File handles are shared between this cache and the operations that use them. If
 //! too many files are open, unused handles are evicted in LRU order. The cache holds no handle of a deleted file. A
-//! handle opened during a deletion stays private to its operation, because it may refer to either the deleted file or a
-//! new file at the same path.
+//! handle opened during a deletion is not cached either, because it may refer to the deleted file or to a new file at
+//! the same path.
 //!
-//! A dirty file is flushed before it is evicted. The kernel reports a writeback error only through open descriptors.
-//! Once the last descriptor is closed, the error may be lost, and a flush after reopening the file would succeed. If
-//! the flush before eviction fails, the log gets the error from the next flush that it requests.
+//! A dirty file is flushed before it is evicted, because the kernel may forget a writeback error once the file's last
+//! descriptor is closed. A later flush would then wrongly succeed. If this *eviction flush* fails, its error is saved
+//! and reported the next time the log flushes the file.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -26,9 +26,9 @@ use crate::log::disk::{DiskError, FileName, FolderName, SegmentName};
 use crate::reactor::lifecycle::StartError;
 
 /// The shard starts kernel writeback of a file each time this many bytes have been written to it. This cuts the tail
-/// latency of journal flushes. On a shared host writing 286 MiB/s, the slowest flushes took 22-32 ms with early
-/// writeback and 218-249 ms without. The p50 and p99 did not change. A sync after writing 64 MiB took 1-5 ms instead of
-/// 360-400 ms.
+/// latency of journal flushes. Measurements on a shared host writing 286 MiB/s:
+/// - The slowest flushes took 22-32 ms with early writeback and 218-249 ms without. The p50 and p99 did not change.
+/// - A sync after writing 64 MiB took 1-5 ms with early writeback and 360-400 ms without.
 const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
 pub(in crate::reactor::uring) struct Partitions {
@@ -61,7 +61,7 @@ struct Open {
     flushed: u64,
     /// Whether the file is being flushed so that it can be closed.
     is_leaving: bool,
-    /// The error from flushing this file in order to evict it. The next flush that the log requests reports this error.
+    /// The error of a failed eviction flush. It is reported the next time the log flushes this file.
     failed: Option<DiskError>,
     /// The byte range `(start, end)` that covers all writes to the file since its writeback was last started.
     unwritten: Option<(u64, u64)>,
@@ -154,7 +154,7 @@ impl Partitions {
         fd
     }
 
-    /// Closes unused files until at most `most` files are open, or until none is left that may be closed.
+    /// Closes clean, unused files until at most `most` files are open, or until no such file is left.
     fn close_unused(&mut self, most: usize) {
         while self.open.len() > most {
             let Some(file) = self.unused(&self.clean) else { return };
@@ -176,7 +176,7 @@ impl Partitions {
         }
     }
 
-    /// If too many files are open, picks a dirty file to evict and returns the flush that must precede its close.
+    /// If too many files are open, picks a dirty file to evict and returns the flush to run before that file is closed.
     pub(super) fn next_leaving(&mut self) -> Option<Flush> {
         if self.open.len() - self.leaving <= self.open_max {
             return None;
@@ -196,9 +196,9 @@ impl Partitions {
     /// Completes a flush that the log requested, and returns the result to report. The result is an error if this
     /// flush failed, or if an earlier eviction flush of the file failed.
     ///
-    /// Returns `None` if the file must be flushed again because an eviction flush ([`Self::next_leaving`]) is still
-    /// in progress. The kernel reports a failed write only once, and the eviction flush may be the one that gets the
-    /// error.
+    /// Returns `None` if this flush succeeded while an eviction flush ([`Self::next_leaving`]) is still in flight. That
+    /// success proves nothing: the kernel reports a failed write only once, possibly to the eviction flush. The caller
+    /// must then flush the file again.
     pub(super) fn flushed(
         &mut self,
         flush: &Flush,
@@ -256,12 +256,13 @@ impl Partitions {
         gone.into_iter().for_each(|file| self.forget(file));
     }
 
-    /// Counts a change to the file. Only a flush makes the change durable.
+    /// Increments the change count of `file`, which marks the file as dirty until it is flushed.
     pub(super) fn changed(&mut self, file: FileName) {
         self.update(file, |open| open.changes += 1);
     }
 
-    /// Records a write of `len` bytes at `position`. Returns a range for writeback once enough has accumulated.
+    /// Records a write of `len` bytes at `position`. Once the recorded writes span `WRITE_BACK_BYTES`, returns their
+    /// range so that the caller can start writeback.
     pub(super) fn written(&mut self, file: FileName, position: u64, len: u64) -> Option<WriteBack> {
         let open = self.open.get_mut(&file)?;
         let (start, end) = open.unwritten.unwrap_or((position, position));

@@ -1,5 +1,5 @@
-//! Reads a byte range from a file. Each read fetches whole sectors into its own buffer, and returns the requested
-//! bytes.
+//! Reads a byte range from a file. Each read fetches whole sectors into a private buffer, and returns only the
+//! requested bytes.
 //!
 //! Large reads leave nothing in the page cache, because the log keeps that data in its own cache. The buffers of large
 //! reads are reused, because allocating a fresh page costs more than copying into it.

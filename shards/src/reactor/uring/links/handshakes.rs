@@ -22,11 +22,11 @@ use crate::time::{Instant, LogLimit, TimerTable};
 
 /// Time limit for a whole handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
-/// A certificate's expiry is compared with the wall clock at least this often, because that clock can jump.
+/// Maximum interval between checks for expired certificates. Checks repeat because the wall clock can jump.
 const EXPIRY_CHECK: Duration = Duration::from_secs(60);
 /// The first byte of a TLS handshake record.
 const HANDSHAKE_RECORD: u8 = 22;
-/// Maximum number of TLS failure causes that each have their own rate limit for log messages.
+/// Maximum number of TLS failure causes that are tracked. Log messages are rate-limited separately for each cause.
 const CAUSES_MAX: usize = 32;
 
 #[derive(Default)]

@@ -71,15 +71,15 @@ impl Default for LinkConfig {
     }
 }
 
-/// While other requests wait for memory, a client that stalls in the middle of a large request is disconnected
-/// after this time.
+/// How long a client may stall in the middle of a large request before it is disconnected. This limit applies only
+/// while other requests wait for memory.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum number of spare buffers kept for reuse by single-shot receives.
 const SPARE_MAX: usize = 64;
 
-/// Small sends are direct system calls if at most this many connections are active in an event loop iteration.
-/// Otherwise all sends are batched into one io_uring submission. Batching makes it 5 to 10 % cheaper to serve 64
+/// Maximum number of active connections for which an event loop iteration makes small sends by direct system calls.
+/// With more connections, all sends are batched into one io_uring submission. Batching is 5 to 10 % cheaper with 64
 /// clients that each wait for a response.
 const AT_ONCE_CONNECTIONS: usize = 4;
 
@@ -138,8 +138,8 @@ pub(super) struct Links {
     places: Arc<Places>,
     /// The name of the protocol that clients should speak, for log messages.
     protocol: &'static str,
-    /// Rate limits for log messages about clients that use the wrong protocol, keyed by the protocol that they appear
-    /// to speak.
+    /// Rate limits for logging clients that use the wrong protocol. The key is the protocol that the client appears to
+    /// speak.
     strangers: BTreeMap<&'static str, LogLimit>,
     full: LogLimit,
     slots: Vec<Slot>,
@@ -220,7 +220,7 @@ impl Links {
         }
     }
 
-    /// Takes over the connection of another node that acts as a client.
+    /// Takes over a connection on which another node sends client requests to this shard.
     pub fn adopt_client(&mut self, now: Instant, socket: OwnedFd, tls: Option<&Tls>) {
         let peer = address_of(&socket).unwrap_or(NO_ADDRESS);
         let at = Entrance { listener: ConnId::NODES, is_raw: false, has_tls: tls.is_some() };
@@ -270,8 +270,8 @@ impl Links {
         self.announce(now, conn, Event::Client(ClientInput::Opened { conn, peer }), tls);
     }
 
-    /// Takes over a peer connection from the control core. On failure the socket is closed, which the peer notices, and
-    /// the state machine gets `DialFailed` if it had requested the connection.
+    /// Takes over a peer connection from the control core. On failure, the socket is closed, which the peer notices. If
+    /// the state machine had requested the connection, it also gets `DialFailed`.
     pub fn adopt(&mut self, now: Instant, adopted: Adopted, tls: Option<&Tls>) {
         let Adopted { socket, node, remote_shard, epoch, dialed } = adopted;
         let room = self.peers() < self.config.peers_max as usize && self.open() < 1 << SLOT_BITS;
@@ -401,8 +401,8 @@ impl Links {
         }
     }
 
-    /// Advances TLS handshakes, and closes connections whose idle timeout has expired. Traffic does not update a
-    /// connection's idle timer. Instead, a timer that fires is set again if there was traffic in the meantime.
+    /// Advances TLS handshakes, and closes connections whose idle timeout has expired. Idle timers are reset lazily:
+    /// when a timer fires, it is rearmed if the connection had traffic in the meantime.
     pub fn on_time(&mut self, ring: &mut Ring, now: Instant) {
         self.advance_handshakes(ring, now);
         while let Some(slot) = self.idle.pop_due(now) {
@@ -493,8 +493,8 @@ impl Links {
         self.begin_close(ring, slot, closing);
     }
 
-    /// Logs that a client is disconnected for an invalid frame, and guesses which protocol the client speaks. Logs at
-    /// most once a minute per guessed protocol.
+    /// Logs that a client is disconnected for sending an invalid frame. The message includes a guess at the protocol
+    /// that the client speaks. Logs at most once a minute per guessed protocol.
     fn on_stranger(&mut self, now: Instant, peer: SocketAddr, error: FrameError) {
         let speaks = match error {
             FrameError::TooLarge { announced, .. } => foreign_protocol(announced),
@@ -597,8 +597,8 @@ impl Links {
         }
     }
 
-    /// Begins to close a connection. If it is already closing, the original reason is kept, and this call can only
-    /// change a graceful close (queued bytes are sent first) into an immediate close.
+    /// Begins to close a connection. A connection that is already closing keeps its original close reason. A second
+    /// call can only make the close immediate, so that queued bytes are no longer sent.
     fn begin_close(&mut self, ring: &mut Ring, slot: u32, closing: Closing) {
         let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection is closed");
         match &mut conn.closing {

@@ -27,7 +27,7 @@ impl Front for NoFront {
     type View = ();
     /// A message from the test's state machine to the control core.
     type Request = String;
-    /// A disk operation that the test, acting as the control core, tells the state machine to start.
+    /// A disk operation for the state machine to start. The test sends it in the role of the control core.
     type Reply = DiskOp;
 
     fn open(&mut self, _: &mut Cx<'_, Self>, _: SocketAddr) {}
@@ -278,7 +278,7 @@ impl Default for Options {
     }
 }
 
-/// Running shards, which are stopped when this is dropped.
+/// A set of running shards. Dropping it stops them.
 pub(super) struct Running {
     pub shards: Option<Shards<NoFront>>,
     pub seen: Vec<Arc<Mutex<Seen>>>,
@@ -330,7 +330,7 @@ impl Running {
         &mut self.shards().links[shard]
     }
 
-    /// Connects to the port that belongs to shard 0 alone.
+    /// Connects to the port on which only shard 0 listens.
     pub fn connect(&self) -> Client {
         Client::to(self.shards.as_ref().unwrap().addresses[0][1])
     }

@@ -3,16 +3,17 @@
 //! A link is one stream to a remote shard, shared by all partitions replicated from that shard. It stays open as long
 //! as there is at least one such partition. A broken link reconnects with backoff.
 //!
-//! Only the leader's node knows which of its shards owns a partition. So the follower subscribes at the last known
-//! owner, or at the node's first shard if it knows none. A shard that is not the owner redirects the follower to the
-//! owner.
+//! Only the leader's node knows which of its shards owns a partition. The follower sends its subscription to the last
+//! known owner, or to the node's first shard if no owner is known. If that shard is not the owner, it redirects the
+//! follower.
 //!
 //! Each subscription has a handle that is never reused, and the leader's messages carry it. So the follower can
 //! recognise and drop late messages for an earlier leader epoch or log position (rule R22 in the crate's README).
 //!
-//! While the log cannot accept records, the stream stalls and the leader gets no new flow-control credit. While the log
-//! is under load but still accepts records, the follower withholds part of the credit. The leader then sends less to
-//! replicas outside the ISR. This delays no producer, because producers wait only for in-sync replicas.
+//! The follower applies backpressure through flow-control credit:
+//! - If its log cannot accept records, the stream stalls and the leader gets no new credit.
+//! - If its log is merely under load, the follower withholds part of the credit. The leader then sends less to replicas
+//!   outside the ISR. Producers are not delayed, because they wait only for in-sync replicas.
 
 mod taking;
 
@@ -36,8 +37,8 @@ use crate::time::Instant;
 /// The remote node and shard of a replication connection.
 pub(super) type LinkId = (NodeId, ShardId);
 
-/// After a truncation, a follower normally resubscribes without backoff. It does back off once this many subscriptions
-/// in a row have ended without delivering records.
+/// Maximum number of consecutive subscriptions that a follower retries without backoff after truncating its log. The
+/// count resets when records arrive.
 const MENDS_MAX: u32 = 64;
 
 #[derive(Debug, Default)]

@@ -17,7 +17,8 @@ use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, St
 /// The delay before retrying an append that the log could not accept.
 const STALL_WAIT: Duration = Duration::from_millis(10);
 
-/// [`Refusal::Unavailable`] counts as this many consecutive refusals, so that the retry has a long backoff.
+/// The number of consecutive refusals that one [`Refusal::Unavailable`] counts as. A high count gives the retry a long
+/// backoff.
 const UNAVAILABLE_TRIES: u32 = 8;
 
 /// An append failed because the log temporarily cannot accept records.
@@ -100,9 +101,11 @@ impl Replication {
         }
     }
 
-    /// Grants the leader new credit once enough bytes were received to justify a message. While the log is under load,
-    /// the shard withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. That is enough to make the leader slow its
-    /// sends to replicas outside the ISR. In-sync replicas can still use the rest of the window.
+    /// Returns flow-control credit to the leader, once enough has accumulated to be worth a message.
+    ///
+    /// While the log is under load, 1/[`CATCH_UP_SHARE`] of the window is withheld. To the leader, the share of the
+    /// window for catch-up traffic then looks used up, so it sends less to replicas outside the ISR. In-sync replicas
+    /// can still use the rest of the window.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
@@ -188,7 +191,8 @@ impl Replication {
         Some(replicas.partitions.get(slot)?.follower()?.epoch)
     }
 
-    /// Returns the same partition as [`Self::asked`], but only if this shard follows it in leader epoch `epoch`.
+    /// Looks up `handle` like [`Self::asked`], but also returns `None` unless this shard follows the partition in
+    /// leader epoch `epoch`.
     fn subscribed(
         &self,
         replicas: &Replicas,
@@ -261,8 +265,8 @@ impl Replication {
         }
     }
 
-    /// Makes the log agree with the leader's, by truncating it or by emptying it and restarting at a new offset. Then
-    /// subscribes again.
+    /// Reconciles the log with the leader's, and then resubscribes. The log is either truncated, or emptied and
+    /// restarted at a new offset.
     fn truncation(&mut self, replicas: &mut Replicas, slot: Slot, truncation: Truncation) {
         let partition = &replicas.partitions[slot];
         let (end, high_watermark) = (partition.log_end(), partition.high_watermark());
