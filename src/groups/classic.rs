@@ -160,6 +160,11 @@ impl Group {
         group
     }
 
+    /// Creates a group that has been empty since the wall-clock time `since_ms`.
+    pub fn empty_since(since_ms: i64) -> Self {
+        Self { since_ms, ..Self::default() }
+    }
+
     /// Creates a group converted from the consumer protocol. All members must rejoin.
     pub fn converted(cx: &mut Cx<'_>, from: &ClassicGroup) -> Self {
         let mut group = Self::restored(cx.now, from);

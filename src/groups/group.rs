@@ -126,7 +126,7 @@ impl Group {
         if let Self::Consumer(group) = self
             && group.is_empty()
         {
-            *self = Self::default();
+            *self = Self::Classic(classic::Group::empty_since(group.since_ms()));
         }
         match self {
             Self::Classic(group) => group.join(cx, ask, join),
@@ -161,7 +161,7 @@ impl Group {
     pub fn consumer_heartbeat(&mut self, cx: &mut Cx<'_>, ask: AskId, beat: &ConsumerHeartbeat) {
         if let Self::Classic(group) = self {
             let converted = match (beat.epoch, group.is_empty()) {
-                (0, true) => Some(consumer::Group::new(cx.consumer_session)),
+                (0, true) => Some(consumer::Group::new(cx.consumer_session, group.since_ms())),
                 (0, false) => convert::to_consumer(cx.image, &group.to_convert())
                     .map(|stored| consumer::Group::converted(cx, &stored)),
                 _ => None,

@@ -182,10 +182,10 @@ impl Group {
         group
     }
 
-    /// Creates an empty group. Its first update to the metadata log overwrites any state stored under the same group
-    /// id.
-    pub fn new(session: Duration) -> Self {
-        let mut group = Self { session, ..Self::default() };
+    /// Creates a group that has been empty since the wall-clock time `since_ms`. Its first update to the metadata log
+    /// overwrites any state stored under the same group id.
+    pub fn new(session: Duration, since_ms: i64) -> Self {
+        let mut group = Self { session, since_ms, ..Self::default() };
         group.unsaved.is_whole = true;
         group
     }
@@ -306,7 +306,8 @@ impl Group {
         let member = self.members.get_mut(id).expect("it was just updated");
         member.expires = cx.now + self.session;
         let kept = &member.kept;
-        let is_whole = beat.rebalance_timeout_ms.is_some() && beat.topics.is_some() && beat.owned.is_some();
+        let has_subscription = beat.topics.is_some() || beat.pattern.is_some();
+        let is_whole = beat.rebalance_timeout_ms.is_some() && has_subscription && beat.owned.is_some();
         let is_told = beat.epoch == 0 || is_whole || plain(&before.assigned) != plain(&kept.assigned);
         Ok(MemberState {
             member: id.clone(),

@@ -238,6 +238,32 @@ fn g13_no_report_is_awaited_from_a_member_that_will_send_none() {
 }
 
 #[test]
+fn g13_a_full_heartbeat_with_only_a_pattern_hears_the_assignment_again() {
+    let mut world = World::new();
+    let join = ConsumerHeartbeat { topics: None, pattern: Some("or.*".into()), ..joining("a") };
+    let epoch = world.beat(join.clone()).unwrap().epoch;
+    let again = world.beat(ConsumerHeartbeat { epoch, ..join }).unwrap();
+    assert_eq!(again.assigned, Some(orders(&[0, 1, 2, 3])));
+}
+
+#[test]
+fn g27_a_refused_join_does_not_shorten_the_retention_of_an_empty_group() {
+    const DAY_MS: i64 = 24 * 60 * 60 * 1000;
+    let mut world = World::new();
+    assert_eq!(world.commit(-1, "", 5), Ok(()));
+    let one = world.enter("a");
+    world.wall_ms += 8 * DAY_MS;
+    world.beat(ConsumerHeartbeat { epoch: LEAVE, ..silent(&one, None) }).unwrap();
+    let ask = world.join(classic("stranger", &[]));
+    assert_eq!(world.joined(ask).unwrap().unwrap_err().0, GroupError::UnknownMember);
+    world.pass(601);
+    assert_eq!(world.committed(), Ok(Some(5)));
+    world.wall_ms += 8 * DAY_MS;
+    world.pass(601);
+    assert_eq!(world.committed(), Ok(None));
+}
+
+#[test]
 fn g13_changes_of_subscriptions_and_topics_begin_an_epoch() {
     let mut world = World::new();
     let mut one = world.enter("a");
