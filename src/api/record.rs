@@ -173,7 +173,7 @@ impl Records {
         Ok(Self { partition, batches, from, next })
     }
 
-    /// Whether there is nothing to deliver: the read returned at most transaction markers and aborted transactions.
+    /// Whether there is nothing to deliver: the read was empty, or held only transaction markers and aborted records.
     pub(super) fn is_void(&self) -> bool {
         self.batches.is_empty()
     }

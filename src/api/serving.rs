@@ -124,7 +124,8 @@ impl Serving {
         self
     }
 
-    /// Sets the per-core state like [`Config::resident`], replacing any that was configured earlier.
+    /// Colocates application state with its partitions; see [`Config::resident`]. A node has only one resident type, so
+    /// this call replaces any earlier call to `resident`.
     #[must_use]
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);

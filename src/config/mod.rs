@@ -413,7 +413,7 @@ pub struct Admin {
 /// Which clients may see message contents on the admin page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminMessages {
-    /// The page shows no messages.
+    /// The admin web page never shows the contents of the messages stored in topics.
     Nowhere,
     /// Only browsers on the node's own host see messages.
     Loopback,

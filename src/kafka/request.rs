@@ -190,7 +190,8 @@ pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
 pub(super) const LOGIN: Token = Token(PART_MASK - 8);
 
 impl Header {
-    /// Returns the token for the partition with the index `part` in this request.
+    /// Returns the token for one part of this request, usually a partition. `part` is the part's position within the
+    /// request, not a partition's index in its topic.
     pub fn token(&self, part: usize) -> Token {
         Token(self.number << PART_BITS | (part as u64 & PART_MASK))
     }

@@ -245,7 +245,8 @@ pub struct Topic {
 pub struct PartitionState {
     /// The leader, which is always in `isr`; `None` while the partition is offline.
     pub leader: Option<NodeId>,
-    /// The leader epoch. It increases when the partition changes or loses its leader, and when a replica is removed.
+    /// The leader epoch. It increases whenever `leader` changes, including to or from `None`, and whenever a replica is
+    /// removed.
     pub leader_epoch: LeaderEpoch,
     /// The partition epoch, which grows with every change to this state and fences stale ISR proposals.
     pub partition_epoch: PartitionEpoch,

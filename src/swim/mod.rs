@@ -114,6 +114,7 @@ const GREETED_MAX: usize = 256;
 /// Maximum number of outgoing datagrams queued for the driver. Further datagrams are dropped, which the protocol treats
 /// as packet loss.
 const OUTBOX_DATAGRAMS_MAX: usize = 8192;
-/// Maximum number of boot ids (random, one per process start) kept for members that were removed from the table. A
-/// sender with one of these ids must pass a new challenge, because its datagrams may be replays.
+/// Maximum number of boot ids kept for members that were removed from the table. A boot id is a random number that a
+/// process picks when it starts. A sender with a removed member's boot id must pass a new challenge, because its
+/// datagrams may be replays.
 const RETIRED_MAX: usize = 1024;

@@ -178,8 +178,8 @@ pub struct BatchProducer {
 const NO_SEQUENCE: Sequence = Sequence(u32::MAX);
 
 impl BatchProducer {
-    /// Returns the id and epoch of `producer` with no sequence number. A node uses this when it writes a transactional
-    /// batch on the producer's behalf.
+    /// Copies the id and epoch from `producer`, and sets the base sequence to -1 ("none"). A node uses this when it
+    /// writes a transactional batch on the producer's behalf.
     pub fn without_sequence(producer: Producer) -> Self {
         Self { id: producer.id, epoch: producer.epoch, base_sequence: NO_SEQUENCE }
     }
@@ -436,7 +436,8 @@ pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, 
     validate_counted(records, limits, &mut Excess::default())
 }
 
-/// Like [`validate_produced`], but also updates `excess`, which measures the work caused by extreme compression ratios.
+/// Like [`validate_produced`], but also counts in `excess` how many bytes each batch decompressed to beyond
+/// `UNPACKED_PER_BYTE_MAX` times its compressed size.
 pub(crate) fn validate_counted<'a>(
     records: &'a [u8],
     limits: Limits,

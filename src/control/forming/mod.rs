@@ -91,7 +91,7 @@ pub enum Standing {
         /// Hash of the founders that the node proposes; `None` until it has a proposal.
         proposes: Option<Digest>,
     },
-    /// The node permanently belongs to `cluster`. A node that joined later knows the founders from the
+    /// The node permanently belongs to `cluster`. A node that joined an existing cluster learned the founders from the
     /// [`JoinAnswer::Welcome`] that it received.
     Formed {
         /// The cluster that the node is in.

@@ -209,7 +209,7 @@ pub enum Change {
     Join(Vec<NodeId>),
     /// These nodes are dead or will be removed, so their replicas move to other nodes.
     Leave(Vec<NodeId>),
-    /// The node `with` replaces the node `dead`.
+    /// One node takes the place of a dead node.
     Replace {
         /// The node whose replicas move away.
         dead: NodeId,

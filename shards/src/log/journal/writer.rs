@@ -9,7 +9,8 @@
 //! group, so groups grow with the load and no entry waits forever. The group is made durable as follows:
 //! - If only one of its chunks is still unwritten, that chunk's write includes a sync.
 //! - If several are unwritten, they are written first and then synced together.
-//! - Chunks that were written before the group was formed get a separate sync too.
+//! - If some were written before the group was formed, a separate sync operation makes them durable. A write that
+//!   includes a sync covers only its own chunk.
 //!
 //! The first chunk after a restart is an empty one, the *barrier*. No other chunk is written until the barrier is
 //! durable; `recovery.rs` explains why. The barrier is deferred until the first append, so a run without appends does

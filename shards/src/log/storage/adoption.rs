@@ -53,8 +53,8 @@ pub(super) struct Adoptions {
     hot_until: Instant,
     /// Sequence number of the last chunk in the most recently filled journal file.
     full: u64,
-    /// The appends since the last journal file filled, as `(chunk sequence number, log, bytes)`. Consecutive appends to
-    /// the same log in the same chunk are merged into one entry.
+    /// One `(chunk sequence number, log, bytes)` entry per append, oldest first. A journal file's entries are removed
+    /// once that file is full. Consecutive appends to the same log in the same chunk share one entry.
     appended: VecDeque<(u64, Slot, u64)>,
     /// Logs whose segment writes are suspended until they can link a journal file as a segment.
     waiting: Vec<Slot>,

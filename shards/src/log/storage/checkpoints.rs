@@ -54,7 +54,7 @@ pub(super) struct Checkpoints {
     flushed_then: u64,
     /// When the last checkpoint was completed.
     ended: Instant,
-    /// When the next checkpoint is due even if the journal hardly grows; see [`REST_MAX`].
+    /// The deadline for starting the next checkpoint, even if the journal has almost stopped growing; see [`REST_MAX`].
     rest_at: Option<Instant>,
     /// Whether the checkpoint in progress is the final checkpoint of a clean shutdown.
     is_last: bool,
@@ -548,7 +548,8 @@ impl Storage {
         }
     }
 
-    /// Abandons the checkpoint. The next one repeats the syncs of every log that was not encoded yet.
+    /// Abandons the checkpoint. Logs for which it was still syncing files are marked as unsynced again, so that the
+    /// next checkpoint repeats their syncs.
     fn give_up_syncs(&mut self) {
         let State::Syncing(syncing) = &mut self.checkpoints.state else { return };
         syncing.failed = true;

@@ -156,8 +156,8 @@ impl Compactions {
         self.is_turn_over = false;
     }
 
-    /// Removes a dropped log from the schedule. A job that is compacting the log continues until the log's folder is
-    /// due for removal.
+    /// Removes a dropped log from the schedule. This does not stop a running compaction of the log. That job is
+    /// cancelled later, just before the log's folder is removed.
     pub fn on_dropped(&mut self, slot: Slot) {
         self.forget(slot);
         self.damaged.remove(&slot);

@@ -21,8 +21,8 @@ impl Storage {
         op
     }
 
-    /// Returns the next physical disk operation. If a segment is a hard-linked journal file, `views` translates a read
-    /// of the segment into reads of that file.
+    /// Returns the next physical disk operation. Operations pass through `self.views`, which handles segments that are
+    /// hard links to journal files: it turns a read of such a segment into reads of that file.
     fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         while let Some(op) = self.poll_any_op(now, noted) {
             if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(UnderWay::Return(_))))

@@ -58,7 +58,7 @@ impl Cluster {
         Self::with(ReplicationConfig::default(), u64::MAX)
     }
 
-    /// Creates three nodes with one shard each, which have recovered and are registered.
+    /// Creates three nodes with one shard each. On return, every node has finished recovery and is registered.
     pub fn with(replication: ReplicationConfig, tail_bytes_max: u64) -> Self {
         let mut cluster = Self {
             rigs: BTreeMap::new(),

@@ -17,8 +17,8 @@ use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, St
 /// The delay before retrying an append that the log could not accept.
 const STALL_WAIT: Duration = Duration::from_millis(10);
 
-/// The number of consecutive refusals that one [`Refusal::Unavailable`] counts as. A high count gives the retry a long
-/// backoff.
+/// After a [`Refusal::Unavailable`], the follower raises the partition's count of failed tries to at least this value.
+/// The backoff grows with that count, so even the first such refusal causes a long wait.
 const UNAVAILABLE_TRIES: u32 = 8;
 
 /// An append failed because the log temporarily cannot accept records.
