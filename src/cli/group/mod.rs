@@ -16,11 +16,14 @@ use serde_json::{Value, json};
 use self::args::{GroupArgs, GroupCommand, Position, ResetArgs};
 use crate::cli::NodeArgs;
 use crate::cli::connect::Connection;
-use crate::cli::output::{Align, Outcome, Table, count, or_dash, pretty, print, printable, words_of};
+use crate::cli::output::{
+    Align, Outcome, Table, check_code, count, or_dash, pretty, print, printable, words_of,
+};
 use crate::cli::progress::step;
-use crate::cli::topic::{Leader, ask_offsets, leaders, metadata, name_of, offsets, offsets_at};
+use crate::cli::topic::{Leader, ask_offsets, metadata, name_of, offsets, offsets_at};
 use crate::error::{ExitStatus, Failure};
 use crate::groups::subscription::Assignment;
+use crate::kafka::messages::cluster::DescribeClusterRequest;
 use crate::kafka::messages::consumer_describe::{self, ConsumerGroupDescribeRequest};
 use crate::kafka::messages::coordinator::FindCoordinatorRequest;
 use crate::kafka::messages::groups::{
@@ -33,7 +36,7 @@ use crate::kafka::messages::metadata::MetadataResponse;
 type Partition = (String, i32);
 /// The error codes returned while a group's coordinator is loading, is unavailable or has moved.
 const NOT_READY: [i16; 3] = [14, 15, 16];
-/// Backoff before retrying coordinator discovery.
+/// Backoff between two attempts to reach the coordinators.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The error code for a group that does not exist or does not use the requested protocol.
 const UNKNOWN_GROUP: i16 = 69;
@@ -54,24 +57,56 @@ fn refused(group: &str, code: i16) -> Failure {
     Failure::new(ExitStatus::Refused, format!("{}: {}", printable(group), words_of(code)))
 }
 
-/// Connects to a group's coordinator, with retries: the coordinator is briefly unavailable when groups are first used,
-/// or after a node goes down.
-fn coordinator(node: &NodeArgs, group: &str) -> Result<Connection, Failure> {
-    let until = Instant::now() + node.timeout();
-    loop {
-        match find_coordinator(node, group)? {
-            Ok(client) => return Ok(client),
-            Err(code) if !NOT_READY.contains(&code) || Instant::now() >= until => {
-                return Err(refused(group, code));
-            }
-            Err(_) => std::thread::sleep(PAUSE),
+/// The failure of one attempt to reach a coordinator.
+enum AttemptError {
+    /// A failover or the loading of groups may be in progress, so a later attempt may succeed.
+    Transient(Failure),
+    Final(Failure),
+}
+
+impl AttemptError {
+    fn of_code(subject: &str, code: i16) -> Self {
+        let failure = refused(subject, code);
+        if NOT_READY.contains(&code) { Self::Transient(failure) } else { Self::Final(failure) }
+    }
+
+    /// Classifies the failure of a call to an advertised address. The cluster advertises a dead node until it is fenced.
+    fn of_broker(failure: Failure) -> Self {
+        match failure.status {
+            ExitStatus::Unreachable => Self::Transient(failure),
+            _ => Self::Final(failure),
         }
     }
 }
 
-/// Tries once to connect to the group's coordinator. Returns `Ok(Err(code))`, with the Kafka error code, if no
-/// coordinator is ready.
-fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Connection, i16>, Failure> {
+impl From<Failure> for AttemptError {
+    fn from(failure: Failure) -> Self {
+        Self::Final(failure)
+    }
+}
+
+/// Repeats `attempt` after transient failures, until `--timeout` has passed.
+fn retry<T>(node: &NodeArgs, attempt: impl Fn() -> Result<T, AttemptError>) -> Result<T, Failure> {
+    let until = Instant::now() + node.timeout();
+    loop {
+        // The clock is read first, because one attempt on a silent host takes the whole timeout.
+        let is_last = Instant::now() >= until;
+        match attempt() {
+            Ok(value) => return Ok(value),
+            Err(AttemptError::Transient(_)) if !is_last => std::thread::sleep(PAUSE),
+            Err(AttemptError::Transient(failure) | AttemptError::Final(failure)) => return Err(failure),
+        }
+    }
+}
+
+/// Connects to a group's coordinator, with retries: the coordinator is briefly unavailable when groups are first used,
+/// or after a node goes down.
+fn coordinator(node: &NodeArgs, group: &str) -> Result<Connection, Failure> {
+    retry(node, || find_coordinator(node, group))
+}
+
+/// Tries once to connect to the group's coordinator.
+fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Connection, AttemptError> {
     let request = FindCoordinatorRequest { key: group.to_owned(), ..FindCoordinatorRequest::default() };
     let request = FindCoordinatorRequest { coordinator_keys: vec![group.to_owned()], ..request };
     let answer = node.connect()?.call(1, &request)?;
@@ -81,26 +116,41 @@ fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Result<Connection, i
         None => (answer.error_code, answer.node_id, &answer.host, answer.port),
     };
     if code != 0 {
-        return Ok(Err(code));
+        return Err(AttemptError::of_code(group, code));
     }
-    let mut client = Leader::new(id, host, port).connect(node)?;
+    let mut client = Leader::new(id, host, port).connect(node).map_err(AttemptError::of_broker)?;
     let request =
         DescribeGroupsRequest { groups: vec![group.to_owned()], ..DescribeGroupsRequest::default() };
-    let answer = client.call(1, &request)?;
+    let answer = client.call(1, &request).map_err(AttemptError::of_broker)?;
     let code = answer.groups.first().map_or(0, |group| group.error_code);
-    Ok(if NOT_READY.contains(&code) { Err(code) } else { Ok(client) })
+    if NOT_READY.contains(&code) { Err(AttemptError::of_code(group, code)) } else { Ok(client) }
 }
 
-fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let cluster = metadata(&mut node.connect()?, Some(&[]))?;
-    let mut groups: Vec<ListedGroup> = Vec::new();
-    for broker in leaders(&cluster) {
-        let answer = broker.connect(node)?.call(4, &ListGroupsRequest::default())?;
+/// Tries once to collect the groups of all unfenced nodes. Fails unless each of them answers.
+fn collect_groups(node: &NodeArgs) -> Result<Vec<ListedGroup>, AttemptError> {
+    // Unlike Metadata, DescribeCluster leaves out a node as soon as it is fenced.
+    let cluster = node.connect()?.call(0, &DescribeClusterRequest::default())?;
+    check_code(cluster.error_code, cluster.error_message.as_deref())?;
+    if cluster.brokers.is_empty() {
+        let failure = Failure::new(ExitStatus::Refused, "all nodes are fenced at the moment; try again");
+        return Err(AttemptError::Transient(failure));
+    }
+    let mut groups = Vec::new();
+    for broker in &cluster.brokers {
+        let answer = Leader::new(broker.broker_id, &broker.host, broker.port)
+            .connect(node)
+            .and_then(|mut client| client.call(4, &ListGroupsRequest::default()))
+            .map_err(AttemptError::of_broker)?;
         if answer.error_code != 0 {
-            return Err(refused(&format!("node {}", broker.id), answer.error_code));
+            return Err(AttemptError::of_code(&format!("node {}", broker.broker_id), answer.error_code));
         }
         groups.extend(answer.groups);
     }
+    Ok(groups)
+}
+
+fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut groups = retry(node, || collect_groups(node))?;
     groups.sort_by(|a, b| a.group_id.cmp(&b.group_id));
     // A node with several addresses lists its groups at each of them.
     groups.dedup();
@@ -317,18 +367,29 @@ fn json_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> Value {
 }
 
 fn delete(args: &GroupArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    // A wrong address or login is reported once, not for each group.
+    args.node.connect()?;
     let mut outcome = Outcome::new(args.node.json);
+    let mut status = ExitStatus::Refused;
     for name in &args.names {
         let request = DeleteGroupsRequest { groups_names: vec![name.clone()] };
-        let answer = coordinator(&args.node, name)?.call(0, &request)?;
-        match answer.results.first().map_or(-1, |result| result.error_code) {
-            0 => {
+        let answer = coordinator(&args.node, name).and_then(|mut client| client.call(0, &request));
+        match answer.map(|answer| answer.results.first().map_or(-1, |result| result.error_code)) {
+            Ok(0) => {
                 outcome.done(format!("deleted {}", printable(name)), json!({"group": name, "deleted": true}))
             }
-            code => outcome.failed(&printable(name), code, None),
+            Ok(code) => outcome.failed(&printable(name), code, None),
+            Err(failure) if failure.status == ExitStatus::Refused => outcome.failures.push(failure.message),
+            Err(failure) => {
+                status = failure.status;
+                outcome.failures.push(format!("{}: {}", printable(name), failure.message));
+            }
         }
     }
-    outcome.finish(&[], 0, out)
+    outcome.finish(&[], 0, out).map_err(|failure| match failure.status {
+        ExitStatus::Refused => Failure::new(status, failure.message),
+        _ => failure,
+    })
 }
 
 fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
@@ -349,10 +410,30 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
     }
     let known = metadata(&mut args.node.connect()?, Some(&names))?;
     let wanted = wanted(args, &known, &before)?;
-    let after = positions(args, &known, &wanted)?;
-    if args.execute {
-        commit(&mut client, &args.group, &after)?;
+    let mut after = positions(args, &known, &wanted)?;
+    let refusals = if args.execute { commit(&mut client, &args.group, &after)? } else { BTreeMap::new() };
+    after.retain(|at, _| !refusals.contains_key(at));
+    if !after.is_empty() {
+        print_reset(args, &before, &after, out)?;
     }
+    let Some(&first) = refusals.values().next() else { return Ok(()) };
+    if after.is_empty() && refusals.values().all(|&code| code == first) {
+        return Err(refused(&args.group, first));
+    }
+    let lines: Vec<String> = refusals
+        .iter()
+        .map(|((topic, index), &code)| format!("{}:{index}: {}", printable(topic), words_of(code)))
+        .collect();
+    Err(Failure::new(ExitStatus::Refused, lines.join("\n")))
+}
+
+/// Prints the old and the new offset of each partition in `after`.
+fn print_reset(
+    args: &ResetArgs,
+    before: &BTreeMap<Partition, i64>,
+    after: &BTreeMap<Partition, i64>,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
     if args.node.json {
         let partition = |((topic, partition), offset): (&Partition, &i64)| {
             let before = before.get(&(topic.clone(), *partition));
@@ -369,7 +450,7 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
         ("AFTER", Align::Right),
     ];
     let mut table = Table::new(&columns);
-    for (at, offset) in &after {
+    for (at, offset) in after {
         let before = or_dash(before.get(at));
         table.row([printable(&at.0), at.1.to_string(), before, offset.to_string()]);
     }
@@ -390,11 +471,17 @@ fn wanted(
     let mut all = Vec::new();
     for target in &args.targets {
         let topic = known.topics.iter().find(|topic| name_of(topic) == target.topic);
-        let partitions = topic.into_iter().flat_map(|topic| &topic.partitions).map(|p| p.partition_index);
+        let topic = topic.ok_or_else(|| refused(&target.topic, 3))?;
+        if topic.error_code != 0 {
+            return Err(refused(&target.topic, topic.error_code));
+        }
+        let partitions = topic.partitions.iter().map(|p| p.partition_index);
         let chosen: Vec<i32> =
             partitions.filter(|index| target.partition.is_none_or(|wanted| wanted == *index)).collect();
         if chosen.is_empty() {
-            return Err(refused(&target.topic, 3));
+            let partitions = count(topic.partitions.len(), "partition");
+            let words = format!("{target}: the topic has {partitions}, counted from 0");
+            return Err(Failure::new(ExitStatus::Refused, words));
         }
         all.extend(chosen.into_iter().map(|index| (target.topic.clone(), index)));
     }
@@ -441,7 +528,12 @@ fn positions(
     Ok(all)
 }
 
-fn commit(client: &mut Connection, group: &str, offsets: &BTreeMap<Partition, i64>) -> Result<(), Failure> {
+/// Commits the offsets. Returns the error code of each partition that the coordinator refused.
+fn commit(
+    client: &mut Connection,
+    group: &str,
+    offsets: &BTreeMap<Partition, i64>,
+) -> Result<BTreeMap<Partition, i16>, Failure> {
     let mut topics: Vec<OffsetCommitRequestTopic> = Vec::new();
     for ((name, partition_index), offset) in offsets {
         if topics.last().is_none_or(|last| last.name != *name) {
@@ -458,13 +550,15 @@ fn commit(client: &mut Connection, group: &str, offsets: &BTreeMap<Partition, i6
     let request =
         OffsetCommitRequest { group_id: group.to_owned(), topics, ..OffsetCommitRequest::default() };
     let answer = client.call(2, &request)?;
-    let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
-    match partitions.find(|partition| partition.error_code != 0).map(|partition| partition.error_code) {
-        None => Ok(()),
-        // Only members may commit while a group has some.
-        Some(25) => Err(refused(group, 68)),
-        Some(code) => Err(refused(group, code)),
+    let mut refusals = BTreeMap::new();
+    for topic in &answer.topics {
+        for partition in topic.partitions.iter().filter(|partition| partition.error_code != 0) {
+            // Only members may commit while a group has some.
+            let code = if partition.error_code == 25 { 68 } else { partition.error_code };
+            refusals.insert((topic.name.clone(), partition.partition_index), code);
+        }
     }
+    Ok(refusals)
 }
 
 #[cfg(test)]
