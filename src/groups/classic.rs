@@ -269,9 +269,11 @@ impl Group {
             return Err(GroupError::InconsistentProtocol);
         }
         if join.member.is_empty() {
-            self.weigh(join)?;
-            let id = new_id(cx.draw, join.instance.as_ref().unwrap_or(&join.client_id));
             let known = join.instance.as_ref().and_then(|instance| self.statics.get(instance)).cloned();
+            if known.is_none() {
+                self.weigh(join)?;
+            }
+            let id = new_id(cx.draw, join.instance.as_ref().unwrap_or(&join.client_id));
             if let Some(old) = known {
                 self.replace(cx, ask, join, &old, id);
             } else if join.needs_id && join.instance.is_none() {

@@ -103,7 +103,8 @@ pub fn to_classic(image: &Image, group: &ConsumerGroup) -> ClassicGroup {
         }
     };
     ClassicGroup {
-        generation: group.epoch,
+        // No member has heard of a later epoch, so members that were up to date can still commit.
+        generation: group.target_epoch,
         protocol_type: CONSUMER.to_owned(),
         leader: group.members.keys().next().cloned().unwrap_or_default(),
         since_ms: group.since_ms,

@@ -89,8 +89,8 @@ impl Known {
         replies.extend(waiting.map(|(ask, reply)| (ask, reply.refuse(error))));
     }
 
-    /// Returns the partitions whose committed offsets have expired. Only offsets committed before the wall-clock time
-    /// `oldest_ms` can expire.
+    /// Returns the partitions whose committed offsets have expired or belong to a deleted topic. Only offsets
+    /// committed before the wall-clock time `oldest_ms` can expire.
     pub fn old_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
         let (is_empty, since_ms) = (self.group.is_empty(), self.group.since_ms());
         let subscribed = self.group.subscribed(image);
@@ -104,6 +104,8 @@ impl Known {
             }
         };
         let all = self.offsets.topics().flat_map(|(topic, all)| all.iter().map(move |(p, k)| (topic, *p, k)));
-        all.filter(|(topic, _, kept)| is_old(topic, kept)).map(|(topic, p, _)| (topic.clone(), p)).collect()
+        all.filter(|(topic, _, kept)| is_old(topic, kept) || !kept.is_current(image, topic))
+            .map(|(topic, p, _)| (topic.clone(), p))
+            .collect()
     }
 }

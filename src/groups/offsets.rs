@@ -1,7 +1,8 @@
 //! A group's committed offsets: the in-memory table, and the record format in `__consumer_offsets`.
 //!
 //! This module is pure. The records have Kafka's format, so that tools can read the topic. A key names the group, the
-//! topic and the partition. The latest record for a key wins, and a record without a value removes the offset.
+//! topic and the partition. The latest record for a key wins, and a record without a value removes the offset. A
+//! record header holds the topic's id, so that a new topic of the same name does not inherit the offset.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +10,8 @@ use bytes::{Buf, BufMut};
 
 use super::record::Record;
 use highwater_metadata::groups::request::{Committed, FetchedOffsets};
+use highwater_metadata::image::Image;
+use highwater_shards::ids::TopicId;
 
 /// The key version of offset records. Kafka uses version 2 for group state, which Highwater keeps in the metadata log.
 const KEY_VERSION: u16 = 1;
@@ -19,6 +22,15 @@ const VALUE_VERSION: u16 = 3;
 pub struct Kept {
     pub committed: Committed,
     pub at_ms: i64,
+    /// The id that the topic had at the commit; `None` if the record does not say.
+    pub topic_id: Option<TopicId>,
+}
+
+impl Kept {
+    /// Whether the offset belongs to the topic that has the name `topic` now.
+    pub fn is_current(&self, image: &Image, topic: &str) -> bool {
+        self.topic_id.is_none_or(|id| image.topic(topic).is_some_and(|topic| topic.id == id))
+    }
 }
 
 /// The committed offsets of one group, by topic and partition.
@@ -39,15 +51,19 @@ impl Offsets {
     }
 
     /// Returns the committed offsets of the given partitions, or all committed offsets if `topics` is `None`.
-    pub fn fetch(&self, topics: Option<&[(String, Vec<i32>)]>) -> FetchedOffsets {
+    pub fn fetch(&self, image: &Image, topics: Option<&[(String, Vec<i32>)]>) -> FetchedOffsets {
+        let committed = |topic: &str, partition| {
+            let kept = self.get(topic, partition).filter(|kept| kept.is_current(image, topic))?;
+            Some(kept.committed.clone())
+        };
         let Some(topics) = topics else {
             let of = |(topic, all): (&String, &BTreeMap<i32, Kept>)| {
-                (topic.clone(), all.iter().map(|(&p, kept)| (p, Some(kept.committed.clone()))).collect())
+                let found: Vec<_> =
+                    all.keys().filter_map(|&p| Some((p, Some(committed(topic, p)?)))).collect();
+                (!found.is_empty()).then(|| (topic.clone(), found))
             };
-            return self.0.iter().map(of).collect();
+            return self.0.iter().filter_map(of).collect();
         };
-        let committed =
-            |topic: &str, partition| self.get(topic, partition).map(|kept| kept.committed.clone());
         let of = |(topic, partitions): &(String, Vec<i32>)| {
             (topic.clone(), partitions.iter().map(|&p| (p, committed(topic, p))).collect())
         };
@@ -103,7 +119,7 @@ impl Record for Change {
         self.group.len()
             + self.topic.len()
             + self.new.as_ref().map_or(0, |kept| kept.committed.metadata.len())
-            + 64
+            + 96
     }
 
     fn key(&self) -> Vec<u8> {
@@ -116,7 +132,7 @@ impl Record for Change {
     }
 
     fn value(&self) -> Option<Vec<u8>> {
-        let Kept { committed, at_ms } = self.new.as_ref()?;
+        let Kept { committed, at_ms, .. } = self.new.as_ref()?;
         let mut out = Vec::with_capacity(24 + committed.metadata.len());
         out.put_u16(VALUE_VERSION);
         out.put_i64(committed.offset);
@@ -126,7 +142,11 @@ impl Record for Change {
         Some(out)
     }
 
-    fn decode(mut key: &[u8], value: Option<&[u8]>) -> Option<Self> {
+    fn topic_id(&self) -> Option<TopicId> {
+        self.new.as_ref()?.topic_id
+    }
+
+    fn decode(mut key: &[u8], value: Option<&[u8]>, topic_id: Option<TopicId>) -> Option<Self> {
         // Version 0 has the same fields.
         if key.try_get_u16().ok()? > KEY_VERSION {
             return None;
@@ -134,20 +154,20 @@ impl Record for Change {
         let (group, topic) = (get_text(&mut key)?, get_text(&mut key)?);
         let partition = key.try_get_i32().ok()?;
         let new = match value {
-            Some(value) => Some(decode_value(value)?),
+            Some(value) => Some(decode_value(value, topic_id)?),
             None => None,
         };
         Some(Self { group, topic, partition, new })
     }
 }
 
-fn decode_value(mut value: &[u8]) -> Option<Kept> {
+fn decode_value(mut value: &[u8], topic_id: Option<TopicId>) -> Option<Kept> {
     let version = value.try_get_u16().ok()?;
     let offset = value.try_get_i64().ok()?;
     let leader_epoch = if version >= 3 { value.try_get_i32().ok()? } else { -1 };
     let metadata = get_text(&mut value)?;
     let at_ms = value.try_get_i64().ok()?;
-    Some(Kept { committed: Committed { offset, leader_epoch, metadata }, at_ms })
+    Some(Kept { committed: Committed { offset, leader_epoch, metadata }, at_ms, topic_id })
 }
 
 #[cfg(test)]
@@ -160,7 +180,7 @@ mod tests {
 
     fn change(partition: i32, offset: Option<i64>) -> Change {
         let committed = |offset| Committed { offset, leader_epoch: 4, metadata: "there".into() };
-        let new = offset.map(|offset| Kept { committed: committed(offset), at_ms: 77 });
+        let new = offset.map(|offset| Kept { committed: committed(offset), at_ms: 77, topic_id: None });
         Change { group: "billing".into(), topic: "orders".into(), partition, new }
     }
 

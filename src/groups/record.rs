@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use highwater_shards::batch::{self, Attributes, BatchProducer, BatchWriter, Records};
-use highwater_shards::ids::ProducerId;
+use highwater_shards::ids::{ProducerId, TopicId};
 use highwater_shards::transaction::marker::TxnMarker;
 use highwater_shards::transaction::{Outcome, Producer};
 
@@ -11,6 +11,8 @@ pub const APPEND_BYTES_MAX: usize = 512 * 1024;
 /// Maximum decompressed size of one batch's records, in bytes. The coordinator never writes a larger
 /// batch, but another tool could.
 const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The key of the record header that holds [`Record::topic_id`].
+const TOPIC_ID: &[u8] = b"topic-id";
 
 /// A record of a compacted internal topic.
 pub trait Record: Sized {
@@ -22,8 +24,13 @@ pub trait Record: Sized {
     /// Encodes the record's value. Returns `None` for a tombstone.
     fn value(&self) -> Option<Vec<u8>>;
 
+    /// Returns the id of the topic that the record is about, if it is about one.
+    fn topic_id(&self) -> Option<TopicId> {
+        None
+    }
+
     /// Decodes a record. Returns `None` if it is of another kind, such as a record that another tool wrote.
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Option<Self>;
+    fn decode(key: &[u8], value: Option<&[u8]>, topic_id: Option<TopicId>) -> Option<Self>;
 }
 
 /// A record or a transaction marker that was read from an internal topic.
@@ -53,7 +60,9 @@ pub fn replay<R: Record>(mut batches: &[u8], mut take: impl FnMut(Logged<R>)) ->
         let records = batch::plain_records(&header, bytes, BATCH_BYTES_MAX, &mut plain).ok()?;
         for record in Records::new(&header, records) {
             let record = record.ok()?;
-            match (record.key.and_then(|key| R::decode(key, record.value)), producer) {
+            let header = record.headers().find(|(key, _)| *key == TOPIC_ID).and_then(|(_, value)| value);
+            let topic_id = header.and_then(|id| id.try_into().ok()).map(TopicId::from_bytes);
+            match (record.key.and_then(|key| R::decode(key, record.value, topic_id)), producer) {
                 (Some(record), None) => take(Logged::Plain(record)),
                 (Some(record), Some(producer)) => take(Logged::Pending(producer, record)),
                 (None, _) => {}
@@ -77,7 +86,9 @@ pub fn batches<'a, R: Record + 'a>(
         if batch.bytes() > APPEND_BYTES_MAX {
             all.push(finish(std::mem::take(&mut batch)));
         }
-        batch.push(wall_ms, Some(&record.key()), record.value().as_deref(), &[]);
+        let topic_id = record.topic_id().map(TopicId::to_bytes);
+        let header = topic_id.as_ref().map(|id| (TOPIC_ID, Some(&id[..])));
+        batch.push(wall_ms, Some(&record.key()), record.value().as_deref(), header.as_slice());
     }
     all.push(finish(batch));
     all

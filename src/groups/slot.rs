@@ -137,6 +137,15 @@ impl<W, R: Record> Slot<W, R> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
     }
 
+    /// Removes and returns all commits, unless an operation is in flight. The commits count as completed.
+    pub fn abandon(&mut self) -> Vec<Commit<W, R>> {
+        if self.asked.is_some() {
+            return Vec::new();
+        }
+        self.appending.append(&mut self.waiting);
+        self.end_appending()
+    }
+
     /// Returns the next time to call [`Self::poll_op`], assuming that no response or commit arrives first.
     pub fn due(&self) -> Option<Instant> {
         let has_work = self.phase != Phase::Ready || !self.waiting.is_empty();

@@ -308,7 +308,8 @@ impl Group {
         let kept = &member.kept;
         let has_subscription = beat.topics.is_some() || beat.pattern.is_some();
         let is_whole = beat.rebalance_timeout_ms.is_some() && has_subscription && beat.owned.is_some();
-        let is_told = beat.epoch == 0 || is_whole || plain(&before.assigned) != plain(&kept.assigned);
+        let has_changed = !each(&before.assigned).eq(each(&kept.assigned));
+        let is_told = beat.epoch == 0 || is_whole || has_changed || member.reports.is_behind(&kept.revoking);
         Ok(MemberState {
             member: id.clone(),
             epoch: kept.epoch,

@@ -45,6 +45,12 @@ impl Reports {
             each(new).filter(|partition| is_new(partition) || unreported.contains(partition)).collect();
     }
 
+    /// Whether the member's reports show that it may have missed its current assignment. librdkafka does not ask
+    /// again after a heartbeat has timed out, so the coordinator repeats the assignment.
+    pub fn is_behind(&self, revoking: &Partitions) -> bool {
+        self.unreported.as_ref().is_some_and(|unreported| !unreported.is_empty() || !revoking.is_empty())
+    }
+
     /// Whether the revocation of `revoking` must wait for a report. A wait that begins now ends at `deadline`.
     ///
     /// Only topics for which `is_subscribed` holds are awaited, because clients do not look up other topics.

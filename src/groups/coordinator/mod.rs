@@ -206,7 +206,8 @@ impl Coordinator {
             .iter()
             .flat_map(|(group, known)| known.offsets.topics().map(move |topic| (group, topic)));
         topics.flat_map(|(group, (topic, partitions))| {
-            partitions.iter().map(|(&partition, kept)| GroupOffset {
+            let current = partitions.iter().filter(|(_, kept)| kept.is_current(&self.image, topic));
+            current.map(|(&partition, kept)| GroupOffset {
                 group: group.clone(),
                 topic: topic.clone(),
                 partition,
@@ -510,8 +511,9 @@ impl Coordinator {
         let at_ms = self.wall_ms;
         let (mut changes, mut bytes) = (Vec::new(), 0);
         for (topic, partitions) in commit.topics {
+            let topic_id = self.image.topic(&topic).map(|topic| topic.id);
             for (partition, committed) in partitions {
-                let new = Some(Kept { committed, at_ms });
+                let new = Some(Kept { committed, at_ms, topic_id });
                 let change = Change { group: group.clone(), topic: topic.clone(), partition, new };
                 bytes += change.bytes_max();
                 if bytes > COMMIT_BYTES_MAX {
@@ -596,14 +598,21 @@ impl Coordinator {
 
     /// Handles a shard's response to operation `number`.
     pub fn on_answer(&mut self, number: u64, answer: Answer) {
-        let index = index_of(number);
+        let (index, has_lease) = (index_of(number), self.has_lease());
         let Some(slot) = self.slots.get_mut(&index) else { return };
         let heard = slot.on_answer(self.now, number, answer);
         if slot.due().is_some() {
             self.active.insert(index);
         }
         match heard {
-            Heard::Nothing => {}
+            Heard::Nothing if has_lease => {}
+            // The node may be cut off, and then the slot makes no progress until the outage ends.
+            Heard::Nothing => {
+                for commit in slot.abandon() {
+                    self.stats.commits_failed += 1;
+                    self.end(commit.group(), commit.waiter, Err(GroupError::NotCoordinator));
+                }
+            }
             Heard::Read { changes, is_first, read_back } => {
                 changes.into_iter().for_each(|logged| self.replay(index, logged));
                 for commit in read_back {

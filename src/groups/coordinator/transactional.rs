@@ -93,8 +93,8 @@ impl Coordinator {
     /// Returns the reply to an OffsetFetch request.
     pub(super) fn fetched(&self, fetch: &FetchOffsets, requires_stable: bool) -> GroupReply {
         let offsets = match self.groups.get(&fetch.group) {
-            Some(known) => known.offsets.fetch(fetch.topics.as_deref()),
-            None => Offsets::default().fetch(fetch.topics.as_deref()),
+            Some(known) => known.offsets.fetch(&self.image, fetch.topics.as_deref()),
+            None => Offsets::default().fetch(&self.image, fetch.topics.as_deref()),
         };
         let unstable: BTreeSet<_> =
             self.uncommitted.partitions(&fetch.group).take_while(|_| requires_stable).cloned().collect();

@@ -149,7 +149,8 @@ fn g13_a_partition_is_given_up_before_another_member_gets_it() {
     world.follow(&mut second);
     assert_eq!((second.epoch, &second.owned), (2, &orders(&[2, 3])));
     assert_eq!(world.described().state, "Stable");
-    // Nothing is told twice.
+    // An assignment that the member has reported is not repeated.
+    world.follow(&mut second);
     assert_eq!(world.beat(silent(&second, None)).unwrap().assigned, None);
 }
 
@@ -170,8 +171,8 @@ fn g13_a_report_from_before_an_assignment_releases_nothing() {
         // The first member is still applying its assignment.
         for _ in 0..3 {
             let state = world.beat(full(&first, &[])).unwrap();
-            assert_eq!((state.epoch, state.assigned), (1, Some(orders(&[0, 1, 2, 3]))));
-            assert_eq!(world.beat(silent(&first, None)).unwrap().assigned, None);
+            assert_eq!((state.epoch, &state.assigned), (1, &Some(orders(&[0, 1, 2, 3]))));
+            assert_eq!(world.beat(silent(&first, None)).unwrap(), state);
             world.follow(&mut second);
             assert_eq!(second.owned, orders(&[]));
         }
@@ -194,14 +195,32 @@ fn g13_a_later_assignment_is_not_revoked_before_it_is_reported() {
     assert_eq!(first.owned, orders(&[0, 1, 2, 3]));
     // The application is busy, so its client has not applied the assignment yet.
     let mut third = world.enter("c");
-    assert_eq!(world.beat(silent(&first, None)).unwrap().assigned, None);
-    assert_eq!(world.beat(full(&first, &[0, 1])).unwrap().assigned, Some(orders(&[0, 1, 2, 3])));
+    for beat in [silent(&first, None), full(&first, &[0, 1])] {
+        assert_eq!(world.beat(beat).unwrap().assigned, Some(orders(&[0, 1, 2, 3])));
+    }
     world.follow(&mut third);
     assert_eq!(third.owned, orders(&[]));
     world.follow(&mut first);
     world.follow(&mut first);
     world.follow(&mut third);
     assert_eq!((first.owned, third.owned), (orders(&[0, 1]), orders(&[2, 3])));
+}
+
+#[test]
+fn g13_an_assignment_is_repeated_until_the_member_reports_it() {
+    let mut world = World::new();
+    let (mut first, mut second) = (world.enter("a"), world.enter("b"));
+    world.follow(&mut second);
+    world.follow(&mut first);
+    let told = |world: &mut World, client: &Client| world.beat(silent(client, None)).unwrap().assigned;
+    // The response with the revocation may have timed out.
+    assert_eq!(told(&mut world, &first), Some(orders(&[0, 1])));
+    world.follow(&mut first);
+    world.follow(&mut second);
+    // So may the response with the new partitions.
+    assert_eq!(told(&mut world, &second), Some(orders(&[2, 3])));
+    world.follow(&mut second);
+    assert_eq!((told(&mut world, &first), told(&mut world, &second)), (None, None));
 }
 
 #[test]
@@ -530,12 +549,16 @@ fn g20_the_group_is_classic_again_when_the_last_new_member_goes() {
     let mut world = World::new();
     let old = world.alone();
     let new = world.enter("new");
+    let (settled, _) = world.rejoin(&old.member, &[0, 1]);
     let leave = ConsumerHeartbeat { epoch: LEAVE, ..silent(&new, None) };
     assert_eq!(world.beat(leave).unwrap().epoch, LEAVE);
     assert_eq!(world.state(), "PreparingRebalance");
-    let ask = world.join(classic(&old.member, &[0, 1, 2, 3]));
+    // The member keeps its partitions until it joins again.
+    assert_eq!(world.heartbeat(settled.generation, &old.member), Err(GroupError::Rebalancing));
+    assert_eq!(world.commit(settled.generation, &old.member, 5), Ok(()));
+    let ask = world.join(classic(&old.member, &[0, 1]));
     let joined = world.joined(ask).unwrap().unwrap();
-    assert_eq!((joined.leader == old.member, joined.generation), (true, old.generation + 3));
+    assert_eq!((joined.leader == old.member, joined.generation), (true, settled.generation + 1));
     world.sync(&joined, &[]);
     assert_eq!(world.state(), "Stable");
     // An empty group takes the protocol of whoever comes.

@@ -108,3 +108,38 @@ fn an_append_that_is_committed_after_its_timeout_is_read() {
     }));
     assert_eq!(world.committed(), Ok(Some(5)), "the next coordinator would find it");
 }
+
+#[test]
+fn g27_a_topic_that_is_created_again_inherits_no_offsets() {
+    let mut world = World::new();
+    assert_eq!(world.commit(-1, "", 5), Ok(()));
+    // The topic is deleted and created again while the group has no coordinator.
+    world.elect(OTHER, 2);
+    world.image = image(ME, 3);
+    world.image.remove_topic(ORDERS);
+    put_topic(&mut world.image, TopicId(7), "orders", std::iter::once(PartitionState::default()));
+    world.look();
+    world.work();
+    assert_eq!((world.committed(), world.groups.offsets().count()), (Ok(None), 0));
+    let ask =
+        world.ask(GroupRequest::FetchOffsets(FetchOffsets { group: "g".into(), topics: None, member: None }));
+    assert_eq!(world.reply(ask), Some(GroupReply::FetchOffsets(Ok(Vec::new()))));
+    world.pass(601);
+    assert_eq!(world.groups.stats().offsets, 0);
+    assert_eq!(world.commit(-1, "", 1), Ok(()));
+    assert_eq!(world.committed(), Ok(Some(1)));
+}
+
+#[test]
+fn g9_a_static_member_comes_back_to_a_full_group() {
+    let mut world = World::new();
+    let large = || Join { protocols: vec![("range".into(), vec![0; 500 << 10].into())], ..instance("", "a") };
+    let ask = world.join(large());
+    world.pass(3);
+    let one = world.joined(ask).unwrap().unwrap();
+    world.sync(&one, &[]);
+    let ask = world.join(Join { instance: Some("b".into()), ..large() });
+    assert_eq!(world.joined(ask).unwrap().unwrap_err().0, GroupError::GroupFull);
+    let ask = world.join(large());
+    assert_eq!(world.joined(ask).unwrap().map(|joined| joined.generation), Ok(one.generation));
+}

@@ -95,3 +95,21 @@ fn a_deposed_coordinator_sends_an_offset_fetch_to_its_successor() {
     world.elect(OTHER, 2);
     assert_eq!(world.committed(), Err(GroupError::NotCoordinator));
 }
+
+#[test]
+fn a_coordinator_that_is_cut_off_answers_its_queued_commits() {
+    let mut world = World::new();
+    world.answers = false;
+    let first = world.ask_commit(-1, "", 5);
+    let (number, ..) = world.groups.poll_op().unwrap();
+    let (queued, fetch) = (world.ask_commit(-1, "", 6), world.ask_committed());
+    world.groups.set_lease(Some(world.now));
+    world.groups.on_answer(number, Answer::Appended(Err(PartitionError::TimedOut)));
+    world.pass(1);
+    let (number, ..) = world.groups.poll_op().unwrap();
+    world.groups.on_answer(number, Answer::Located(Err(PartitionError::TimedOut)));
+    world.work();
+    assert_eq!(world.reply(first), Some(GroupReply::CommitOffsets(Err(GroupError::NotAvailable))));
+    assert_eq!(world.reply(queued), Some(GroupReply::CommitOffsets(Err(GroupError::NotCoordinator))));
+    assert_eq!(world.fetched(fetch), Some(Err(GroupError::Loading)));
+}

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use highwater_metadata::transactions::{Transaction, TxnState};
-use highwater_shards::ids::{PartitionIndex, ProducerEpoch, ProducerId};
+use highwater_shards::ids::{PartitionIndex, ProducerEpoch, ProducerId, TopicId};
 use highwater_shards::transaction::Producer;
 
 use crate::offsets::{get_text, put_text};
@@ -60,7 +60,7 @@ impl Record for Stored {
         Some(out)
     }
 
-    fn decode(key: &[u8], value: Option<&[u8]>) -> Option<Self> {
+    fn decode(key: &[u8], value: Option<&[u8]>, _: Option<TopicId>) -> Option<Self> {
         let id = get_text(&mut key.strip_prefix(&VERSION)?)?.into();
         match value {
             Some(value) => Some(Self(id, Some(get_value(&mut value.strip_prefix(&VERSION)?)?))),

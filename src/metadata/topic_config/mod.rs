@@ -385,8 +385,8 @@ pub fn partition_config(topic: &Topic, image: &Image, defaults: &TopicDefaults) 
     let mut log = log_config(value);
     // Retention would delete offsets and transactional ids that change rarely, whoever created their topic.
     log.delete &= image.internal_topics().all(|internal| internal.id != topic.id);
-    // The transaction coordinator repeats a write until it succeeds, so only the limit of the node applies to it.
-    let is_limited = image.transactions_topic().is_none_or(|state| state.id != topic.id);
+    // Coordinators choose the size of their batches themselves, so only the limit of the node applies to them.
+    let is_limited = !is_internal(&topic.name);
     // Values were checked when they were set. A value that a later release does not accept any more counts as unset.
     PartitionConfig {
         durability: settings(&topic.config, image).durability,

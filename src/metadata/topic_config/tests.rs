@@ -83,6 +83,15 @@ fn no_batch_may_be_larger_than_the_node_has_room_for() {
 }
 
 #[test]
+fn a_lower_batch_limit_of_the_cluster_does_not_bind_the_group_coordinator() {
+    let (mut image, defaults) = (Image::default(), TopicDefaults::default());
+    image.cluster_config = Arc::new([(BATCH_BYTES.to_owned(), "1000".to_owned())].into_iter().collect());
+    let limit = |topic: &Topic| partition_config(topic, &image, &defaults).batch_bytes_max;
+    assert_eq!(limit(&topic(&[])), 1000);
+    assert_eq!(limit(&Topic { name: "__consumer_offsets".into(), ..topic(&[]) }), defaults.batch_bytes_limit);
+}
+
+#[test]
 fn values_outside_the_rule_are_refused_with_words() {
     for (name, value, words) in [
         (ISR_MIN, "0", "whole number from 1"),
