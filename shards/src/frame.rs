@@ -236,7 +236,7 @@ impl FrameAssembler {
     /// Takes out the body of the unfinished frame, if there is one, so that the driver can receive into its
     /// spare capacity. The driver must put it back with [`Self::put_body`] before it calls [`Self::feed`] again.
     ///
-    /// The body has room for at least one more byte. It must not receive more than [`Body::missing`] bytes.
+    /// The body has room for at least one more byte. The driver must not add more than [`Body::missing`] bytes to it.
     pub fn take_body(&mut self) -> Option<Body> {
         if !matches!(self.state, State::Body(_)) {
             return None;

@@ -1,6 +1,6 @@
 //! The interface between a shard and the client protocol that it serves.
 //!
-//! This module is pure. A shard keeps one session per client connection and passes frames, operation results and
+//! This module does no I/O. A shard keeps one session per client connection and passes frames, operation results and
 //! timeouts to it. The session responds with actions, through [`Cx`]. A session stays on the core where its connection
 //! arrived. It never touches a partition itself, but submits operations to the shard that owns the partition.
 
@@ -18,18 +18,19 @@ use crate::time::Instant;
 /// Replication throttles, keyed by partition and follower node. They apply to followers outside the ISR.
 pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
 
-/// Rate limits on the data sent from a leader's shard to a throttled follower, in bytes per second. If both fields are
-/// set, both limits apply.
+/// The rate limits that apply when a leader's shard sends data to a throttled follower, in bytes per second. One limit
+/// is shared with other followers, and one is the follower's own. If both are set, both apply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Throttle {
-    /// The limit for all followers together.
+    /// The limit on what the leader's shard sends to all throttled followers together.
     pub leader: Option<u64>,
     /// The limit for this follower's node alone.
     pub follower: Option<u64>,
 }
 
 impl Throttle {
-    /// Returns each limit as `(node, bytes per second)`. The node is `None` for the limit that all followers share.
+    /// Returns each limit that is set, as `(node, bytes per second)`. `node` is `Some(follower)` for the follower's own
+    /// limit, and `None` for the shared limit.
     pub(crate) fn limits(self, follower: NodeId) -> impl Iterator<Item = (Option<NodeId>, u64)> {
         self.leader
             .map(|rate| (None, rate))
@@ -98,8 +99,8 @@ pub trait Front: Sized + 'static {
     /// while this number is at the shard's limit.
     fn in_flight(&self, session: &Self::Session) -> usize;
 
-    /// Returns the shard that owns this node's replica of `partition`. If a follower tries to replicate from another
-    /// shard, it is redirected to the owner. The default returns `None`, which is enough for a node with one shard.
+    /// Returns the shard that owns this node's replica of `partition`. A follower that asks the wrong shard for the
+    /// partition is redirected to this owner. The default returns `None`, which is enough for a node with one shard.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn local_shard(view: &Self::View, partition: PartitionId) -> Option<ShardId> {
         None
@@ -126,7 +127,8 @@ pub trait Front: Sized + 'static {
         false
     }
 
-    /// Whether clients of this listener must use TLS. They are refused until the shard has the listener's certificate.
+    /// Whether clients of this listener must use TLS. If so, the shard refuses them until it has the listener's
+    /// certificate.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn has_tls(&self, listener: u8) -> bool {
         false
@@ -144,14 +146,14 @@ pub trait Front: Sized + 'static {
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_view(&mut self, now: Instant, view: &Self::View) {}
 
-    /// Handles each renewal of the node's leadership lease, which expires at `until`. After that, the node's partitions
-    /// refuse client requests, and the node's metadata may be stale. A standalone node has no lease and never gets this
-    /// call.
+    /// Handles each renewal of the node's leadership lease. The lease expires at `until`. Once it has expired, the
+    /// node's partitions refuse client requests, and the node's metadata may be stale. A standalone node has no lease
+    /// and never gets this call.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn on_lease(&mut self, until: Instant) {}
 
-    /// Whether this metadata snapshot suffices to serve clients. Requests wait until this method returns `true` for the
-    /// first time. Later snapshots are not checked. The default returns `true`.
+    /// Whether this metadata snapshot suffices to serve clients. Requests wait until a snapshot passes this check.
+    /// Later snapshots are not checked. The default returns `true`.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn is_ready(&self, view: &Self::View) -> bool {
         true
@@ -174,7 +176,8 @@ pub trait Front: Sized + 'static {
     }
 }
 
-/// The verified certificate of a TLS client. The driver closes the connection when the certificate stops being valid.
+/// The verified certificate of a TLS client. The I/O driver closes the connection when the certificate stops being
+/// valid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClientCertificate {
     /// The subject's distinguished name in the form of RFC 4514, such as `CN=orders,O=Example`.

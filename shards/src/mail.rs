@@ -50,8 +50,8 @@ pub enum Op {
     /// Appends one or more record batches.
     ///
     /// All batches are validated before the first is appended. If the journal runs out of room partway, the operation
-    /// fails, but the batches already appended stay in the log. As after a lost response, a retry may then create
-    /// duplicates. An idempotent producer is not affected, because it sends only one batch per append.
+    /// fails, but the batches already appended stay in the log. A retry may then create duplicates, just as it may
+    /// after a lost response. An idempotent producer is not affected, because it sends only one batch per append.
     Append {
         /// How far the records must be replicated before the client is answered.
         acks: Acks,
@@ -66,7 +66,7 @@ pub enum Op {
         /// watermark.
         from_follower: bool,
         /// The followers that are closer to the client than the leader is (KIP-392). If one of them is known to hold
-        /// `offset`, the leader returns no records and redirects the client to it with [`ReadOut::nearer`].
+        /// `offset`, the leader returns no records and names that follower in [`ReadOut::nearer`].
         nearer: Vec<NodeId>,
         /// The leader epoch that the client believes to be current, used for fencing (rule R4 in `shards/README.md`).
         current_epoch: Option<LeaderEpoch>,
@@ -76,9 +76,10 @@ pub enum Op {
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
-        /// Threshold for long polling; 0 disables it. If fewer bytes are available, the shard still answers the read,
-        /// but also registers a *watch*. The watch fires once, when more records are available or this replica stops
-        /// serving the partition. The session then gets an [`Answer::Readable`] with this read's token.
+        /// The shard starts a long poll (a *watch*) if the read returns fewer bytes than this and nothing more is
+        /// readable; 0 disables long polling. The read is answered either way. The watch fires once, when more records
+        /// are available or this replica stops serving the partition. The session then gets an [`Answer::Readable`]
+        /// with this read's token.
         watch_below_bytes: u32,
     },
     /// Cancels the long poll (watch) registered by the [`Self::Read`] with the same token. There is no response.
@@ -112,7 +113,7 @@ pub enum Op {
     Committed(Box<Op>),
     /// Runs an [`Self::Append`] of a transactional batch once the coordinator has verified the transaction (KIP-890).
     InTransaction(Claim, Box<Op>),
-    /// Appends transaction markers or transactional batches that come from the control plane, not from a produce
+    /// Appends transaction markers or transactional batches that come from the control core, not from a produce
     /// request. The answer is the same as for an [`Self::Append`] with [`Acks::All`]. Duplicate markers are skipped. If
     /// a batch is refused, the batches before it stay in the log.
     WriteTransactional {
@@ -324,8 +325,8 @@ pub struct LogConfig {
     pub compact: bool,
     /// A segment is deleted once its newest record reaches this age. `None` sets no limit.
     pub retention_ms: Option<i64>,
-    /// Size limit of the log, or `None` for no limit. The oldest segment is deleted if the log would still have at
-    /// least this size without it.
+    /// Size limit of the log, or `None` for no limit. The oldest segment is deleted if the remaining segments add up to
+    /// at least this size.
     pub retention_bytes: Option<u64>,
     /// Age that records must have before they are compacted.
     pub compaction_lag_ms: i64,
@@ -383,13 +384,14 @@ pub struct IsrChange {
 /// Why an [`IsrChange`] was refused (rules R9 and R10 in `shards/README.md`).
 ///
 /// A refusal is reported only if the change is certain not to take effect. If the outcome is uncertain, the leader
-/// keeps its proposal until an [`Assignment`] arrives. Meanwhile, a record is committed only once the proposed members
-/// have it too.
+/// keeps its proposal until an [`Assignment`] arrives. Until then, either ISR may be in force, so the leader commits a
+/// record only once the members of both the old and the proposed ISR have it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum IsrRefusal {
-    /// A proposed member is fenced or stopping, or the proposal has an outdated registration epoch for it.
+    /// A proposed member is fenced or stopping, or its registration epoch (Kafka's broker epoch) in the proposal is
+    /// outdated.
     Ineligible,
-    /// The change was never proposed to the cluster.
+    /// The leader's proposal was never submitted to the metadata log.
     NotAttempted,
 }
 
@@ -397,9 +399,9 @@ pub enum IsrRefusal {
 /// snapshot that sessions read, and `R` is the reply to a session's request.
 #[derive(Clone, Debug)]
 pub enum FromControl<V, R> {
-    /// A committed metadata change: the new snapshot, and the changed assignments of this shard's partitions.
-    /// The shard confirms it with [`ToControl::Applied`]. It ignores a delta whose revision is not above the
-    /// last applied revision.
+    /// Delivers a committed metadata change: the new snapshot, and the changed assignments of this shard's partitions.
+    /// The shard confirms the change with [`ToControl::Applied`]. The shard ignores the message unless `revision` is
+    /// above the last applied revision.
     Delta {
         /// The metadata revision after the change.
         revision: Revision,
@@ -419,8 +421,8 @@ pub enum FromControl<V, R> {
         /// The outcome of the request.
         reply: R,
     },
-    /// The full list of the cluster's nodes, sent whenever a node's state changes. It arrives before any delta that
-    /// refers to the changed node.
+    /// Lists all nodes of the cluster. The list is sent whenever a node's state changes, and arrives before any delta
+    /// that refers to the changed node.
     Nodes(Arc<[PeerNode]>),
     /// Reports that an ISR change proposed with [`ToControl::AlterIsr`] was refused and will not take effect.
     IsrRefused {
@@ -445,12 +447,12 @@ pub enum FromControl<V, R> {
     Verified {
         /// The [`Verification::number`] of each request.
         numbers: Vec<u64>,
-        /// On success, a logical timestamp that orders this verification relative to the producer's transaction
-        /// markers. On failure, the error to return to the producer.
+        /// The result is a logical timestamp on success, or else the error to return to the producer. The timestamp
+        /// tells the leader whether the verification is newer than the producer's last transaction marker.
         verdict: Result<Stamp, PartitionError>,
     },
-    /// Renews the leadership lease. After `until`, the shard refuses operations as if it were not the leader of any
-    /// partition.
+    /// Renews the leadership lease. Once the lease expires, the shard refuses operations as if it were not the leader
+    /// of any partition.
     Lease {
         /// The time at which the lease expires.
         until: Instant,
@@ -500,8 +502,8 @@ pub enum ToControl<Q> {
         /// The result of the operation.
         answer: Answer,
     },
-    /// Asks the transaction coordinators to verify transactions (KIP-890). The shard repeats a request until it gets
-    /// [`FromControl::Verified`].
+    /// Asks the transaction coordinators to verify transactions (KIP-890). The shard keeps resending each request until
+    /// [`FromControl::Verified`] answers it.
     Verify(Vec<Verification>),
     /// Proposes ISR changes for partitions that the shard leads.
     AlterIsr {

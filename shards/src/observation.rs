@@ -80,8 +80,8 @@ pub struct Stream {
     pub window_bytes: u64,
     /// The follower's lag in records, summed over its partitions.
     pub lag_records: u64,
-    /// The follower's largest time lag among the partitions for which it is in the ISR. The time lag is the time since
-    /// it was last caught up.
+    /// The time since the follower was last caught up, for the partition where that time is longest. A partition counts
+    /// only if the follower is in its ISR.
     pub lag_us: u64,
 }
 
@@ -94,7 +94,8 @@ pub struct Trace {
     pub partition: PartitionId,
     /// Size of the append.
     pub bytes: u64,
-    /// When the records were appended to the log. This is zero unless they had to wait for room in the journal.
+    /// The time from the records' arrival until they were appended to the log. It is zero unless they had to wait for
+    /// room in the journal.
     pub appended_us: u64,
     /// When the leader's flush of the records completed, or `None` if the topic commits without waiting for a flush.
     pub flushed_us: Option<u64>,

@@ -16,7 +16,8 @@ pub struct ShardStats {
     pub connections: u64,
     /// Client connections opened since the start.
     pub connections_opened: u64,
-    /// `(reason, connections closed)` for each [`crate::front::CloseReason`], named in snake case.
+    /// How many connections were closed for each [`crate::front::CloseReason`]. The string is the reason's name in
+    /// snake case.
     pub connections_closed: Vec<(&'static str, u64)>,
     /// Frames received from clients.
     pub frames: u64,
@@ -35,7 +36,7 @@ pub struct ShardStats {
     /// The appends in `appends_refused` that were refused because of overload. Usually the disk could not keep up.
     /// Other causes are too much decompression work, and too many bytes waiting for transaction verification.
     pub appends_overloaded: u64,
-    /// Appends whose response throttled the producer.
+    /// Appends whose response told the producer to slow down.
     pub appends_throttled: u64,
     /// Read operations on the shard's partitions, excluding reads for replication.
     pub reads: u64,
@@ -85,7 +86,8 @@ pub struct ReplicationStats {
     pub leading: u64,
     /// Partitions that this shard follows.
     pub following: u64,
-    /// Replicas that neither lead nor follow, because their partition has no leader or is not assigned to this shard.
+    /// Replicas on this shard that neither lead nor follow. Either the partition has no leader, or the metadata does
+    /// not assign it to this shard.
     pub offline: u64,
     /// Partitions that this shard leads, and whose ISR lacks some of the replicas.
     pub under_replicated: u64,
@@ -183,7 +185,7 @@ pub struct JournalStats {
     pub files: u64,
     /// Completed journal writes. The data of one write is called a chunk.
     pub chunks_written: u64,
-    /// Total size of the written chunks.
+    /// Total bytes of the completed journal writes.
     pub bytes_written: u64,
     /// Completed flushes to disk, including writes that also flush.
     pub syncs: u64,

@@ -105,7 +105,7 @@ impl ConsumerBuilder {
     }
 }
 
-/// Resolves when the metadata has changed.
+/// A future that resolves when the metadata has changed.
 type News = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
 fn news(site: &Site) -> News {
@@ -130,7 +130,7 @@ impl Owner for Signal {
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// The start offset is not resolved yet.
+    /// The consumer does not know yet at which offset to start reading.
     Starting(Start),
     /// The consumer is looking up the offset for `timestamp_ms`. `end` is where the log ended before the lookup;
     /// reading starts there if no record matches.
@@ -144,7 +144,8 @@ enum State {
 #[derive(Clone, Copy, Debug)]
 struct Lane {
     state: State,
-    /// Counts [`Consumer::seek`] calls. A response is ignored if its request predates the latest seek.
+    /// How often [`Consumer::seek`] or `rest` was called for this partition. Each request carries this count, so that
+    /// the consumer can ignore responses to requests from before the latest call.
     changes: u32,
 }
 
@@ -351,7 +352,7 @@ impl Consumer {
     }
 }
 
-/// Waits for records: await it, or call [`Next::wait`].
+/// A future that yields the consumer's next records. Await it, or call [`Next::wait`].
 #[derive(Debug)]
 #[must_use = "nothing is read before somebody waits"]
 pub struct Next<'a>(&'a mut Consumer);

@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const READ_WAIT_MS: i32 = 250;
 const READ_COMMITTED: i8 = 1;
 
-/// One operation for another node.
+/// An operation to forward to a partition's leader on another node.
 pub(super) struct Job {
     pub index: PartitionIndex,
     pub token: Token,

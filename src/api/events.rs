@@ -71,7 +71,7 @@ impl Events {
     }
 }
 
-/// Waits for a change: await it, or call [`NextChange::wait`].
+/// A future that resolves to the next change. Await it, or block on it with [`NextChange::wait`].
 #[must_use = "nothing is looked for before somebody waits"]
 pub struct NextChange<'a>(Pin<Box<dyn Future<Output = Result<Event>> + Send + 'a>>);
 

@@ -268,7 +268,8 @@ impl Engine {
         GroupBuilder::new(&self.site, group, topic)
     }
 
-    /// Returns a handle for calling the program's per-core state, if the node was started with [`Config::resident`].
+    /// Returns a handle that sends calls to the state that your program keeps on each core. Returns `None` unless the
+    /// node was started with [`Config::resident`].
     pub fn resident<R: Resident>(&self) -> Option<Calls<R>> {
         Calls::new(&self.site, self.resident.as_deref()?)
     }
@@ -278,7 +279,7 @@ impl Engine {
         Store(Arc::clone(&self.site))
     }
 
-    /// Returns a stream of future changes to the cluster's leaders, in-sync replicas, topics and nodes.
+    /// Returns a stream that reports changes to the cluster's leaders, in-sync replicas, topics and nodes from now on.
     pub fn events(&self) -> Events {
         Events::new(&self.site)
     }

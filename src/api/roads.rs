@@ -44,7 +44,7 @@ impl Roads {
     /// Sends an operation to the leader of a partition. Returns `false` if no leader can be reached now.
     ///
     /// # Errors
-    /// When the topic was deleted.
+    /// Fails if the topic was deleted.
     pub fn submit(&self, index: u32, token: Token, op: Op) -> Result<bool> {
         let image = self.site.image();
         let index = PartitionIndex(index);

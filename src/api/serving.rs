@@ -40,8 +40,8 @@ impl fmt::Debug for Serving {
     }
 }
 
-/// The queues that carry calls to the application's per-core state, with their type erased.
-/// [`Engine::resident`](super::Engine::resident) downcasts them.
+/// The queues that carry calls to the application's per-core state. They are stored as `Any`, and
+/// [`Engine::resident`](super::Engine::resident) downcasts them to their real type.
 pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
 
 /// Prepares the application's per-core state for the given number of shards.

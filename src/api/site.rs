@@ -61,7 +61,7 @@ impl Site {
         route.unwrap_or_else(|| KafkaRoute::Failed("this node has stopped".into())).into_client(node, timeout)
     }
 
-    /// Returns a topic's current partition count, which may grow.
+    /// Returns the number of partitions that a topic has now, or 0 if the topic is unknown. More may be added later.
     pub fn partitions(&self, topic: &str) -> usize {
         self.image().topic(topic).map_or(0, |topic| topic.partitions.len())
     }

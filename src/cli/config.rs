@@ -57,7 +57,7 @@ pub struct NodesArgs {
 /// The arguments of `highwater config check`.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
-    /// The file to check; without it, the configuration that `highwater` would use
+    /// The file to check; if omitted, the configuration that `highwater` would use is checked
     file: Option<PathBuf>,
     /// Do not check whether the cores exist on this host
     #[arg(long)]
@@ -92,8 +92,8 @@ impl ConfigCommand {
 }
 
 impl NodesArgs {
-    /// Sends the request `order` to the selected nodes, and prints the changed keys that each node reports. Each key is
-    /// labeled "needs a restart", or with the text `live` if it needs none.
+    /// Sends the request `order` to the selected nodes, and prints the changed keys that each node reports. A key that
+    /// needs a restart is labeled as such. `live` is the label for all other keys.
     fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {

@@ -54,9 +54,9 @@ pub struct AdminArgs {
 /// The flags for TLS, login and the context file (a file of saved connection settings).
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
-    /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. Without this flag
-    /// or HIGHWATER_CONTEXT, each setting is read from its environment variable (such as HIGHWATER_BOOTSTRAP or
-    /// HIGHWATER_ADMIN), or else from default.yaml
+    /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. HIGHWATER_CONTEXT
+    /// can also name the file. If no file is named, settings come first from environment variables (such as
+    /// HIGHWATER_BOOTSTRAP or HIGHWATER_ADMIN), then from default.yaml
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
     /// Use TLS; --tls-ca and --tls-cert imply it

@@ -1,7 +1,7 @@
 //! Moves replicas between nodes, a few partitions at a time, and shows the progress.
 //!
-//! The cluster completes each started move by itself. Interrupting the command only keeps further moves from starting.
-//! Running the command again resumes the work.
+//! The cluster completes each started move by itself. If the command is interrupted, those moves go on, but no new ones
+//! start. Running the command again resumes the work.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -32,7 +32,7 @@ pub(super) enum Order {
     /// Checks that the node could restart with the binary that is now installed on disk. Answers with a description of
     /// that binary.
     CheckProgram,
-    /// Runs the check of `CheckProgram`, then stops the node cleanly and executes the installed binary.
+    /// Checks the installed binary as `CheckProgram` does. Then stops the node cleanly and executes that binary.
     Restart,
     /// Answers with replication lag statistics: one [`Follower`] for each node that replicates from this node.
     Followers,
@@ -40,7 +40,7 @@ pub(super) enum Order {
     Rotate(Step),
 }
 
-/// The replication lag of one follower node behind one leader node, aggregated over all partitions that it replicates
+/// How far one follower node lags behind one leader node. The figures cover all partitions that the follower replicates
 /// from that leader.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Follower {

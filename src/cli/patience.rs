@@ -1,4 +1,5 @@
-//! Hedged requests. They keep a command from hanging on a frozen node, without giving up on a node that is merely slow.
+//! Hedged requests for the CLI: if a node is slow to answer, the same request also goes to another node. A CLI command
+//! thus neither hangs on a frozen node nor gives up on a node that is merely slow.
 //!
 //! Each request runs on its own thread with its full timeout, while the command tries alternatives. An abandoned
 //! request ends at its timeout, or when the process exits.
@@ -14,8 +15,8 @@ use crate::error::{ExitStatus, Failure};
 
 /// How long to wait for a node's response before also trying the next address.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Like `PATIENCE`, but for a node that has already answered this command. The wait is longer because switching nodes
-/// is risky: another node may not have seen the command's earlier changes yet.
+/// The wait that replaces `PATIENCE` for a node that has answered an earlier request of this process. It is longer
+/// because switching nodes is risky: another node may not have seen this process's earlier changes yet.
 const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
 
 /// The addresses from which this process has received a response, most recent first.

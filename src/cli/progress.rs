@@ -12,8 +12,8 @@ const REFRESH: Duration = Duration::from_millis(250);
 /// Interval between lines when standard error is a file or a pipe.
 const LINE_EVERY: Duration = Duration::from_secs(3);
 
-/// A progress line: updated in place on a terminal, and printed periodically otherwise. Work that finishes at once
-/// prints nothing.
+/// A progress line on standard error. On a terminal, the line is updated in place. In a file or a pipe, a new line is
+/// printed every few seconds. Nothing is printed if the work finishes at once.
 pub(super) struct Progress {
     began: Instant,
     shown: Instant,

@@ -1,5 +1,5 @@
-//! The node's side of `highwater cluster rotate-secret`. It updates two files: one holds the current cluster secret,
-//! and the other holds the next.
+//! Implements the node's side of `highwater cluster rotate-secret`. The node updates two files: one holds the current
+//! cluster secret, and the other holds the next.
 //!
 //! Each step is atomic, durable and idempotent. A node may therefore restart at any point, and several nodes may share
 //! the same files.

@@ -60,7 +60,7 @@ impl<'a> Supervisor<'a> {
         Self { args, secrets: secrets_of(&running).unwrap_or_default(), running, logging, node }
     }
 
-    /// Handles signals and orders until the node is to stop.
+    /// Handles signals and operator requests until one of them requires the node to stop.
     pub async fn run(mut self, signals: &mut StopSignals) -> Stop {
         let had_terminal = stderr().is_terminal();
         let (program, mut orders) = mpsc::channel(ORDERS_MAX);
@@ -137,11 +137,11 @@ impl<'a> Supervisor<'a> {
         Ok(differences)
     }
 
-    /// Reads the cluster secrets that `config` specifies, and returns their fingerprints. The first belongs to the
-    /// secret that the node would use.
+    /// Reads the cluster secrets that `config` specifies, and returns their fingerprints. The secret that the node
+    /// would use comes first.
     ///
-    /// Fails if the running node does not already accept that secret: switching to it would cut the node off from the
-    /// cluster.
+    /// Fails if the running node does not already accept the first secret: switching to it would cut the node off from
+    /// the cluster.
     fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
         let found = secrets_of(config)?;
         if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {

@@ -15,8 +15,8 @@ use crate::kafka::messages::security::{
 use crate::kafka::security::scram::{Scram, ScramClient};
 
 impl<S: Read + Write> Client<S> {
-    /// Logs in with SASL. If the node limits the session's lifetime, schedules a new login. The new login happens
-    /// on the first request after half of the lifetime has passed.
+    /// Logs in with SASL. If the node limits the session's lifetime, the client will log in again on its first request
+    /// after half of that lifetime.
     pub(super) fn log_in(&mut self, login: &Login) -> Result<(), Failure> {
         let Login { user, password, mechanism } = login;
         let context = format!("cannot log in to {} as {user}", self.address);

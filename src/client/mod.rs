@@ -32,7 +32,7 @@ pub struct Client<S> {
     advice: &'static str,
     versions: Vec<ApiVersion>,
     correlation: i32,
-    /// When to log in again, and as whom.
+    /// The time at which the client must renew its SASL session, and the login to use for that.
     renewal: Option<(Instant, Login)>,
 }
 

@@ -8,7 +8,7 @@ use crate::kafka::SecurityProtocol;
 /// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdminAccess {
-    /// Chooses the mode from the listen address and the security settings for Kafka clients:
+    /// Access depends on the listen address and on the security settings for Kafka clients:
     ///
     /// - Loopback address, with ACLs or with both SASL and a superuser: a password is required, except for
     ///   `/metrics`, `/cluster` and `/members`.
@@ -29,8 +29,9 @@ impl Words for AdminAccess {
 }
 
 impl Config {
-    /// Returns the effective access mode. `Auto` becomes `Open` on a loopback address. On other addresses, it
-    /// becomes `Login` if Kafka clients use TLS, SASL or ACLs, and otherwise stays `Auto`.
+    /// Returns `admin.access`, with `Auto` resolved where possible. On a loopback address `Auto` becomes `Open`,
+    /// though the admin server may still require a password there. On other addresses it becomes `Login` if
+    /// Kafka clients use TLS, SASL or ACLs. Otherwise it stays `Auto`, which limits what remote hosts may read.
     pub fn admin_access(&self) -> AdminAccess {
         let protects_clients = self.security.clients.acls
             || self.security.tls.files.cert_file.is_some()

@@ -151,8 +151,8 @@ impl Config {
     }
 }
 
-/// Returns a contradiction if `a` and `b` would bind the same port. `keys` names the configuration keys that set
-/// `a` and `b`.
+/// Returns a configuration error if the addresses `a` and `b` would bind the same port. `keys` names the
+/// configuration keys that set `a` and `b`.
 pub(super) fn same_port(keys: &'static [&str; 2], a: SocketAddr, b: SocketAddr) -> Option<Contradiction> {
     let why = format!("`{}` and `{}` both take port {}", keys[0], keys[1], a.port());
     (overlap_ip(a.ip(), b.ip()) && a.port() == b.port()).then_some((keys, why))

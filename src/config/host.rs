@@ -25,7 +25,8 @@ pub struct CoreClaims {
 }
 
 impl CoreClaims {
-    /// Keeps only the claims on cores that `plan` pins, so that the other cores stay free for other nodes.
+    /// Keeps the claims on the cores to which `plan` pins a thread. Releases all other claims, so that other nodes
+    /// can use those cores.
     pub fn keep(&mut self, plan: &CorePlan) {
         let pinned: BTreeSet<CoreId> =
             plan.control.iter().chain(plan.shards.iter().flatten()).copied().collect();

@@ -22,9 +22,8 @@ pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
 /// Name of the environment variable that sets `log.level`, as in other
 /// Rust programs. `HIGHWATER_LOG_LEVEL` takes precedence over it.
 pub const ENV_RUST_LOG: &str = "RUST_LOG";
-/// The names of the CLI flags for connecting to a cluster. The CLI can also take each value from an environment
-/// variable or from its context file, which stores default flag values. A node ignores these environment
-/// variables.
+/// The names of the CLI flags for connecting to a cluster. Each flag has a matching environment variable, which
+/// the CLI reads and a node ignores. The CLI's context file can also store a default for each flag.
 pub const CONTEXT_KEYS: [&str; 9] =
     ["bootstrap", "admin", "tls", "tls_ca", "tls_cert", "tls_key", "user", "password_file", "mechanism"];
 /// Name of the environment variable that selects the CLI's context file.
@@ -293,8 +292,8 @@ impl Reader {
         reader
     }
 
-    /// Starts from the default configuration and applies only the values given for the key `path`. Invalid values
-    /// are skipped.
+    /// Returns the default configuration with only the key `path` set from the sources. Invalid values are
+    /// skipped.
     fn with_only(&self, path: &str) -> Config {
         let mut config = Config::default();
         for Assignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {

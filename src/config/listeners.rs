@@ -1,5 +1,5 @@
-//! `kafka.listeners` and `security.tls`: where clients connect, and how their connections are protected. This code
-//! does no I/O.
+//! The settings `kafka.listeners` and `security.tls` define where clients connect, and how their connections are
+//! protected. This code does no I/O.
 
 use std::marker::PhantomData;
 use std::net::SocketAddr;

@@ -23,8 +23,8 @@ const MIB: u64 = 1 << 20;
 const NODE_BYTES: u64 = 24 * MIB;
 /// Baseline memory use of an idle shard, in bytes.
 const SHARD_BYTES: u64 = 8 * MIB;
-/// Minimum memory for one shard's traffic, in bytes. This memory is split among records, requests, responses and
-/// reads. The minimum lets each of the four hold two typical batches.
+/// Minimum memory for one shard's traffic, in bytes. This memory is split into four parts: records, requests,
+/// responses and reads. At the minimum, each part can hold two typical batches.
 const LOAD_BYTES_MIN: u64 = 8 * MIB;
 
 /// A node's memory limit, and how much of that memory each shard may use for traffic.

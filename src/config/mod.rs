@@ -94,11 +94,12 @@ pub struct Config {
 /// A preset for a type of host or workload, embedded from `tuning/`. Its values override the built-in defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// Suits dedicated cores and small batches. Idle shards spin before they sleep.
+    /// This profile suits dedicated cores and small batches. Idle shards spin before they sleep.
     Latency,
-    /// Suits large batches. It uses more memory to make fewer, larger writes.
+    /// This profile suits large batches. It uses more memory to make fewer, larger writes.
     Throughput,
-    /// Suits a laptop or CI. It runs one unpinned shard with little memory and disk. Durability is unchanged.
+    /// This profile suits a laptop or CI. It runs one unpinned shard with little memory and disk. Durability is
+    /// unchanged.
     Dev,
 }
 
@@ -190,11 +191,12 @@ pub struct Raft {
 pub struct Replication {
     /// How long a follower may lag behind the leader before it leaves the ISR.
     pub lag_max: Duration,
-    /// Maximum number of record bytes in flight on one replication stream between two shards.
+    /// Maximum number of record bytes in flight on one replication stream. A stream runs from a leader's shard to
+    /// a follower's shard.
     pub stream_credit_bytes: u64,
-    /// Limit on the total rate at which out-of-sync replicas fetch from this node, in bytes per second. With
-    /// `None`, they get the bandwidth that in-sync replicas leave unused, plus extra bandwidth while their lag is
-    /// not shrinking.
+    /// Limit on the total rate at which out-of-sync replicas fetch from this node, in bytes per second. `None`
+    /// means no fixed limit: out-of-sync replicas get the bandwidth that in-sync replicas leave unused. Their
+    /// share is raised while their lag is not shrinking.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -214,7 +216,8 @@ pub struct Groups {
 pub struct Swim {
     /// The UDP port. `None` means the port number of `cluster_addr`.
     pub port: Option<u32>,
-    /// Gossip address that is advertised to other nodes. `None` means the advertised host of `cluster_addr`.
+    /// Gossip address that is advertised to other nodes. `None` means the advertised cluster address, with its
+    /// port replaced by `port` if that is set.
     pub addr_advertised: Option<SocketAddr>,
     /// The protocol period: a node probes one other node in each interval.
     pub ping_interval: Duration,
@@ -296,28 +299,31 @@ pub struct TopicDefaults {
 /// What happens to the old records of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CleanupPolicy {
-    /// Deletes records by age and size.
+    /// Records are deleted when they exceed the retention time or size.
     Delete,
-    /// Keeps the last record of each key.
+    /// Compaction keeps the last record of each key.
     Compact,
-    /// Keeps the last record of each key, and also deletes records by age and size.
+    /// Compaction keeps the last record of each key. The retention time and size also apply.
     CompactAndDelete,
 }
 
-/// Which threads run on which cores. [`CorePlan::resolve`] fits these
-/// settings to the host. In every field, `None` stands for the value `auto`.
+/// The `cores` section: which threads run on which cores. [`CorePlan::resolve`] picks the actual cores from those
+/// that are usable, which means online and in the process's affinity mask. A field is `None` if the configuration
+/// says `auto`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Cores {
-    /// The core of the control thread. `None` takes the first usable core that is not in `shards`.
+    /// The core of the control thread. `None` means the first usable core that is not listed in `shards`.
     pub control: Option<CoreId>,
     /// One core for each shard, in shard order. At most one of `shards` and `shard_count` is set.
     pub shards: Option<Vec<CoreId>>,
-    /// Number of shards if `shards` is not set. `None` means one per usable core except the control core.
+    /// Number of shards if `shards` is not set. `None` means the number of usable cores, minus one for the control
+    /// thread. A CPU quota can lower that number.
     pub shard_count: Option<u32>,
-    /// Whether threads are pinned to cores. With `None`, they are pinned if `control` or `shards` is set, or if
-    /// each thread can have a dedicated core.
+    /// Whether threads are pinned to cores. With `None`, threads are pinned if the host has a dedicated core for
+    /// each one. If `control` or `shards` is set, those cores may also be shared with other processes.
     pub pin: Option<bool>,
-    /// How long an idle shard busy-polls before it sleeps. With zero, it never spins.
+    /// How long an idle shard busy-polls before it sleeps. With zero, it never polls. With `None`, it polls only
+    /// if polling has recently found work.
     pub spin: Option<Duration>,
     /// The runtime that drives each shard's thread.
     pub runtime: Runtime,
@@ -398,9 +404,9 @@ pub enum Routing {
 /// The `admin` section: the HTTP endpoint for metrics, health checks and administration.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Admin {
-    /// Address of `/metrics`, `/healthz` and `/readyz` over HTTP. `None` switches them off.
+    /// Listen address of the HTTP server for `/metrics`, `/healthz` and `/readyz`. `None` switches the server off.
     pub addr: Option<SocketAddr>,
-    /// Who may use the port.
+    /// Who may send requests to the admin endpoint.
     pub access: AdminAccess,
     /// A user who may read `/metrics` without being a superuser.
     pub metrics_user: Option<String>,
@@ -426,7 +432,7 @@ pub enum AdminMessages {
 pub struct Log {
     /// Whether log lines and errors are written as text or as JSON.
     pub format: LogFormat,
-    /// A level for everything, or `target=level` pairs separated by commas.
+    /// The log filter: a default level, `target=level` pairs, or both, as in `info,highwater::kafka=debug`.
     pub level: String,
 }
 
@@ -577,7 +583,8 @@ impl Cluster {
         }
     }
 
-    /// Derives another node's gossip address from its cluster address, `node`.
+    /// Returns the gossip address of the node whose cluster address is `node`. The host is the same. The port is
+    /// `swim.port` if that is set, and the port of `node` otherwise.
     pub fn swim_of(&self, node: &HostPort) -> HostPort {
         HostPort { host: node.host.clone(), port: self.swim_port().unwrap_or(node.port) }
     }
@@ -699,7 +706,7 @@ impl Config {
 /// Minimum number of journal files per shard. One file is being written, one is ready to be written next, and two
 /// hold the data that is being checkpointed.
 pub const JOURNAL_FILES_MIN: u64 = 4;
-/// Upper estimate for the size of a Produce request without its batch, in bytes.
+/// Bytes allowed for the parts of a Produce request other than its record batch. This is a generous estimate.
 const REQUEST_OVERHEAD_BYTES: u64 = 64 << 10;
 /// Maximum number of shards per node. With `routing: core`, this many broker ids are reserved for each node.
 pub const SHARDS_MAX: u32 = 1024;

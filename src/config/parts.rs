@@ -108,7 +108,8 @@ fn share(of_node: u64, shards: usize) -> u64 {
 }
 
 impl Config {
-    /// Returns the replication settings of one of `shards` shards. `seed` is any seed for the retry jitter.
+    /// Returns the replication settings of one of `shards` shards. `seed` seeds the retry jitter, and may have any
+    /// value.
     pub fn replication_of_shard(&self, shards: usize, seed: u64) -> ReplicationConfig {
         let own = &self.cluster.replication;
         ReplicationConfig {

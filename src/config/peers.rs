@@ -98,7 +98,7 @@ impl Words for Encryption {
 }
 
 impl Security {
-    /// Returns the path of the second secret, which is used for secret rotation. This is
+    /// Returns the path of the file that holds a second cluster secret during a rotation. The path is
     /// `cluster_secret_next_file` if it is set, and otherwise `cluster_secret_file` with `.next` appended.
     pub fn next_secret_file(&self) -> Option<PathBuf> {
         self.cluster_secret_next_file.clone().or_else(|| {

@@ -124,7 +124,7 @@ pub struct Flag;
 const TRUE: [&str; 4] = ["true", "yes", "on", "1"];
 const FALSE: [&str; 4] = ["false", "no", "off", "0"];
 
-/// Whether `text` is one of `words`, regardless of case.
+/// Returns whether `text` is one of `words`, regardless of case.
 pub fn is_one_of(text: &str, words: &[&str]) -> bool {
     words.iter().any(|word| word.eq_ignore_ascii_case(text))
 }
@@ -212,7 +212,8 @@ impl Shape for Size {
     }
 }
 
-/// Formats bytes in the largest binary unit that divides them, or as a bare number.
+/// Formats a size in the largest binary unit that gives a whole number. If no unit does, the result is the bare
+/// number of bytes.
 pub fn show_size(bytes: u64) -> String {
     for (unit, scale) in &SIZE_UNITS[..3] {
         if bytes >= *scale && bytes.is_multiple_of(*scale) {

@@ -1,9 +1,9 @@
 //! Decodes a configuration file from UTF-8 or UTF-16, with or without a byte-order mark. Windows
 //! tools may save any of these.
 
-/// Returns the text in `bytes` without its byte-order mark. Text without a mark is read as UTF-16
-/// if one of its first two bytes is zero. This works because a configuration starts with an ASCII
-/// character, whose UTF-16 form has a zero byte.
+/// Decodes `bytes` and removes any byte-order mark. If there is no mark, a zero in one of the first two bytes
+/// means UTF-16. This works because a configuration starts with an ASCII character, whose UTF-16 form has a zero
+/// byte.
 ///
 /// # Errors
 /// When the bytes are not valid text. The error is worded so that it can follow the file's name.

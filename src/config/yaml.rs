@@ -1,8 +1,8 @@
 //! Parses a YAML file into a small tree that remembers the line of every key and value.
 //!
-//! This module runs once, before any core starts, and opens no files. It builds the tree from the parser library's
-//! events and limits the number of events. A hostile file therefore costs no more than reading [`FILE_BYTES_MAX`]
-//! bytes. Anchors are never resolved, because they allow exponential expansion.
+//! This module runs once, before any core starts, and opens no files. A hostile file cannot use much time or
+//! memory: the text is limited to [`FILE_BYTES_MAX`] bytes, and the number of keys and values is limited too.
+//! Anchors are never resolved, because they allow exponential expansion.
 //!
 //! Types are never guessed: a scalar stays text until it is parsed as the type that its key expects.
 
@@ -10,7 +10,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 
 /// Maximum length of a configuration text in bytes.
 pub const FILE_BYTES_MAX: usize = 256 * 1024;
-/// Maximum depth of sections and lists inside each other. The deepest real key needs four levels.
+/// Maximum nesting depth of sections and lists. A valid configuration needs at most four levels.
 pub const DEPTH_MAX: usize = 8;
 /// Maximum number of keys and values together.
 pub const NODES_MAX: usize = 4096;
@@ -24,7 +24,7 @@ pub struct Node {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// No value: there is nothing after the colon, or `~` or `null`.
+    /// The value is missing, or is written as `~` or `null`.
     Empty,
     /// Text as written, without quotes.
     Text(String),

@@ -66,22 +66,21 @@ pub enum Input {
         /// Why the proposal failed, as human-readable text.
         reason: String,
     },
-    /// The full metadata from an installed snapshot, which covers entries that this node never received. The metadata
-    /// is never older than the node's current copy. It does not include the partition-to-shard mapping.
+    /// Raft installed a snapshot in place of entries that this node never received. This is the snapshot's full
+    /// metadata, which is never older than the node's current copy. It does not include the partition-to-shard mapping.
     ///
-    /// If a proposal is in flight, the driver still reports its outcome. The driver may be unable to tell whether the
-    /// snapshot includes the proposed entry. It then sends [`Input::ProposalFailed`], although the entry may have been
-    /// committed.
+    /// The driver still reports the outcome of a proposal in flight. If the driver cannot tell whether the snapshot
+    /// includes the proposed entry, it sends [`Input::ProposalFailed`], although the entry may have been committed.
     Image(Box<Image>),
-    /// The leader of the metadata log, as far as this node knows; sent at each change.
+    /// This input says who leads the metadata log, as far as this node knows. The driver sends it at each change.
     Leadership {
         /// The current Raft term, as far as this node knows.
         term: u64,
         /// The current Raft leader; `None` if this node knows of none.
         leader: Option<NodeId>,
     },
-    /// Extends the partition leadership lease directly. This input is for drivers that obtain leases themselves; other
-    /// drivers send [`Input::RenewLease`].
+    /// The driver has extended this node's partition leadership lease. Only drivers that obtain leases themselves send
+    /// this input; other drivers send [`Input::RenewLease`].
     Lease {
         /// When the lease expires.
         until: Instant,
@@ -98,7 +97,8 @@ pub enum Input {
         id: LeaseId,
         /// The requesting node and its registration epoch.
         asking: Asking,
-        /// This node's Raft term, and how long ago it last had contact with a quorum and with the requesting node.
+        /// This node's Raft term and two ages: that of its last contact with a quorum, and that of its last contact
+        /// with the requesting node.
         standing: Standing,
     },
     /// The leader of the metadata log granted the lease that [`Output::AskForLease`] requested.
@@ -214,7 +214,7 @@ pub enum Output {
     Stopped {
         /// The shards that did not stop within the deadline.
         late: Vec<ShardId>,
-        /// This incarnation's registration epoch after a clean shutdown; otherwise `None`.
+        /// If the shutdown was clean, this holds the incarnation's registration epoch. Otherwise it is `None`.
         clean: Option<RegistrationEpoch>,
     },
     /// The node must stop because of a fatal error.

@@ -18,7 +18,7 @@
 //! - Consumers of the old leader see only records below its high watermark. The new leader also has these records.
 //! - An `acks=1` write may be lost, but `acks=1` never promises that a record survives a leader change.
 //!
-//! The time for which a stale leader can act is limited:
+//! A stale leader can act only for a limited time. Below, `lease` and `word_age_max` are the two durations in `Times`:
 //!
 //! - If node N requests a lease at time `s`, N may lead until `s + lease` at the latest, however late the controller C
 //!   responds.
@@ -42,8 +42,8 @@ use serde::{Deserialize, Serialize};
 use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::Image;
 
-/// Lease duration, as a multiple of the minimum election timeout. It leaves time to elect a new Raft leader and renew
-/// leases before they expire.
+/// Lease duration, as a multiple of the minimum election timeout. A lease must last long enough for a new Raft leader
+/// to be elected and to renew it.
 const LEASE_FACTOR: u32 = 5;
 
 /// Durations of leases. They derive from the election timeout of the metadata log, which is the same on all nodes.
@@ -51,8 +51,8 @@ const LEASE_FACTOR: u32 = 5;
 pub struct Times {
     /// Duration of a granted lease, measured from the request.
     pub lease: Duration,
-    /// Maximum age of the controller's last contact with a quorum and with the requesting node. A lease is granted only
-    /// if both have acknowledged a Raft message that was sent at most this long ago.
+    /// How recent the controller's contact must be for it to grant a lease. A quorum and the requesting node must each
+    /// have acknowledged a Raft message that the controller sent at most this long ago.
     pub word_age_max: Duration,
 }
 
@@ -68,7 +68,7 @@ impl Times {
     }
 }
 
-/// The call that requests a lease from the Raft leader. The response is one byte: 1 if granted.
+/// The number of the call that asks the Raft leader for a lease. The response is one byte: 1 if granted.
 pub const CALL_LEASE: u16 = 0x0304;
 
 const ASKING: Schema = Schema { name: "request for a lease", kind: CALL_LEASE, schema: 1 };
@@ -102,11 +102,11 @@ pub struct Standing {
     pub node: NodeId,
     /// The Raft term in which the controller is the leader.
     pub term: u64,
-    /// Age of the newest message acknowledged by a quorum, measured from when the controller sent it. Zero if the
-    /// controller is the only voter.
+    /// How long ago the controller sent the newest message that a quorum has acknowledged. Zero if the controller is
+    /// the only voter.
     pub quorum_age: Duration,
-    /// Age of the newest message acknowledged by the requesting node, measured from when the controller sent it. Zero
-    /// for the controller's own lease.
+    /// How long ago the controller sent the newest message that the requesting node has acknowledged. Zero for the
+    /// controller's own lease.
     pub heard_age: Duration,
 }
 

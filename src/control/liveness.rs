@@ -25,9 +25,9 @@ use highwater_shards::time::Instant;
 
 use highwater_metadata::image::{Image, Incarnation};
 
-/// A node without contact with the Raft leader for this long is fenced, even without a gossip hint.
+/// A node is fenced once the Raft leader has not heard from it for this long. No gossip hint is needed.
 pub const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// Without a gossip hint, a node is fenced after this many minimum election timeouts without contact, or after
+/// A silent node is fenced without a gossip hint after `SILENCE_FACTOR` times the minimum election timeout, or after
 /// [`SILENCE_MAX`] if that is longer.
 const SILENCE_FACTOR: u32 = 4;
 /// Minimum time between two fences of one node.
@@ -167,8 +167,8 @@ impl Liveness {
         }
     }
 
-    /// Removes and returns the nodes to fence with the next proposal, and records each fence in the node's history.
-    /// Until this call, [`Self::on_heard`] may still revoke a decision, so nothing is recorded earlier.
+    /// Removes and returns the nodes to fence with the next proposal, and records each fence in the node's history. A
+    /// fence is recorded only now, because until this call [`Self::on_heard`] may still revoke the decision.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");

@@ -1,7 +1,7 @@
 //! Hands out producer ids from blocks that the metadata log reserved for this node.
 //!
-//! This module runs on the control core and is pure. A restart discards the rest of a block, so that no id is handed
-//! out twice.
+//! This module runs on the control core and does no I/O. A restart discards the rest of a block, so that no id is
+//! handed out twice.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -10,7 +10,7 @@ use highwater_shards::ids::ProducerId;
 
 use highwater_metadata::command::PRODUCER_ID_BLOCK;
 
-/// When fewer ids than this are left, another block is reserved, so that clients seldom wait for the log.
+/// Another block is reserved when fewer ids than this are left, so that clients seldom wait for a reservation.
 const LOW: u64 = 250;
 
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@
 //! as another node can take it, by the same placement rules as for new partitions. Once the removed node has no
 //! replicas left, it is deleted from the metadata.
 //!
-//! Replicas are not moved away from a node that lost its disk and is to rejoin with a new disk.
+//! A node keeps its replicas if it has lost its disk and is expected to rejoin with a new one.
 //!
 //! An internal topic has too few replicas if it was created while the cluster was still small. This module pretends
 //! that each missing replica is on a removed node with a placeholder id. The same reassignment then adds the replica.
@@ -82,8 +82,9 @@ impl Refill {
         self.gone.iter().copied().find(|node| image.nodes.contains_key(node) && !holds(node))
     }
 
-    /// Returns a command of at most `bytes_max` bytes with the next changes, or `None` when this call found nothing to
-    /// change. Later calls return the remaining changes; [`Self::is_due`] reports whether to call again.
+    /// Returns a command that makes the next changes, or `None` if this call found nothing to change. The command takes
+    /// at most `bytes_max` bytes. Later calls return the remaining changes; [`Self::is_due`] says whether to call
+    /// again.
     pub fn next(&mut self, image: &Image, placement: &Placement, bytes_max: usize) -> Option<Command> {
         if let Some(node) = self.emptied(image) {
             return Some(Command::RemoveNode { node, force: false });

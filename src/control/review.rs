@@ -1,9 +1,11 @@
-//! Moves leadership back to preferred replicas that are in sync and able to lead (rule R29 in `shards/README.md`). Also
-//! cancels any reassignment that can never complete because all of its target nodes have left the cluster.
+//! This module moves leadership back to preferred replicas that are in sync and able to lead (rule R29 in
+//! `shards/README.md`). It also cancels a reassignment if all of its target nodes have left the cluster, because such a
+//! reassignment can never complete.
 //!
-//! This module runs on the Raft leader's control core and is pure. It scans all partitions for changes that are not
-//! urgent. Urgent leader elections happen elsewhere, when metadata log entries are applied. The scan may be interrupted
-//! at any time: its decisions depend only on the metadata, so a new controller reaches the same result.
+//! The module is pure, and runs on the control core of the controller (the Raft leader). It scans all partitions for
+//! changes that are not urgent. Urgent leader elections happen elsewhere, when metadata log entries are applied. The
+//! scan may be interrupted at any time: its decisions depend only on the metadata, so a new controller reaches the same
+//! result.
 
 use highwater_shards::ids::{PartitionIndex, TopicId};
 
@@ -31,8 +33,9 @@ impl Review {
         self.next.is_some()
     }
 
-    /// Returns a command of at most `bytes_max` bytes with the next elections, or `None` when this call found none.
-    /// Later calls return the remaining elections; [`Self::is_due`] reports whether to call again.
+    /// Continues the scan, and returns a command of at most `bytes_max` bytes. The command elects preferred leaders or
+    /// cancels a reassignment. Returns `None` if this call found nothing that fits. [`Self::is_due`] reports whether to
+    /// call again.
     pub fn next(&mut self, image: &Image, bytes_max: usize) -> Option<Command> {
         const TOPIC_BYTES: usize = 22;
         const INDEX_BYTES: usize = 5;

@@ -20,8 +20,8 @@ use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 /// The default lower limit on a member's session timeout.
 pub const SESSION_MIN: Duration = Duration::from_secs(6);
 const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
-/// Minimum rebalance timeout. If only static members remain and none has rejoined, the rebalance timer keeps
-/// restarting. A timeout of zero would then cause a busy loop.
+/// The minimum rebalance timeout. It prevents a busy loop: while a group has only static members and none has rejoined,
+/// the rebalance timer restarts each time it expires.
 const REBALANCE_MIN: Duration = Duration::from_millis(10);
 /// Bytes budgeted per member in the metadata log, excluding its subscription and assignment.
 const MEMBER_BYTES: usize = 400;
@@ -56,7 +56,7 @@ enum Phase {
     /// The group waits for members to join, up to the deadline `until`.
     ///
     /// In the first rebalance of an empty group, the deadline is extended if a new member joined during the wait
-    /// (`has_newcomer`). `first` is the remaining time budget for these extensions; it is `None` in all other
+    /// (`has_newcomer`). The field `first` holds the time that is left for such extensions. It is `None` in all other
     /// rebalances.
     Joining {
         until: Instant,
@@ -657,8 +657,8 @@ impl Group {
         }
     }
 
-    /// Renews the session of a member whose commit was accepted, as Kafka does. The member's heartbeats are queued
-    /// behind the commit on the same connection, so they may arrive late.
+    /// Renews a member's session after its offset commit was accepted, as Kafka does. The session could otherwise
+    /// expire, because the member's heartbeats wait behind the commit on the same connection.
     pub fn on_commit(&mut self, now: Instant, member: &str) {
         if let Some(member) = self.members.get_mut(member) {
             member.expires = member.expires.max(now + member.session_timeout);

@@ -1,6 +1,6 @@
 //! Converts a live group between the classic and consumer protocols, without stopping its members (KIP-848).
 //!
-//! This module is pure. A group uses the consumer protocol as long as at least one member does.
+//! This module does no I/O. A group uses the consumer protocol as long as any of its members uses that protocol.
 
 use std::sync::Arc;
 

@@ -19,8 +19,8 @@ pub struct Known {
     pub is_storing: bool,
     /// Whether the group changed protocol after the in-flight proposal was made.
     was_converted: bool,
-    /// Replies that wait for the group's next metadata log proposal to commit. They move to `after_storing` when that
-    /// proposal is made.
+    /// The replies that are held until the group's next proposal to the metadata log commits. When that proposal is
+    /// made, they move to `after_storing`, which holds the replies for the proposal in flight.
     pub after_store: Vec<(AskId, GroupReply)>,
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
@@ -41,7 +41,7 @@ impl Known {
         if self.is_going { self.is_emptied.then_some(GroupUpdate::Remove) } else { self.group.to_store() }
     }
 
-    /// Marks the result of [`Self::update`] as in flight.
+    /// Records that the update from [`Self::update`] has been proposed to the metadata log.
     pub fn on_storing(&mut self) {
         self.is_storing = true;
         if !self.is_going {
@@ -55,8 +55,8 @@ impl Known {
         self.was_converted |= self.is_storing;
     }
 
-    /// Completes the in-flight proposal and releases the replies that waited for it. Returns `true` if the caller must
-    /// also pass `result` to `self.group`. Returns `false` if the group has switched protocols since the proposal.
+    /// Completes the in-flight proposal and releases the replies that waited for it. Returns `true` unless the group
+    /// has changed protocol since the proposal. On `true`, the caller must pass `result` on to `self.group`.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,

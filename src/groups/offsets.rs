@@ -13,7 +13,8 @@ use highwater_metadata::groups::request::{Committed, FetchedOffsets};
 use highwater_metadata::image::Image;
 use highwater_shards::ids::TopicId;
 
-/// The key version of offset records. Kafka uses version 2 for group state, which Highwater keeps in the metadata log.
+/// The key version of offset records. Records with key version 2 hold group state in Kafka. Highwater writes none,
+/// because it keeps group state in the metadata log.
 const KEY_VERSION: u16 = 1;
 const VALUE_VERSION: u16 = 3;
 
@@ -27,7 +28,8 @@ pub struct Kept {
 }
 
 impl Kept {
-    /// Whether the offset belongs to the topic that has the name `topic` now.
+    /// Whether the offset belongs to the current topic named `topic`, rather than to a deleted topic of that name.
+    /// Returns `true` if the offset has no topic id.
     pub fn is_current(&self, image: &Image, topic: &str) -> bool {
         self.topic_id.is_none_or(|id| image.topic(topic).is_some_and(|topic| topic.id == id))
     }

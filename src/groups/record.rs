@@ -1,4 +1,4 @@
-//! The records of the internal topics, and the batches that hold them. Pure.
+//! The records of the internal topics, and the batches that hold them. This module does no I/O.
 
 use bytes::Bytes;
 use highwater_shards::batch::{self, Attributes, BatchProducer, BatchWriter, Records};

@@ -1,7 +1,7 @@
 //! Loads and appends the records of a "slot": an internal topic's partition whose leader is this node.
 //!
-//! This module is pure. A newly elected leader loads the partition up to the high watermark. The shard waits for the
-//! high watermark to reach the new leader epoch's start offset before reporting it. The load therefore includes every
+//! This module is pure. A newly elected leader loads the partition up to the high watermark. The shard reports no high
+//! watermark until the watermark has reached the new leader epoch's start offset. The load therefore includes every
 //! record that earlier leaders committed.
 //!
 //! From then on, the coordinator's in-memory state matches the log. The slot reads the log again in two cases:
@@ -56,7 +56,7 @@ pub enum Txn {
 enum Phase {
     /// The slot is looking up the log start offset.
     Beginning,
-    /// The slot is looking up the high watermark, which is where the next read of the log will end.
+    /// The slot is looking up the high watermark. It will then read the log up to that offset.
     Looking,
     Reading {
         end: Offset,
@@ -91,7 +91,8 @@ pub enum Heard<W, R> {
     Read {
         changes: Vec<Logged<R>>,
         is_first: bool,
-        /// Transactional commits that are complete once `changes` are applied.
+        /// The transactional commits that were waiting for this read. They are complete once the coordinator has
+        /// applied `changes`.
         read_back: Vec<Commit<W, R>>,
     },
     Appended(Vec<Commit<W, R>>),
@@ -137,7 +138,8 @@ impl<W, R: Record> Slot<W, R> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
     }
 
-    /// Removes and returns all commits, unless an operation is in flight. The commits count as completed.
+    /// Removes and returns all commits, unless an operation is in flight. The `ended` counter grows by the number of
+    /// removed commits.
     pub fn abandon(&mut self) -> Vec<Commit<W, R>> {
         if self.asked.is_some() {
             return Vec::new();
@@ -290,8 +292,7 @@ impl<W, R: Record> Slot<W, R> {
 }
 
 impl<W> Slot<W> {
-    /// Returns a target for the counter [`Self::ended`]. Once the counter reaches the target, all commits that are now
-    /// pending for `group` have completed.
+    /// Returns the value that [`Self::ended`] will have once all of `group`'s currently pending commits have completed.
     pub fn ends_of(&self, group: &str) -> u64 {
         let pending = self.appending.iter().chain(&self.waiting);
         let last = (1..).zip(pending).filter(|(_, commit)| commit.group() == group).last();

@@ -1,4 +1,4 @@
-//! Offsets that open transactions have written (KIP-447). Pure.
+//! Tracks the consumer offsets that open transactions have written (KIP-447). This module does no I/O.
 //!
 //! Two transactions may write an offset for the same group and partition. If both commit, the offset that is later in
 //! the log wins, whichever transaction commits first. This matches compaction, which also keeps the later record.
@@ -29,15 +29,15 @@ impl Uncommitted {
         writers.push((producer, new));
     }
 
-    /// Drops the uncommitted offsets for the group and partition of `change`. `change` must be a non-transactional
-    /// write that follows them in the log.
+    /// Handles an offset `change` made outside any transaction: drops the uncommitted offsets for the same group and
+    /// partition. The change must be later in the log than those offsets.
     pub fn supersede(&mut self, change: &Change) {
         if let Some(offsets) = self.by_group.get_mut(&change.group) {
             offsets.remove(&(change.topic.clone(), change.partition));
         }
     }
 
-    /// Ends a transaction, and returns the changes that take effect.
+    /// Ends the transaction of `producer`. A commit returns the offset changes to apply. An abort returns none.
     pub fn end(&mut self, slot: PartitionIndex, producer: ProducerId, outcome: Outcome) -> Vec<Change> {
         let mut changes = Vec::new();
         for group in self.groups.remove(&(slot, producer)).unwrap_or_default() {

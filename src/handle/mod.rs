@@ -1,5 +1,4 @@
-//! The result and error types that the engine's and the Raft store's public APIs share. Any thread can wait for a
-//! result.
+//! The result and error types of two public APIs: the engine and the Raft store. Any thread can wait for a result.
 
 #![cfg_attr(not(feature = "node"), expect(dead_code, reason = "a Raft store alone needs only a part"))]
 

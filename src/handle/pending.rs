@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
 
-/// The result of an asynchronous operation. It needs no runtime: await it anywhere, or call
+/// The future result of an asynchronous operation. A `Pending` needs no async runtime: await it anywhere, or call
 /// [`Pending::wait`] on a plain thread.
 ///
 /// Dropping a `Pending` cancels the operation only if the operation is still waiting for room in a queue.
@@ -35,7 +35,7 @@ impl<T: Send + 'static> Pending<T> {
         Self::new(std::future::ready(outcome))
     }
 
-    /// Polls `future` once, so that its request is sent even before the caller waits.
+    /// Wraps `future` and polls it once. The operation thus starts before the caller waits for it.
     pub(crate) fn begun(future: impl Future<Output = Result<T>> + Send + 'static) -> Self {
         // The budget of a surrounding tokio task must not hold the request back.
         let mut pending = Self::new(tokio::task::unconstrained(future));
@@ -62,8 +62,8 @@ impl<T> Pending<T> {
         block_on(self.0)
     }
 
-    /// Blocks this thread until the operation completes, or returns `None` after `time`. The caller may
-    /// then wait again.
+    /// Blocks this thread until the operation completes, but for at most `time`. Returns `None` on a timeout, and the
+    /// caller may then wait again.
     pub fn wait_for(&mut self, time: Duration) -> Option<Result<T>> {
         block_on_for(&mut self.0, time)
     }
@@ -123,7 +123,8 @@ impl Signal {
     }
 }
 
-/// Blocks this thread until other threads complete `future`.
+/// Polls `future` on this thread and blocks until it completes. No runtime is started, so other threads must do the
+/// work that `future` waits for.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     run(future, None).expect("without a limit there is an outcome")
 }

@@ -36,8 +36,8 @@ pub(super) enum Waiting {
     Partitions(Asking<CreatePartitionsTopicResult>),
 }
 
-/// Converts the timeout of a request that changes metadata. A zero or negative `ms` yields a default timeout, because
-/// the client still expects the change to be made.
+/// Returns the timeout for a request that changes metadata. A client that sends zero or a negative `ms` still expects
+/// the change to be made, so it gets a default timeout.
 pub(super) fn timeout(ms: i32) -> Duration {
     Duration::from_millis(u64::try_from(ms).ok().filter(|&ms| ms > 0).unwrap_or(10_000))
 }
@@ -86,8 +86,8 @@ fn topics_created(header: &Header, topics: Vec<CreatableTopicResult>) -> CreateT
     CreateTopicsResponse { topics, throttle_time_ms: header.throttle_ms }
 }
 
-/// Validates the topic's name and settings. Like Kafka, Highwater checks these before partitions and replicas, so both
-/// return the same error for a request with several mistakes.
+/// Validates the topic's name and settings. Kafka checks these before partitions and replicas. Highwater uses the same
+/// order, so that a request with several mistakes gets the same error as from Kafka.
 fn check_name_and_settings(image: &Image, topic: &CreatableTopic) -> Result<(), Refusal> {
     image.check_new_name(&topic.name, false)?;
     for config in &topic.configs {
@@ -141,7 +141,7 @@ fn new_topic(brokers: Brokers<'_>, topic: &CreatableTopic) -> Result<NewTopic, R
     })
 }
 
-/// Maps broker ids to nodes. A negative id yields a node that cannot exist, which the control core refuses.
+/// Maps broker ids to node ids. A negative id becomes a node id that cannot exist, so the control core refuses it.
 pub(super) fn replicas(brokers: Brokers<'_>, ids: &[i32]) -> Vec<NodeId> {
     ids.iter().map(|&id| brokers.node(id).unwrap_or(NodeId(id.cast_unsigned()))).collect()
 }

@@ -54,9 +54,9 @@ impl<E: Element> Asking<E> {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
 
-    /// Adds `element` to the response, and queues its change (`question`) in the list for the control core
-    /// (`questions`). If `question` is an error or the client is over its mutation quota, sets an error on `element`
-    /// and queues nothing.
+    /// Adds `element` to the response. `question` is the change that the client requested for this element. It is
+    /// appended to `questions`, the list for the control core. If `question` is an error or the client is over its
+    /// mutation quota, `element` gets an error and `questions` is unchanged.
     pub fn put<Q>(
         &mut self,
         kafka: &mut Kafka,
@@ -120,8 +120,8 @@ pub(super) fn invalid(words: impl Into<String>) -> Refusal {
     Refusal::new(Why::InvalidRequest, words)
 }
 
-/// Counts how often each name occurs in a request. Kafka refuses a topic that is named more than once, because neither
-/// entry takes precedence.
+/// Counts how often each name occurs in a request. Kafka refuses a topic that a request names more than once, because
+/// it cannot tell which of the requested changes to apply.
 pub(super) fn counted<K: Ord>(names: impl Iterator<Item = K>) -> BTreeMap<K, usize> {
     let mut counts = BTreeMap::new();
     for name in names {

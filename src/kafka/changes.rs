@@ -46,8 +46,8 @@ pub(super) enum PendingChange {
 #[derive(Debug)]
 struct Change {
     header: Header,
-    /// The request's progress: either it waits for the control core, or its response is ready. A ready response stays
-    /// here until all earlier responses are sent.
+    /// Either the request is waiting for the control core, or its response is ready. A ready response stays here until
+    /// all earlier responses are sent.
     stage: Step<PendingChange>,
 }
 

@@ -1,8 +1,8 @@
 //! The config APIs. DescribeConfigs and ListConfigResources are answered from the cluster metadata and the node's own
 //! settings. The control core carries out AlterConfigs and IncrementalAlterConfigs.
 //!
-//! A cluster-wide default is stored under its topic config name, but is reported to clients under the corresponding
-//! broker config name. Requests may use either name.
+//! A cluster-wide default has two names: a topic config name and a broker config name. It is stored under the first and
+//! reported to clients under the second. Requests may use either name.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 

@@ -23,7 +23,7 @@ use highwater_metadata::image::Image;
 /// The first version of ConsumerGroupHeartbeat in which members generate their own ids.
 const OWN_IDS_FROM: i16 = 1;
 
-/// The member types in a ConsumerGroupDescribe response.
+/// ConsumerGroupDescribe reports this member type for a member that uses the classic protocol.
 const CLASSIC_MEMBER: i8 = 0;
 const CONSUMER_MEMBER: i8 = 1;
 
@@ -86,7 +86,7 @@ fn owned(topics: Vec<TopicPartitions>) -> Partitions {
     all
 }
 
-/// Converts partition indexes to the protocol's `i32`. They come from the metadata, so they fit.
+/// Converts partition indexes to the protocol's `i32`. The index of an existing partition always fits in an `i32`.
 fn indexes<'a>(partitions: impl IntoIterator<Item = &'a u32>) -> Vec<i32> {
     partitions.into_iter().filter_map(|&index| i32::try_from(index).ok()).collect()
 }
@@ -112,8 +112,8 @@ pub(super) fn refused(code: i16, words: impl ToString) -> ConsumerGroupHeartbeat
     }
 }
 
-/// Builds the ConsumerGroupDescribe response. Each entry of `groups` is
-/// `((group id, authorized operations), description)`.
+/// Builds the ConsumerGroupDescribe response. In `groups`, the `String` is the group id, and the `i32` holds the
+/// operations that the client may perform on that group.
 pub(super) fn described(
     image: &Image,
     groups: Vec<((String, i32), Result<DescribedConsumers, GroupError>)>,

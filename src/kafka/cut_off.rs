@@ -14,11 +14,11 @@ use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::ApiKey;
 
-/// The delay between the expiry of a node's leadership lease and the node counting as cut off. Most controller
-/// elections finish within this time.
+/// A node counts as cut off this long after its leadership lease has expired. Most controller elections finish within
+/// this time.
 pub(crate) const GRACE: Duration = Duration::from_secs(1);
-/// How long a cut-off node keeps answering a connection's lookups, counted from the first one. Answering just one would
-/// not be enough: librdkafka sends two requests for a single query.
+/// How long a cut-off node keeps answering a connection's lookups (Metadata and FindCoordinator requests), counted from
+/// the first lookup. Answering only the first would not be enough: librdkafka sends two requests for a single query.
 pub(crate) const BURST: Duration = Duration::from_millis(250);
 
 /// Tracks whether this node is cut off.
@@ -34,8 +34,8 @@ impl CutOff {
         self.from = Some(until + GRACE);
     }
 
-    /// Whether to close the connection to `peer` instead of answering its request. The caller keeps `first_lookup` for
-    /// each connection. This method sets it to the time of the connection's first lookup since the node was cut off.
+    /// Whether to close the connection to `peer` instead of answering its request. `first_lookup` is the time of the
+    /// connection's first lookup since the node was cut off. The caller stores this time, and this method updates it.
     pub fn sends_away(
         &mut self,
         now: Instant,

@@ -15,8 +15,8 @@ use super::messages::controller::{UpdatableFeatureResult, UpdateFeaturesRequest,
 
 const OWN: &str = "highwater.version";
 
-/// Kafka's features as `(name, reported level, required highwater.version)`. A feature is reported as finalized once
-/// every node supports the required `highwater.version`.
+/// The Kafka features that this node reports. Each tuple holds the feature's name, its fixed level, and the level of
+/// `highwater.version` that it needs. A feature is reported as finalized once every node supports the needed level.
 const FIXED: [(&str, i16, FeatureLevel); 4] = [
     ("eligible.leader.replicas.version", 1, FeatureLevel::FIRST),
     ("group.version", 1, FeatureLevel::GROUPS),

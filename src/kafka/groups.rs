@@ -40,8 +40,8 @@ pub(super) enum Waiting {
     Sync,
     Heartbeat,
     ConsumerHeartbeat,
-    /// A heartbeat that is delayed for batching until its timer fires. The tuple is
-    /// `(request for the coordinator, next state)`. The next state replaces `Held` once the request is sent.
+    /// A heartbeat is held back until its timer fires, so that heartbeats can be batched. The `GroupRequest` is then
+    /// sent to the coordinator, and the inner `Waiting` replaces this state.
     Held(Box<(GroupRequest, Waiting)>),
     Leave(Vec<MemberIdentity>),
     /// An OffsetCommit, with its partial response. The coordinator's error code is copied to each partition that has

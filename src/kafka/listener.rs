@@ -1,4 +1,4 @@
-//! This node's listeners, with only the settings that client sessions need. Pure.
+//! Describes this node's listeners, with only the settings that client sessions need. This module does no I/O.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ pub enum SecurityProtocol {
     /// No encryption and no login.
     #[default]
     Plaintext,
-    /// TLS. A client's certificate, if any, identifies it.
+    /// Connections use TLS. If a client presents a certificate, the certificate identifies the client.
     Ssl,
     /// A SASL login without encryption.
     SaslPlaintext,

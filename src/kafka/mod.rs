@@ -5,8 +5,8 @@
 //! - [`wire`], [`api`], [`messages`]: decode and encode messages, for both sides of the protocol
 //! - [`errors`]: maps all errors of the node to Kafka's error codes
 //! - [`security`]: logins and ACLs
-//! - [`session`]: decides when requests start and in which order
-//!   they are answered; one file per API family does the work
+//! - [`session`]: decides when a connection's requests start and in which order they are answered. The request handlers
+//!   are in separate files, one for each group of related APIs.
 
 mod admin;
 pub mod api;

@@ -30,7 +30,7 @@ mod place {
     pub const LATEST_TIERED: i64 = -5;
 }
 
-/// The first version of ListOffsets whose clients know [`ErrorCode::OffsetNotAvailable`].
+/// The first version of ListOffsets in which a response may contain [`ErrorCode::OffsetNotAvailable`].
 const OFFSET_NOT_AVAILABLE_FROM: i16 = 5;
 
 impl Gather for ListOffsetsRequest {

@@ -1,5 +1,5 @@
-//! The APIs for node administration. DescribeQuorum and UnregisterBroker are here; the others are in [`log_dirs`] and
-//! [`features`]. Each request waits for one reply of the control core.
+//! The APIs for node administration. This module implements DescribeQuorum and UnregisterBroker, and passes the other
+//! APIs on to [`log_dirs`] and [`features`]. Each request waits for one reply from the control core.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 
@@ -57,7 +57,7 @@ pub(super) fn start(
     })
 }
 
-/// Translates the client's request into a control core request. Returns `None` if there is nothing to do.
+/// Builds the request to send to the control core for the client's request. Returns `None` if there is nothing to do.
 fn request(
     kafka: &Kafka,
     image: &Image,

@@ -170,7 +170,7 @@ impl Produce {
         self.waiting == 0
     }
 
-    /// Returns the throttle time that applies after the response, at most [`THROTTLE_MAX`].
+    /// Returns how long the node stops reading from the connection once this request is done; at most [`THROTTLE_MAX`].
     pub fn throttle(&self) -> Duration {
         self.throttle
     }

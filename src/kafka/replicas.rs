@@ -45,7 +45,8 @@ pub(super) struct OfPartition {
     index: i32,
     error_code: i16,
     error_message: Option<String>,
-    /// Whether this entry is a placeholder without a partition. Its only purpose is to list the topic in the response.
+    /// Whether this entry stands for a topic instead of a partition. Such an entry makes the response list the topic
+    /// even if none of its partitions has a result.
     is_heading: bool,
 }
 
@@ -74,8 +75,8 @@ fn by_topic<P>(all: Vec<OfPartition>, partition: impl Fn(OfPartition) -> P) -> V
     topics
 }
 
-/// Rejects overlong topic names. Each partition gets a copy of its topic's name, so long names
-/// would use too much memory.
+/// Rejects overlong topic names. While a request is handled, a topic's name is copied once for each of its partitions
+/// in the request, so long names would use too much memory.
 fn check_names<'a>(r: &Reader<'_>, mut names: impl Iterator<Item = &'a String>) -> Result<(), DecodeError> {
     if names.any(|name| name.len() > NAME_LEN_MAX) { Err(r.error(DecodeKind::LongTopicName)) } else { Ok(()) }
 }

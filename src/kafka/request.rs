@@ -29,8 +29,8 @@ use highwater_metadata::topic_config::TopicDefaults;
 pub struct KafkaConfig {
     /// This node's id.
     pub node: NodeId,
-    /// The listener settings: entry `i` applies to the shard's listen address `i`. An address without an entry is
-    /// plaintext.
+    /// The settings for each of the shard's listen addresses, in the same order as the addresses. An address without an
+    /// entry is plaintext.
     pub listeners: Vec<Listener>,
     /// Logins and ACLs.
     pub security: SecurityConfig,
@@ -167,15 +167,15 @@ pub(super) struct Header {
     /// Length of the request, in bytes.
     pub bytes: usize,
     pub arrived: Instant,
-    /// The throttle time that the response announces, because the client is over its quota.
+    /// The throttle time to put in the response. It tells a client that is over its quota how long to wait.
     pub throttle_ms: i32,
     /// Whether the client was already over its partition mutation quota (KIP-599). If so, the request's changes are
     /// refused.
     pub is_over_quota: bool,
 }
 
-/// Number of low bits in a [`Token`] that hold a partition's position in its request. The high bits hold the request's
-/// sequence number. The session uses both to match a shard's reply to the request.
+/// Number of low bits in a [`Token`] that say which of a request's partitions the token stands for. The high bits hold
+/// the request number. The session uses both to match a shard's reply to the request.
 const PART_BITS: u32 = 20;
 const PART_MASK: u64 = (1 << PART_BITS) - 1;
 /// Mask for the request number in a [`Token`]. Request numbers wrap to 0 after this value.

@@ -1,5 +1,5 @@
-//! Maps the topics, partitions and broker ids in requests to nodes and shards, and maps nodes to broker ids. Pure;
-//! reads only the cluster metadata.
+//! Maps the topics, partitions and broker ids in requests to nodes and shards, and maps nodes to broker ids. This
+//! module is pure and reads only the cluster metadata.
 
 use std::sync::Arc;
 
@@ -144,8 +144,8 @@ pub struct Brokers<'i> {
 }
 
 impl Brokers<'_> {
-    /// Returns `(broker id, address on listener)` for each broker that `node` appears as. Returns nothing if the node
-    /// does not have `listener`.
+    /// Returns the id and address of each broker that represents `node`. The addresses are those of `listener`. Returns
+    /// nothing if the node does not have that listener.
     pub fn of(node: &NodeInfo, listener: &Listener) -> impl Iterator<Item = (i32, Endpoint)> + use<> {
         let (shared, by_core) = match node.listeners.iter().find(|named| named.name == listener.name) {
             Some(named) => {
@@ -211,7 +211,8 @@ impl Brokers<'_> {
         state.leader.filter(|&node| self.serves(node))
     }
 
-    /// Maps a broker id to its node. An unknown id yields a nonexistent node, and a negative id yields `None`.
+    /// Returns the node id for a broker id, or `None` if the broker id is negative. Does not check that the node
+    /// exists.
     pub fn node(&self, broker: i32) -> Option<NodeId> {
         let by_core = NodeId(u32::try_from(broker / SHARDS_PER_NODE).ok()?);
         let by_node = NodeId(u32::try_from(broker).ok()?);

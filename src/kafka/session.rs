@@ -164,9 +164,9 @@ impl Front for Kafka {
         self.cut_off.on_lease(until);
     }
 
-    /// Whether requests can be handled. They are held back while no node can serve clients, because a response would
-    /// list no brokers. Some clients take minutes to retry after such a response. If the metadata has no nodes at all,
-    /// there is no cluster to wait for, and requests are not held back.
+    /// Whether requests can be handled now. Requests wait as long as none of the cluster's nodes can serve clients.
+    /// Otherwise a client would get an empty list of brokers, and some clients then take minutes to retry. If the
+    /// metadata has no nodes at all, there is no cluster to wait for, so requests do not wait.
     fn is_ready(&self, view: &Self::View) -> bool {
         view.nodes.is_empty() || Brokers { image: view, this: self.config.node }.controller().is_some()
     }
@@ -633,8 +633,8 @@ impl Session {
         }
     }
 
-    /// Sends a delayed group heartbeat early if another request is queued behind it. Heartbeats are normally delayed so
-    /// that they reach the coordinator in batches.
+    /// Group heartbeats are held back so that they reach the coordinator in batches. This method releases a held
+    /// heartbeat at once if another request is queued behind it.
     fn release_heartbeat(&mut self, cx: &mut Cx<'_, Kafka>) {
         if let Some((header, Other::Group(request))) = &mut self.other
             && request.is_held()

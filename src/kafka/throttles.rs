@@ -5,8 +5,8 @@
 //! rate is split evenly among the leaders that send it throttled records. Each leader then splits its share evenly
 //! among the shards that send such records.
 //!
-//! This module is pure and runs on each shard core when the metadata changes. Topics are scanned only while some node
-//! has a throttle rate.
+//! This module does no I/O. It runs on each shard core when the metadata changes. Topics are scanned only while some
+//! node has a throttle rate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,8 +59,8 @@ pub(super) fn of(brokers: Brokers<'_>) -> Throttles {
         .collect()
 }
 
-/// Returns a function that tells whether a replica is in the topic's throttled-replica list `setting`. The function
-/// takes the replica's partition index and node.
+/// Returns a function that tells whether a replica is listed as throttled. `setting` names the topic setting that holds
+/// the list. The function takes the replica's partition index and node.
 fn listed(brokers: Brokers<'_>, topic: &Topic, setting: &str) -> impl Fn(u32, NodeId) -> bool {
     let list = topic.config.get(setting).map_or("", String::as_str);
     let pairs = replica_list(list).into_iter().flatten();

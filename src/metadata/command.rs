@@ -57,7 +57,7 @@ pub enum Command {
     SetTopicConfig(Vec<SetTopicConfig>),
     /// Changes cluster-wide defaults of topic settings. If one change is refused, none is made.
     SetClusterConfig(Vec<ConfigChange>),
-    /// Reserves the next `count` producer ids for `node`, which gives them to producers.
+    /// Reserves the next `count` producer ids for `node`. That node then assigns the ids to producers.
     ReserveProducerIds {
         /// The registered node that hands out the ids.
         node: NodeId,
@@ -76,16 +76,16 @@ pub enum Command {
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Unfences a node once it has applied the metadata log up to its own registration. Leaderless partitions may then
-    /// elect a leader (rule R31 in `shards/README.md`).
+    /// Unfences a node. This is proposed once the node has applied the log entry that registered it. Leaderless
+    /// partitions may then elect a leader (rule R31 in `shards/README.md`).
     UnfenceNode {
         /// The node to unfence, which must not be stopping.
         node: NodeId,
         /// The node's registration epoch. The command is refused if the node has registered again since.
         epoch: RegistrationEpoch,
     },
-    /// Begins the controlled shutdown of a node. The node leaves the ISR of each partition that has another in-sync
-    /// replica able to lead, and gives up leading those partitions. Its other partitions are unchanged until it is
+    /// Begins the controlled shutdown of a node. If a partition has another in-sync replica that can lead, the node
+    /// leaves that partition's ISR and stops leading it. The remaining partitions are unchanged until the node is
     /// fenced.
     StopNode {
         /// The node that is shutting down.
@@ -101,15 +101,15 @@ pub enum Command {
         /// Whether to drop the replicas that the node still holds.
         force: bool,
     },
-    /// Makes `node` the controller. The node is the Raft leader of the metadata log in `term`.
+    /// Makes `node` the controller. A node proposes this after it becomes the Raft leader of the metadata log.
     TakeControl {
         /// The new controller, which must be registered.
         node: NodeId,
         /// The node's Raft term. The command is refused if a later term is already recorded.
         term: u64,
     },
-    /// Raises the cluster's feature level, which allows nodes to write newer data formats. The command is refused
-    /// unless every node supports the new level. The level never goes down.
+    /// Raises the cluster's feature level. A higher level allows nodes to write newer data formats. The command is
+    /// refused unless every node supports the new level. The level never goes down.
     SetFeatureLevel(FeatureLevel),
     /// Changes settings of a node. If one change is refused, none is made.
     SetNodeConfig {
@@ -182,7 +182,7 @@ pub enum Command {
     DrainNode {
         /// The node to change.
         node: NodeId,
-        /// Whether the node is drained afterwards.
+        /// `true` drains the node, and `false` undrains it.
         drained: bool,
     },
     /// Changes users or ACLs. This requires [`FeatureLevel::SECURITY`].
@@ -196,7 +196,7 @@ pub enum Command {
 pub struct RegisterNode {
     /// The node that registers.
     pub node: NodeId,
-    /// The node's start counter, which must be higher than at every earlier start.
+    /// A number that identifies this run of the node. It must increase with each restart.
     pub incarnation: Incarnation,
     /// Id of the node's data directory. It must match the disk id recorded for the node, unless the recorded id is
     /// [`DiskId::ANY`].
@@ -211,14 +211,15 @@ pub struct RegisterNode {
     pub shard_clients: Vec<Endpoint>,
     /// Address at which other nodes reach the node's control core.
     pub cluster: Endpoint,
-    /// Port at which other nodes reach each shard, on the host of `cluster`.
+    /// The ports at which other nodes reach this node's shards, one per shard. The host is the same as in `cluster`.
     pub shard_peers: Vec<u16>,
     /// The highest feature level that the node supports. It must be at least the cluster's level.
     pub feature_level: FeatureLevel,
     /// The node's registration epoch at its last clean stop, or `None` if it never stopped cleanly.
     ///
-    /// If this is the epoch of the node's previous registration, the previous run stopped cleanly and flushed
-    /// everything. Otherwise the node may have lost unflushed records (rule R27 in `shards/README.md`).
+    /// The cluster compares this value with the latest registration epoch that it has recorded for the node. If they
+    /// match, the previous run stopped cleanly and flushed everything. Otherwise the node may have lost unflushed
+    /// records (rule R27 in `shards/README.md`).
     pub clean_stop: Option<RegistrationEpoch>,
 }
 
@@ -271,7 +272,7 @@ pub enum ElectionKind {
     /// Elects the first replica, if it is in sync.
     #[default]
     Preferred,
-    /// Elects any replica that can lead, if the partition has no leader. Records that this replica lacks are lost.
+    /// If the partition has no leader, elects any replica that can lead. Records that the new leader lacks are lost.
     Unclean,
 }
 
@@ -300,8 +301,8 @@ pub struct Stage {
     pub by: NodeId,
     /// The topic that will be created or given more partitions.
     pub topic: TopicId,
-    /// Position of this part in the assignment. It must equal the number of replica sets staged so far, or be 0 to
-    /// discard them and start over.
+    /// Index of this part's first replica set within the whole assignment. It must equal the number of sets staged so
+    /// far, or be 0. The value 0 discards the sets staged so far.
     pub at: u32,
     /// The replica sets to append, one per partition, each with the preferred leader first.
     pub replicas: Vec<Vec<NodeId>>,
@@ -318,7 +319,7 @@ pub struct CreateTopic {
     pub replicas: Vec<Vec<NodeId>>,
     /// The topic's own settings as (name, value) pairs. No name may appear twice.
     pub config: Vec<(String, String)>,
-    /// Whether this is an auto-creation, which also succeeds if a topic of this name exists.
+    /// Whether the topic is being auto-created. If so, it is not an error that a topic of this name already exists.
     pub automatic: bool,
 }
 
@@ -358,9 +359,9 @@ pub enum ConfigOp {
     Set(String),
     /// Removes the value, so that the default applies again.
     Delete,
-    /// Adds comma-separated items to a list, skipping items that are already present.
+    /// Adds the given comma-separated items to a setting whose value is a list. Items already in the list are skipped.
     Append(String),
-    /// Removes comma-separated items from a list.
+    /// Removes the given comma-separated items from a setting whose value is a list.
     Subtract(String),
 }
 

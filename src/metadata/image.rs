@@ -30,8 +30,8 @@ pub struct Incarnation(pub u64);
 /// The random id of a data directory, generated when the directory is created. A node that restarts with a different
 /// disk id has lost its data.
 ///
-/// The disk id 0 is a wildcard that matches any disk. The metadata records 0 for a node that registered before disk ids
-/// existed. It also records 0 when a node's disk is declared lost and the node may return with a new disk.
+/// The disk id 0 is a wildcard: a node recorded with it may register with any disk. A node has this id if it registered
+/// before disk ids existed, or if its disk was declared lost and it is allowed to return with a new one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct DiskId(pub u128);
@@ -39,7 +39,7 @@ pub struct DiskId(pub u128);
 impl DiskId {
     /// Wildcard: the node may register with any disk.
     pub const ANY: Self = Self(0);
-    /// Marks a disk as lost for good: the node cannot register again.
+    /// The id that matches no disk. A node recorded with it has lost its disk for good, and cannot register again.
     pub const NONE: Self = Self(u128::MAX);
 }
 
@@ -137,7 +137,8 @@ pub struct Image {
     partitions: usize,
     replicas: usize,
     leaderless: usize,
-    /// How many replicas each node holds, and how many are preferred leaders. Nodes without replicas are left out.
+    /// For each node, how many replicas it holds and how many partitions have it as their preferred leader. Nodes
+    /// without replicas are left out.
     loads: OrdMap<NodeId, NodeLoad>,
     /// Partly uploaded replica assignments, by proposing node. If a topic's assignment is too large for one metadata
     /// log entry, the node first uploads ("stages") it in parts. A node can stage one topic at a time.
@@ -197,7 +198,8 @@ impl NodeInfo {
         self.is_active() && self.capabilities.replica && !self.drained
     }
 
-    /// Whether the node can be elected partition leader: it has the capability and is neither fenced nor stopping.
+    /// Whether the node can be elected partition leader: `capabilities.leader` is set, and the node is neither fenced
+    /// nor stopping.
     pub fn can_lead(&self) -> bool {
         self.is_active() && self.capabilities.leader
     }
@@ -208,8 +210,8 @@ impl NodeInfo {
     }
 }
 
-/// Replica sets that a node uploads in parts before it creates or extends a topic. This is needed when the whole
-/// assignment does not fit into one metadata log entry.
+/// The part of a topic's replica assignment that a node has written to the metadata log so far. An assignment may be
+/// too large for one log entry. The node then writes ("stages") it in parts before it creates or extends the topic.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Staged {
     /// The topic that will be created or given more partitions.
@@ -342,8 +344,8 @@ impl Image {
         self.names.values().filter_map(|id| self.topics.get(id))
     }
 
-    /// Returns the topics created or changed since `old`. The comparison skips subtrees that both images share in
-    /// memory.
+    /// Returns the topics created or changed since `old`. The two images share most of their topic map in memory, and
+    /// the comparison skips the shared parts.
     pub fn topics_changed_since<'a>(&'a self, old: &'a Self) -> impl Iterator<Item = &'a Arc<Topic>> {
         old.topics.diff(&self.topics).filter_map(|item| match item {
             DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } => Some(topic),
@@ -353,8 +355,8 @@ impl Image {
 
     /// Whether `self` and `other` hold the same replicated metadata.
     ///
-    /// `before.0` is an earlier version of `self`, and `before.1` is an earlier version of `other`. The caller must
-    /// already know that those two agree, because only topics that changed since then are compared.
+    /// `before.0` is an earlier version of `self`, and `before.1` is an earlier version of `other`. The two earlier
+    /// versions must hold the same replicated metadata, because topics that have not changed are not compared again.
     pub fn still_agrees_with(&self, other: &Self, before: (&Self, &Self)) -> bool {
         let rest = |image: &Self| Self {
             topics: OrdMap::new(),
@@ -397,7 +399,7 @@ impl Image {
         self.staged.get(&by)
     }
 
-    /// Stores the replica sets that node `by` has staged, replacing any that it staged before.
+    /// Stores the partial replica assignment that node `by` has uploaded, replacing its previous one.
     pub fn put_staged(&mut self, by: NodeId, staged: Staged) {
         self.staged.insert(by, Arc::new(staged));
     }
@@ -407,7 +409,7 @@ impl Image {
         self.staged.remove(&by)
     }
 
-    /// Returns the staged replica sets of all nodes, in node id order.
+    /// Returns the partial replica assignments that nodes have uploaded, in node id order.
     pub fn all_staged(&self) -> impl Iterator<Item = (NodeId, &Arc<Staged>)> {
         self.staged.iter().map(|(&by, staged)| (by, staged))
     }
@@ -502,7 +504,8 @@ impl Image {
         self.subtract_loads(&less);
     }
 
-    /// Returns each node's counts of replicas and preferred leaders. Nodes without replicas are left out.
+    /// Returns, for each node, how many replicas it holds and how many partitions have it as their preferred leader.
+    /// Nodes without replicas are left out.
     pub fn loads(&self) -> impl Iterator<Item = (NodeId, NodeLoad)> + '_ {
         self.loads.iter().map(|(&node, &load)| (node, load))
     }

@@ -1,6 +1,7 @@
 //! Defines and validates the node settings that can be changed at run time.
 //!
-//! This module runs on the control core and is pure. Client sessions use it too, to describe the settings.
+//! This module does no I/O and reads no clock. The control core uses it to change the settings, and client sessions use
+//! it to describe them.
 
 use std::collections::BTreeMap;
 

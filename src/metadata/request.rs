@@ -54,7 +54,7 @@ pub enum Request {
     },
     /// Changes the quotas of clients.
     AlterQuotas {
-        /// The changes, at most one per entity.
+        /// The changes, at most one per quota entity (such as a user or a client id).
         changes: Vec<QuotaChange>,
         /// Whether to only validate the request and change nothing.
         validate_only: bool,
@@ -96,8 +96,8 @@ pub enum Request {
     },
     /// A request about transactions.
     Transaction(TxnRequest),
-    /// A transactional offset commit. The reply is [`Reply::Transaction`] if the transaction coordinator refuses it, and
-    /// [`Reply::Group`] otherwise.
+    /// A transactional offset commit. The transaction coordinator verifies it, and then the group coordinator commits
+    /// the offsets. The reply is [`Reply::Transaction`] if verification fails, and [`Reply::Group`] otherwise.
     TxnOffsets(Box<TxnOffsets>),
     /// A request to the coordinator of a consumer group.
     Group(GroupRequest),
@@ -115,7 +115,8 @@ pub enum Request {
 /// An action that an operator can take on a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeChange {
-    /// Fences the node as if it had died. The node leads no partitions until it asks to be unfenced.
+    /// Fences the node as if it had died. The node leads no partitions while it is fenced. If it is still running, it
+    /// automatically asks to be unfenced.
     Fence,
     /// Removes the node from the cluster; refused while it holds replicas.
     Remove,
@@ -126,7 +127,7 @@ pub enum NodeChange {
     ///
     /// The node must be fenced, and must not hold the only complete replica of any partition.
     ReplaceDisk,
-    /// Declares the node's disk lost for good, so that the node cannot register again.
+    /// Declares that the node's disk is lost and will not be replaced. The node cannot register again.
     GiveUpDisk,
     /// Moves leaderships off the node, and keeps new replicas and leaderships away from it.
     Drain,
@@ -167,24 +168,24 @@ pub enum Reply {
     CreatePartitions(Vec<Result<(), Refusal>>),
     /// One result per resource.
     AlterConfigs(Vec<Result<(), Refusal>>),
-    /// One result per entity.
+    /// One result per quota change in the request.
     AlterQuotas(Vec<Result<(), Refusal>>),
     /// An unused producer id with epoch 0, or the refusal.
     NewProducerId(Result<(ProducerId, ProducerEpoch), Refusal>),
-    /// Whether the node was changed.
+    /// The result of the action on the node.
     ChangeNode(Result<(), Refusal>),
     /// One result per partition. Success does not mean that the new replicas have caught up.
     Reassign(Vec<Result<(), Refusal>>),
-    /// One result per requested partition. A request with `partitions: None` instead gets one result per partition that
-    /// needed an election. The outer `Err` occurs only for such a request.
+    /// One result per requested partition. If the request had `partitions: None`, there is one result per partition
+    /// that needed an election. Only a request with `partitions: None` can fail as a whole, with the outer `Err`.
     ElectLeaders(Result<Elections, Refusal>),
-    /// Whether the cluster now has the requested feature level.
+    /// The result is `Ok` if the cluster now has the requested feature level.
     SetFeatureLevel(Result<(), Refusal>),
     /// The result of a request about transactions.
     Transaction(TxnResult),
     /// The group coordinator's reply.
     Group(GroupReply),
-    /// Whether the operation took effect.
+    /// The result of the operation on the key-value store.
     Store(Result<(), Refusal>),
     /// One result per change. `Ok` holds the ACLs that the change deleted, if any.
     Security(Vec<Result<Vec<Acl>, Refusal>>),
@@ -321,8 +322,8 @@ pub enum Why {
     IneligibleNode,
     /// The node is not registered in the cluster.
     UnknownNode,
-    /// The node id is already registered, and the new registration has a different disk id or an incarnation that is
-    /// not newer.
+    /// A registration conflicts with the one recorded for the same node id. Either the disk id differs, or the
+    /// incarnation (the node's start counter) has not increased.
     DuplicateNode,
     /// The node still holds replicas.
     NodeInUse,

@@ -23,11 +23,12 @@ use super::quotas::{Entity, Rates};
 use super::security::Security;
 
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 6 };
-/// The snapshot schema that is written below feature level 5. It lacks the [`Level5`] fields.
+/// The snapshot schema used while the feature level is below 5. It lacks the [`Level5`] fields.
 const WITHOUT_LEVEL_5: Schema = Schema { schema: 5, ..SNAPSHOT };
-/// The snapshot schema that is written below [`FeatureLevel::STORE`]. It lacks the embedding program's key-value store.
+/// The snapshot schema used while the feature level is below [`FeatureLevel::STORE`]. It lacks the embedding program's
+/// key-value store.
 const WITHOUT_STORE: Schema = Schema { schema: 4, ..SNAPSHOT };
-/// The snapshot schema that is written below [`FeatureLevel::GROUPS`]. It lacks consumer groups.
+/// The snapshot schema used while the feature level is below [`FeatureLevel::GROUPS`]. It lacks consumer groups.
 const WITHOUT_GROUPS: Schema = Schema { schema: 3, ..SNAPSHOT };
 
 #[derive(Serialize, Deserialize)]

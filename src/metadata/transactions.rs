@@ -71,7 +71,7 @@ pub struct TxnOffsets {
 pub struct TxnFilter {
     /// Names of the transaction states to list; empty means all.
     pub states: BTreeSet<String>,
-    /// Producer ids; empty means all.
+    /// Only transactions with one of these producer ids are listed. An empty set matches all.
     pub producers: BTreeSet<ProducerId>,
     /// An optional minimum age, in ms. A transactional id is listed only if its latest transaction is older than this.
     pub older_than_ms: Option<i64>,
@@ -87,8 +87,9 @@ pub type TxnResult = Result<TxnReply, TxnError>;
 pub enum TxnReply {
     /// The producer id and epoch that the producer must use from now on.
     Producer(Producer),
-    /// Confirms that the requested partitions belong to the ongoing transaction. The `Stamp` is a logical timestamp. A
-    /// partition's leader uses it to ignore a confirmation that arrives after the transaction's commit or abort marker.
+    /// The requested partitions belong to the ongoing transaction. This confirmation may reach a partition's leader
+    /// late, after the transaction's commit or abort marker. The `Stamp` tells the leader which was issued first, so
+    /// that it can ignore a late confirmation.
     Verified(Stamp),
     /// For each partition, whether its marker is replicated.
     Marked(Vec<Result<(), TxnError>>),

@@ -114,8 +114,8 @@ impl Header {
     }
 }
 
-/// Appends a frame with this header and chunk to `out`. Frames must be sent in the order of these calls, because each
-/// tag covers a sequence number that `key` counts.
+/// Appends a frame with this header and chunk to `out`. Frames must be sent in the order in which they are sealed:
+/// `key` numbers the frames, and each frame's authentication tag covers that number.
 pub fn seal(header: &Header, chunk: &[u8], key: &mut FrameKey, out: &mut Vec<u8>) {
     assert!(chunk.len() == header.chunk_len && chunk.len() <= CHUNK_MAX);
     let start = out.len();

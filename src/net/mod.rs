@@ -88,7 +88,7 @@ impl Class {
     /// All classes, the most urgent first.
     pub const ALL: [Self; 3] = [Self::Urgent, Self::Append, Self::Bulk];
 
-    /// Returns the name of this class in metrics.
+    /// Returns the name that metrics use for this class.
     pub fn name(self) -> &'static str {
         match self {
             Self::Urgent => "urgent",

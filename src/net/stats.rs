@@ -41,7 +41,7 @@ pub struct PeerStats {
     pub frames_in: u64,
     /// Number of frames sent to the peer; a large body takes several frames.
     pub frames_out: u64,
-    /// Number of open connections between this node and the peer, whichever of them opened it.
+    /// Number of open connections between this node and the peer, both inbound and outbound.
     pub connections: u64,
     /// Number of open connections with the peer that are not encrypted.
     pub connections_unencrypted: u64,

@@ -98,13 +98,13 @@ pub struct Status {
     pub is_joint: bool,
     /// The log progress of each member. It is empty on nodes that are not the leader.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// Age of the newest message that each member has acknowledged, measured from when the leader sent it. Members that
-    /// never responded are omitted. The map is empty unless this node is the leader.
+    /// How long ago the leader sent the newest message that each member has acknowledged. Members that never responded
+    /// are omitted. The map is empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
-    /// The leader that this node last heard from, and the time since its last message. Never names this node itself.
+    /// The last leader that this node heard from, and how long ago that was. That leader is never this node itself.
     pub predecessor: Option<(NodeId, Duration)>,
-    /// Age of the newest message acknowledged by a quorum, measured from when it was sent. It is `None` unless this
-    /// node is the leader.
+    /// How long ago this node sent the newest message that a quorum has acknowledged. It is `None` unless this node is
+    /// the leader.
     pub quorum_age: Option<Duration>,
     /// Index of the last entry appended to this node's log; `None` before the first entry.
     pub last_log: Option<u64>,

@@ -60,7 +60,8 @@ pub(super) async fn patiently<T: Send + 'static>(
     }
 }
 
-/// Runs the log's writer on a thread of its own, and all other operations on the runtime's blocking threads.
+/// Workers that use real threads. The log writer gets a thread of its own. All other operations run on the runtime's
+/// blocking threads.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Threads;
 

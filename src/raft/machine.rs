@@ -76,8 +76,9 @@ impl Machine {
         applied
     }
 
-    /// Whether this proposal, or a newer one from the same node, was applied. A node has one proposal in flight at a
-    /// time, so its proposals are applied in order. Any tag up to the node's last applied tag is therefore a duplicate.
+    /// Whether the proposal that `tag` identifies, or a newer one from the same node, was applied. A node has one
+    /// proposal in flight at a time, so its proposals are applied in order. A proposal is therefore a duplicate unless
+    /// it is newer than the node's last applied one.
     pub fn has_applied(&self, tag: Tag) -> bool {
         self.sessions
             .get(&tag.node)

@@ -30,7 +30,7 @@ pub struct RaftStats {
     pub proposals_repeated: u64,
     /// How many proposals this node, as the leader, has accepted from other nodes.
     pub forwarded: u64,
-    /// Number of log entries that repeated an applied proposal, and so had no effect.
+    /// Number of log entries that had no effect, because their proposal had already been applied.
     pub duplicates: u64,
     /// Number of log entries applied on this node.
     pub applied: u64,

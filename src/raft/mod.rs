@@ -81,7 +81,7 @@ type Group = openraft::Raft<TypeConfig, state::StateMachine>;
 /// Name of the Raft folder in the data directory.
 pub const FOLDER: &str = "raft";
 
-/// Capacity of the control loop's event queue. No entries are applied while it is full.
+/// Capacity of the control loop's event queue. While the queue is full, Raft waits and applies no committed entries.
 const EVENTS_MAX: usize = 1024;
 /// Maximum number of proposals queued behind the proposal in flight. Further proposals fail. The control loop itself
 /// makes only one proposal at a time.
@@ -93,8 +93,8 @@ const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
 const SUCCESSION_TRIES: u32 = 10;
-/// Number of time slots used to stagger the candidates' elections after a leader has died. Together, the slots span one
-/// heartbeat interval.
+/// After a leader has died, each candidate waits for its turn to start an election. This is the number of turns.
+/// Together, the turns span one heartbeat interval.
 const SUCCESSION_TURNS: u32 = 4;
 
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
@@ -106,16 +106,16 @@ pub struct RaftConfig {
     pub incarnation: Incarnation,
     /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Shortest random delay before an election. A follower without a leader first waits for `election_max`, then for a
-    /// random time from `election_min` to `election_max`, and then requests votes.
+    /// Shortest random delay before an election. A follower that loses its leader first waits until the leader's lease
+    /// expires. It then waits a random time between `election_min` and `election_max`, and requests votes.
     pub election_min: Duration,
-    /// Longest random delay before an election. Also the leader lease: how long a follower refuses votes after it last
-    /// heard from the leader.
+    /// Longest random delay before an election. This value is also the length of the leader's lease: after a follower
+    /// hears from the leader, it refuses to vote for this long.
     pub election_max: Duration,
     /// Number of log entries after which a new snapshot is built.
     pub snapshot_every: u64,
-    /// Number of entries kept in the log although the snapshot covers them. They let a node catch up from the log after
-    /// a brief absence.
+    /// Number of entries that stay in the log after a snapshot has covered them. With these entries, a node that was
+    /// briefly away can catch up without a snapshot.
     pub keep_entries: u64,
     /// Seeds the random election timeouts. Nodes of one group must have different seeds.
     pub seed: u64,
@@ -169,10 +169,10 @@ pub enum Event {
     /// An input for the control core's state machine: [`Input::Committed`],
     /// [`Input::ProposalFailed`], [`Input::Image`] or [`Input::Leadership`].
     Input(Input),
-    /// Requests a copy of the metadata for a snapshot. The control loop handles events in order, so its metadata is at
-    /// `revision` when it handles this event.
+    /// Asks the control loop for a copy of the metadata, to build a snapshot. The loop handles events in order, so by
+    /// then it has applied exactly the changes up to `revision`.
     WantImage {
-        /// The expected metadata revision.
+        /// The revision that the control loop's metadata must have when it handles this event.
         revision: Revision,
         /// The channel on which the control loop returns the metadata.
         reply: oneshot::Sender<Box<Image>>,
@@ -194,7 +194,8 @@ pub enum RaftError {
     /// The thread that writes the log could not be started.
     #[error("cannot start the thread of the metadata log: {0}")]
     Thread(String),
-    /// The data directory is an older copy, such as a restored backup, and lacks what this node has acknowledged.
+    /// The data directory is an older copy, such as a restored backup. This node has acknowledged data that is missing
+    /// from the copy.
     #[error(
         "the data directory of node {node} is an older copy, which lacks what the node acknowledged since: \
          {evidence}. The cluster cannot count on such a node. Run `highwater cluster replace {node}` on a \
@@ -203,7 +204,7 @@ pub enum RaftError {
     OlderCopy {
         /// This node's id.
         node: NodeId,
-        /// What showed that the data directory is outdated, as human-readable text.
+        /// A human-readable description of how the data directory was found to be outdated.
         evidence: String,
     },
 }
@@ -568,9 +569,9 @@ impl Network for Alone {
 /// Reports leader changes and the shutdown of Raft to the control loop. Also stops the heartbeat and election timers
 /// while the leader is the only member, so that an idle node does no work.
 ///
-/// openraft keeps reporting a dead leader until a new one is elected, which can take long while pre-votes fail. So a
-/// follower reports "no leader" once it has not heard from the leader for `silence`. The leader does the same once it
-/// has not heard from a majority for `silence`.
+/// openraft keeps reporting a dead leader until a new one is elected. That can take a long time if pre-votes keep
+/// failing. This task therefore has its own timeout, `silence`. A follower reports "no leader" once it has not heard
+/// from the leader for that long. The leader does the same once it has not heard from a majority for that long.
 async fn watch(group: Group, owner: Owner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
     let mut metrics = group.server_metrics();
     let mut told = None;
@@ -635,8 +636,9 @@ fn clock() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Returns the leader that openraft reports (`named`), but only if `vote` is a committed vote for that node.
-/// openraft reports a new leader before this node's vote is durable, so `vote` may still be from an earlier term.
+/// Returns `named`, the leader that openraft reports, if this node's `vote` is committed and names the same node.
+/// Otherwise returns `None`. The two can differ because openraft reports a new leader before this node's vote is
+/// durable. Until then, `vote` may be from an earlier term.
 fn leader_in(vote: &types::Vote, named: Option<u64>) -> Option<u64> {
     named.filter(|named| vote.committed && vote.leader_id.voted_for == *named)
 }

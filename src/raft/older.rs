@@ -19,15 +19,15 @@ use super::RaftError;
 use super::machine::Machine;
 use super::types::{DiskId, LogId, Tag, Vote};
 
-/// Minimum interval at which the leader notifies a member that it has lost acknowledged entries. The leader logs a
-/// warning each time. The member stops when notified, unless its release is too old to understand the notice.
+/// The minimum time between two notices that tell a member that its log lacks acknowledged entries. The leader logs a
+/// warning with each notice. The member stops when notified, unless its release is too old to understand the notice.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
 /// Identifies a member by node id and disk id. A node with a replacement disk starts with an empty log, so the old
 /// disk's acknowledgements must not count for it.
 pub(super) type Disk = (NodeId, DiskId);
 
-/// Tracks the last entry that each member acknowledged to this leader, with the leader's vote (term) at that time.
+/// Tracks the last entry that each member acknowledged to this leader, and the term (`Vote`) in which it did so.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledged(RefCell<BTreeMap<Disk, Stored>>);
 
@@ -48,15 +48,16 @@ impl Acknowledged {
         stored.last = stored.last.max(last);
     }
 
-    /// Returns the last entry that member `by` acknowledged under `vote`. Returns `None` if the member has not
-    /// acknowledged as far as `entry`.
+    /// Returns the last entry that the member (`by`) acknowledged in the term of `vote`. Returns `None` if there is no
+    /// such entry, or if it comes before `entry`.
     pub fn covering(&self, by: Disk, vote: Vote, entry: LogId) -> Option<LogId> {
         let members = self.0.borrow();
         let stored = members.get(&by).filter(|stored| stored.vote == vote && stored.last >= entry)?;
         Some(stored.last)
     }
 
-    /// Whether a notice about lost entries is due for this member. Returns true at most once per [`TELL_EVERY`].
+    /// Whether the leader should now tell this member that its log lacks acknowledged entries. Returns true at most
+    /// once per [`TELL_EVERY`].
     pub fn is_to_be_told(&self, member: Disk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };
@@ -73,8 +74,8 @@ impl Acknowledged {
 pub(super) struct OwnIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
-    /// Random base of the sequence numbers; proposals count up from `first + 1`. The base is random so that another
-    /// process with the same incarnation uses different numbers.
+    /// The sequence numbers of this process start at `first + 1`. The value is random, so that a process started from a
+    /// copy of the data directory uses different numbers even if it has the same incarnation.
     first: u64,
     last: Cell<u64>,
 }

@@ -103,7 +103,7 @@ pub(super) enum Report {
 
 pub(super) enum ToStore {
     Report(Report),
-    /// Requests the state as of the last reported entry.
+    /// The Raft driver asks the store for its state as of the last reported entry.
     WantState(oneshot::Sender<Bytes>),
 }
 

@@ -29,13 +29,14 @@ use crate::net::{CallError, Class, Network};
 const APPENDS_IN_FLIGHT: usize = 4;
 /// Timeout of an append request. The follower responds once the entries are durable.
 const APPEND_DEADLINE: Duration = Duration::from_secs(1);
-/// Timeout after which a snapshot chunk is resent. While the sender waits, the receiver gets no log entries.
+/// Timeout after which a snapshot chunk is resent. It is short, because the receiver gets no log entries while the
+/// transfer is stalled.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(5);
 /// After this many failed attempts to send a chunk, the whole snapshot
 /// transfer starts anew. The attempts are [`CHUNK_PAUSE`] apart.
 const CHUNK_TRIES: u32 = 10;
-/// Maximum number of retries while the receiver answers that it is still busy with a chunk. The pauses between them add
-/// up to two minutes, because installing a snapshot may take that long.
+/// Maximum number of retries while the receiver answers that it is still busy with a chunk. The pauses between retries
+/// total two minutes, because installing a snapshot may take that long.
 const CHUNK_WAITS: u32 = 600;
 const CHUNK_PAUSE: Duration = Duration::from_millis(200);
 
@@ -138,7 +139,8 @@ impl<N: Network> Peer<N> {
         }
     }
 
-    /// Notifies the member that its data directory is an older copy, and logs a warning on this node.
+    /// Tells the peer that it has lost entries that it had acknowledged, so its data directory must be an outdated
+    /// copy. Also logs a warning on this node.
     fn tell(&self, told: OlderCopy) {
         let Some(to) = self.to.filter(|to| self.acknowledged.is_to_be_told((*to, self.disk))) else { return };
         tracing::warn!(

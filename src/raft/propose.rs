@@ -58,7 +58,7 @@ enum Attempt {
     Applied,
     /// It is unknown whether the proposal is in a log.
     Unknown,
-    /// This attempt did not add the proposal to any log, for this reason.
+    /// This attempt did not add the proposal to any node's log. The string says why.
     NotTaken(String),
 }
 

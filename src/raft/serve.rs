@@ -34,8 +34,9 @@ const CALLS_MAX: usize = 1024;
 /// the last common entry before this limit, regardless of the log's length.
 const CONFLICTS_MAX: u32 = 100;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
-/// The leader refuses proposals from a node that lags by more than this many log entries. Such a node might catch up by
-/// snapshot, and would then never see its proposal's outcome. By default, logs retain far more entries than this.
+/// The leader refuses proposals from a node that lags by more than this many log entries. Such a node might receive a
+/// snapshot in place of its proposal's entry, and so never learn the outcome. By default, logs retain far more entries
+/// than this.
 const PROPOSER_LAG_MAX: u64 = 1000;
 
 pub(super) struct Server {
@@ -63,9 +64,9 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Marks a snapshot transfer as done if openraft accepted the snapshot, that is, if this node's vote (`mine`)
-    /// equals the sender's (`vote`). A refused transfer is not marked, because the sender may be re-elected and resend
-    /// the snapshot.
+    /// Marks a snapshot transfer as done if openraft accepted the snapshot. `vote` is the sender's vote and `mine` is
+    /// this node's; they are equal if the snapshot was accepted. A refused transfer is not marked, because the sender
+    /// may be re-elected and resend the snapshot.
     fn finish(&mut self, from: NodeId, transfer: u64, vote: Vote, mine: Vote) {
         self.done = (mine == vote).then_some((from, transfer, vote));
     }
@@ -166,8 +167,9 @@ impl Server {
         }
     }
 
-    /// Delays the answer after many conflicts in a row. A leader normally finds the last common entry in a few steps,
-    /// but a leader on release 4281d30 or earlier searches forever if this node's log has lost entries.
+    /// Delays the answer after many log conflicts in a row, so that a leader cannot retry in a tight loop. A leader
+    /// normally finds the last common entry in a few steps. But a leader built from commit 4281d30 or earlier retries
+    /// forever if this node's log has lost entries.
     async fn slow_conflicts_down(&self, answer: &AppendEntriesResponse<TypeConfig>) {
         match answer {
             AppendEntriesResponse::Conflict => self.conflicts.set(self.conflicts.get().saturating_add(1)),

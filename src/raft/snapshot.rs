@@ -1,8 +1,8 @@
 //! Snapshot files, built on this node or received from the leader.
 //!
-//! This driver code does its file I/O on worker threads, not on the control core. A new snapshot replaces the current
-//! one only when it is complete and durable. It is first written under a temporary name, flushed and checked. Then it
-//! is renamed, and the folder is flushed.
+//! This module does its file I/O on worker threads, not on the control core. A new snapshot must be complete and
+//! durable before it replaces the current one. The new file is first written under a temporary name, flushed and
+//! checked. Then it is renamed, and the folder is flushed.
 //!
 //! A snapshot file consists of two envelopes (values with a header that gives their kind, version and checksum):
 //!
@@ -29,7 +29,7 @@ const CURRENT: &str = "snapshot";
 const BUILDING: &str = "snapshot.building";
 const RECEIVING: &str = "snapshot.receiving";
 
-/// Size of a snapshot chunk in bytes. Each call carries one chunk, and the sender has only one in memory.
+/// Size of a snapshot chunk in bytes. The sender transfers one chunk per RPC, and keeps only that chunk in memory.
 pub(super) const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum size of a snapshot in bytes, far above the size of any real cluster's metadata.
 pub(super) const SNAPSHOT_BYTES_MAX: u64 = 4 << 30;
@@ -43,7 +43,8 @@ pub struct SnapshotFile {
     pub(super) len: u64,
     /// CRC-32C of the whole file.
     pub(super) crc: u32,
-    /// The decoded content, if the snapshot was just received or opened.
+    /// The decoded content. It is set when the snapshot is received from the leader or opened from disk, and may be
+    /// taken out later.
     pub(super) content: Option<Arc<Content>>,
 }
 
@@ -54,7 +55,7 @@ pub(super) struct Content {
 }
 
 impl SnapshotFile {
-    /// Reads the chunk at `offset`, which has at most [`CHUNK_BYTES`] bytes.
+    /// Reads up to [`CHUNK_BYTES`] bytes, starting at `offset`.
     pub(super) fn chunk(&self, offset: u64) -> io::Result<Bytes> {
         let left = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut bytes = vec![0; left.min(CHUNK_BYTES)];

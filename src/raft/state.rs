@@ -28,8 +28,8 @@ use crate::control::ProposalId;
 /// A snapshot is due once this many bytes of entries have been applied, regardless of the entry count.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
-/// The reason reported for a proposal that this node received as part of a snapshot instead of as a log entry. The
-/// proposal was applied, but this node does not know the result.
+/// The reason reported when this node caught up from a snapshot that already includes its own proposal. The proposal
+/// was applied, but this node never saw the log entry and so does not know the result.
 pub const REPLACED_BY_SNAPSHOT: &str =
     "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 
@@ -63,8 +63,8 @@ pub(super) struct Own {
 }
 
 impl Shared {
-    /// Waits until any leadership transfer has ended. Call this before each log write, because the transfer's target
-    /// could lose the election if it lacks the new entry.
+    /// Waits until any leadership transfer has ended. Call this before each log write. An entry written during a
+    /// transfer might not reach the intended new leader, which could then lose the election.
     pub(super) async fn wait_for_transfer(&self) {
         if self.transfer.try_lock().is_err() {
             drop(self.transfer.lock().await);

@@ -1,9 +1,9 @@
 //! Transfers the Raft leadership to another voter (Ongaro's dissertation, section 3.10).
 //!
-//! This code runs on the control core. It must not use openraft's own transfer trigger. After that trigger, the leader
-//! sends no heartbeats and accepts no writes for the rest of the term, even if the target never takes over. Instead,
-//! this module sends the transfer request itself and blocks new entries for a bounded time. The leader keeps leading
-//! until it sees a higher term.
+//! This code runs on the control core. It must not start the transfer through openraft. An openraft leader that starts
+//! a transfer sends no heartbeats and accepts no writes for the rest of the term, even if the target never takes over.
+//! Instead, this module sends the transfer request itself and blocks new entries for a bounded time. The leader keeps
+//! leading until it sees a higher term.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 type Body = TransferLeaderRequest<TypeConfig>;
 
-/// Sends a node the request to start an election immediately.
+/// A function that asks a node to start an election immediately.
 pub(super) type Request = Box<dyn Fn(NodeId, &Body) -> LocalBoxFuture<'static, Result<Bytes, CallError>>>;
 
 pub(super) fn request_over(net: impl Network, deadline: Duration) -> Request {

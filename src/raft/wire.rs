@@ -33,7 +33,7 @@ pub const OLDER_COPY: u16 = 0x0106;
 /// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;
 
-/// The offset that is added to a call's kind to get the kind of its response.
+/// The bit that is set in a call's kind to get the kind of its answer.
 const ANSWER: u16 = 0x0080;
 
 /// The body of a call. Each implementation also defines the call's name and the type of its answer.
@@ -64,11 +64,11 @@ impl Body for Chunk {
     type Answer = ChunkAnswer;
 }
 
-/// Notifies a member that its log has lost entries that it had acknowledged. Nodes on release 4281d30 or earlier refuse
-/// this call.
+/// Tells a member that entries which it acknowledged are now missing from its log. Nodes on release 4281d30 or earlier
+/// refuse this call.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct OlderCopy {
-    /// The vote that made the caller the leader.
+    /// The caller's Raft vote, which names its term and shows that it was elected leader.
     pub vote: Vote,
     /// The last entry that the member acknowledged.
     pub acknowledged: LogId,
@@ -87,7 +87,7 @@ impl Body for Propose {
 /// A part of a snapshot that is being sent.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Chunk {
-    /// The vote that made the sender the leader.
+    /// The sender's Raft vote, which names its term and shows that it was elected leader.
     pub vote: Vote,
     /// Id of the snapshot transfer. The sender derives it from the snapshot's checksum and length.
     pub transfer: u64,
@@ -104,11 +104,12 @@ pub struct Chunk {
 /// The receiver's answer to a [`Chunk`].
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum ChunkAnswer {
-    /// The sender should send the chunk at this offset next.
+    /// The receiver wants another chunk. The field is the offset at which that chunk must begin.
     Next(u64),
     /// The snapshot is complete, and was installed or not needed. The field is the receiver's vote.
     Done(Vote),
-    /// The chunk is rejected because the receiver's vote is higher than the sender's. The field is the receiver's vote.
+    /// The chunk is rejected because the receiver's Raft vote outranks the sender's, for example by having a later
+    /// term. The field is the receiver's vote.
     HigherVote(Vote),
     /// The receiver is busy with another snapshot.
     Busy,

@@ -39,8 +39,8 @@ use crate::store::{self, Identity, StoreConfig};
 /// Maximum number of protocols that an embedding program can add to a node.
 const PROTOCOLS_MAX: usize = 100;
 
-/// Assigns this host's CPUs according to the `cores` configuration. The cores chosen for pinning stay reserved until
-/// the returned claims are dropped.
+/// Chooses the CPU cores for the node's threads, according to the `cores` configuration. Other nodes see the cores
+/// chosen for pinning as taken until the returned `CoreClaims` is dropped.
 pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
     let (host, mut claims) = Host::detect();
     let plan = CorePlan::resolve(&loaded.config.cores, &host)

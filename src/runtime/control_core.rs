@@ -47,12 +47,12 @@ const STATS_DEADLINE: Duration = Duration::from_secs(2);
 const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
 const BATCH_MAX: usize = 256;
-/// Maximum number of group coordinator messages, such as offset commits, handled per loop iteration. A metadata change
-/// takes several iterations and may wait behind a full batch in each, so a low limit keeps such changes fast.
+/// Maximum number of group coordinator messages, such as offset commits, handled per loop iteration. A low limit keeps
+/// metadata changes fast: a change takes several iterations, and each iteration may be delayed by this many messages.
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
-/// A shard with this many undelivered messages gets no new connections to remote shards.
+/// A shard is given no new connections to or from other nodes while this many messages wait to be delivered to it.
 const STREAMS_BACKLOG_MAX: usize = 1024;
 /// Delay before retrying a send to a shard whose ring buffer was full.
 const RING_RETRY: Duration = Duration::from_millis(1);
@@ -145,7 +145,7 @@ struct Loop {
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
     operations: JoinSet<(Operator, Reply)>,
-    /// The outcome of the stop, or `None` until the node has stopped. The tuple holds:
+    /// How the node's shutdown went, or `None` until the node has stopped. The tuple holds:
     /// - the shards that missed the stop deadline;
     /// - this node's registration epoch if the stop was clean, otherwise `None`.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,

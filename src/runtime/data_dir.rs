@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use highwater_shards::ids::ShardId;
 use rustix::fs::{FlockOperation, flock};
 
-/// Name of the marker file that prevents a node from starting in this directory. The file contains the reason.
+/// Name of a marker file. If the file exists, no node may start from this directory. The file contains the reason.
 pub const OLDER_COPY: &str = "older-copy";
 /// Name of the file that the holder of the directory locks.
 pub const LOCK: &str = "LOCK";
@@ -107,9 +107,9 @@ impl DataDir {
         &self.path
     }
 
-    /// Returns the reason why starts from this directory are forbidden, or `None` if they are allowed. The reason is
-    /// stored in a file because a later start might not detect the problem again. An example is a directory that turned
-    /// out to be an outdated copy.
+    /// Returns the reason why no node may start from this directory, or `None` if a node may. For example, the
+    /// directory may have turned out to be an outdated copy. The reason is stored in a file because a later start
+    /// might not detect the problem again.
     pub fn refusal(&self) -> Option<String> {
         std::fs::read_to_string(self.path.join(OLDER_COPY)).ok()
     }

@@ -137,8 +137,8 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
     }
 }
 
-/// Calls into the protocol `F`. The protocol needs a `Cx<F>`, so this function builds one from `cx`, with
-/// `acts` as its action buffer. Afterwards it moves the buffered actions into `cx`.
+/// Runs `call` with the `Cx<F>` that the protocol `F` needs. This context is a copy of `cx`, except that it collects
+/// actions in `acts`. The actions are moved into `cx` when `call` returns.
 fn call<F, T>(cx: &mut Cx<'_, Fronts>, acts: &mut Vec<Act<F>>, call: impl FnOnce(&mut Cx<'_, F>) -> T) -> T
 where
     F: Front<View = Arc<Image>, Request = Request>,
@@ -155,7 +155,7 @@ pub struct Fronts {
     /// The number of Kafka listeners. They have the lowest listener indexes. The other listeners serve the embedding
     /// program's protocols.
     kafka_listeners: u8,
-    /// The protocols of the embedding program. Those with an address come first.
+    /// The protocols of the embedding program. Those that listen on an address come before the in-process protocol.
     own: Vec<Box<dyn Own>>,
     /// The index of the in-process protocol, whose only client is the embedding program.
     inside: Option<usize>,
@@ -177,7 +177,7 @@ impl Fronts {
     }
 }
 
-/// A client's session. For a protocol other than Kafka, it includes the protocol's index.
+/// A client's session. For a protocol other than Kafka, it includes that protocol's index in `Fronts::own`.
 #[expect(clippy::large_enum_variant, reason = "most sessions are Kafka's, and a box would cost each request")]
 pub enum Session {
     /// The session of a Kafka client.

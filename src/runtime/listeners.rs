@@ -13,8 +13,7 @@ use crate::config::{Config, Listener, Routing, SHARDS_MAX};
 use crate::kafka;
 use crate::metadata::listeners::{Advertised, DEFAULT_LISTENER};
 
-/// Returns one entry for each Kafka address of a shard, in address order. Each entry holds the name and protocol of the
-/// listener at that address.
+/// Returns the listener name and protocol for each Kafka address of a shard, in the order of the shard's address list.
 pub(super) fn of_sessions(config: &Config) -> Vec<kafka::Listener> {
     let rounds = if config.kafka.routing == Routing::Core { 2 } else { 1 };
     let listeners = std::iter::repeat_n(config.listeners(), rounds).flatten();
@@ -40,7 +39,8 @@ pub(super) struct Bound {
     pub advertised: Advertised,
 }
 
-/// Returns the listeners of the started shards. PLAINTEXT comes first, because older releases know only that listener.
+/// Returns each Kafka listener with the addresses that the shards have bound for it. The node registers with the first
+/// listener's address. PLAINTEXT is therefore sorted first: older releases know only that listener.
 pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound> {
     let listeners = config.listeners();
     let one = |(index, listener): (usize, &Listener)| {

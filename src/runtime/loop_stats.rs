@@ -68,7 +68,7 @@ impl Watch {
         self.turned.notify_one();
     }
 
-    /// Records when a committed entry is handed to the control core.
+    /// Notes the time at which the control core receives a committed entry.
     pub fn on_committed(&mut self, revision: Revision, now: Instant) {
         for Pending(commits) in &mut self.pending {
             if commits.len() < COMMITS_MAX {

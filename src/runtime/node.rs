@@ -80,9 +80,9 @@ pub enum Command {
     },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
-        /// The settings that locate the secrets.
+        /// The settings that say where to read the secrets from.
         security: Box<Security>,
-        /// Receives whether the secrets changed, or the error that keeps the old secrets in use.
+        /// Receives `true` if the secrets changed. After an error, the old secrets stay in use.
         reply: oneshot::Sender<Result<bool, String>>,
     },
     /// Forwards an operator request, such as reload or restart, to the program that runs the target node.
@@ -92,7 +92,7 @@ pub enum Command {
         /// The operator request, with the channel for its reply.
         order: Order,
     },
-    /// Sets the channel that receives operator requests for this node's process.
+    /// Sets the channel that passes operator requests, such as reload or restart, to the program that runs this node.
     SendOrdersTo(mpsc::Sender<Order>),
     /// Stops the node cleanly: it accepts nothing new, flushes everything, and closes its connections.
     Stop,
@@ -119,7 +119,7 @@ pub struct Snapshot {
     pub image: Arc<Image>,
     /// Counters of the control core's state machine.
     pub control: ControlStats,
-    /// Committed offsets of the groups that this node coordinates, truncated to the first 10,000.
+    /// Committed offsets of the groups that this node coordinates. The list has at most 10,000 entries.
     pub group_offsets: Vec<GroupOffset>,
     /// How late the control core's timers run, and how long shards take to apply committed entries.
     pub control_loop: LoopStats,
@@ -183,7 +183,7 @@ pub enum NodeError {
     /// The cluster secret is missing or unusable, or the gossip key file cannot be used.
     #[error("cannot use the cluster secret: {0}")]
     Secret(String),
-    /// A file that logins need cannot be used.
+    /// The settings for client logins cannot be used: either the initial user's file or the OAuth setup is at fault.
     #[error("{0}")]
     Logins(String),
     /// A certificate or its key cannot be used.

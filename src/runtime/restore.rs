@@ -3,8 +3,9 @@
 //! This code runs on the control core. A restore consists of ordinary requests, so all the usual checks apply. The
 //! cluster may have different nodes than the cluster that was backed up. An interrupted restore can be repeated.
 //!
-//! A restore never changes a setting that affects an existing topic, because the change could delete records. If such a
-//! setting differs from the backup, the restore only reports the difference.
+//! A restore never changes the settings of an existing topic, because that could delete records. For the same reason,
+//! it leaves the cluster-wide defaults alone if the cluster has user topics. It only reports how these settings differ
+//! from the backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

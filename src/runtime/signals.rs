@@ -22,7 +22,7 @@ impl StopSignals {
         Self::catch(!ignores_hangup(&status))
     }
 
-    /// Like [`Self::take`], but catches SIGHUP under `nohup` too, for processes that use SIGHUP as a reload signal.
+    /// Works like [`Self::take`], but catches SIGHUP even under `nohup`. Use it if the process reloads on SIGHUP.
     ///
     /// # Errors
     /// See [`Self::take`].

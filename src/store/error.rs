@@ -1,4 +1,4 @@
-//! Why the store cannot be opened or written.
+//! The errors of the node's store and of the Raft log.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
 //! The file system abstraction that databases and snapshots use: a folder and its files.
 //!
-//! This is driver code. The simulator implements the traits on its own simulated disk.
+//! The implementations in this module do real I/O. The simulator implements the traits on its own simulated disk.
 
 use std::fmt::Debug;
 use std::fs::{self, OpenOptions};
@@ -17,12 +17,13 @@ use rustix::io::Errno;
 
 use super::direct::DirectFile;
 
-/// Number of write-ahead bytes after which the main database file is flushed. Opening the database
-/// replays up to this many bytes.
+/// A database's main file is flushed each time this many bytes have been written to its write-ahead file. Opening the
+/// database replays up to this many bytes.
 pub const ROUND_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Size in bytes of a new Raft journal file. When the journal is full, it is applied to the Raft log's database in one
-/// transaction. At this size, that transaction blocks the database for a few milliseconds.
+/// Size in bytes of a new Raft journal, the write-ahead file of the database that stores the Raft log. When the journal
+/// is full, one transaction applies its changes to the database. At this size, that blocks the database for a few
+/// milliseconds.
 const JOURNAL_BYTES: u64 = 512 * 1024;
 
 /// A folder with files. Creating, renaming or removing a file becomes durable when the folder is synced.
@@ -33,10 +34,10 @@ pub trait Folder: Debug + Send + Sync + 'static {
     fn exists(&self, name: &str) -> io::Result<bool>;
     /// Opens a file for a database, or creates an empty one.
     fn backend(&self, name: &str) -> Result<Backend, DatabaseError>;
-    /// Opens a file whose writes are durable when they return, or creates an empty one.
+    /// Opens a file for synchronous writes: each write is durable when it returns. Creates the file if it is missing.
     /// Offsets, lengths and memory addresses of writes must be multiples of 4 KiB.
     fn direct(&self, name: &str) -> io::Result<Backend>;
-    /// Returns the number of write-ahead bytes after which the main database file is flushed.
+    /// Returns how many bytes are written to a database's write-ahead file before its main file is flushed.
     fn round_bytes(&self) -> u64 {
         ROUND_BYTES
     }

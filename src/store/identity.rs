@@ -24,13 +24,13 @@ pub struct Identity {
     pub disk: DiskId,
     /// The nodes that formed the cluster, or empty if this node formed it alone.
     pub founders: Founders,
-    /// The node's registration epoch at its last clean shutdown, when all data was flushed (rule R27 in
-    /// `shards/README.md`). The value stays valid, even across restarts, until the node next registers with the
-    /// controller. Until then the node changes no partition data.
+    /// The registration epoch (Kafka's broker epoch) that the node had when it last shut down cleanly, with all data
+    /// flushed. See rule R27 in `shards/README.md`. This proof of a clean shutdown holds until the node next registers
+    /// with the controller, even across restarts, because an unregistered node changes no partition data.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 
-/// Returns the id for a cluster that a node forms alone.
+/// Builds a new cluster id from random bytes. A node uses this when it forms a cluster alone.
 pub(super) fn cluster_id(entropy: [u8; 16]) -> String {
     ClusterId(u128::from_be_bytes(entropy)).to_string()
 }

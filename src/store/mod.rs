@@ -57,16 +57,16 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// The configured node id. A store that belongs to another node is refused.
     pub node: NodeId,
-    /// The configured cluster id. If it is `None`, an existing store keeps the id it has. A new store then generates a
-    /// random id, unless `forms` is true.
+    /// The configured cluster id. If it is `None`, an existing store keeps the id it has. A store without an id gets a
+    /// random one if `forms` is false, and stays without one if `forms` is true.
     pub cluster_id: Option<String>,
-    /// Random bytes for the cluster id, if the node forms its cluster alone.
+    /// Random bytes from which a standalone node generates its cluster id.
     pub entropy: [u8; 16],
     /// True if the node will bootstrap or join a multi-node cluster. Such a node has no cluster id until it has done
     /// so.
     pub forms: bool,
-    /// The incarnation number that a new store starts with. The cluster tells a node's runs apart by this number. So a
-    /// node that has lost its store must start above every number that it used before.
+    /// The incarnation number that a new store starts with. The cluster tells a node's runs apart by this number. So if
+    /// a node has lost its store, this number must be higher than any that the node used before.
     pub first_life: Incarnation,
 }
 

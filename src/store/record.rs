@@ -8,7 +8,8 @@ use crc_fast::{CrcAlgorithm, checksum};
 
 use super::direct::BLOCK;
 
-/// The framing of one file. `OWNER` and `LENGTH` are the sizes of those header fields in bytes.
+/// The record framing of one file. `OWNER` and `LENGTH` are the sizes in bytes of the header fields `owner` and
+/// `length`.
 #[derive(Clone, Copy)]
 pub struct Framing<const OWNER: usize, const LENGTH: usize> {
     pub magic: [u8; 4],

@@ -51,7 +51,7 @@ pub struct Store {
     thread: Option<JoinHandle<()>>,
 }
 
-/// An open store in which the node's new incarnation is not recorded yet.
+/// A store that is open, but has not yet recorded this run of the node.
 pub struct Found {
     config: StoreConfig,
     db: Db,
@@ -110,8 +110,9 @@ fn check_identity(config: &StoreConfig, known: &Identity, file: &Path) -> Result
 }
 
 impl Found {
-    /// Begins a new incarnation of the node and starts the store's thread, which calls `events` with each event. `disk`
-    /// is the data directory's id, as recorded in the Raft log. `log_is_new` is true if that log is empty.
+    /// Records this run of the node under a new incarnation number. Then starts the store's thread, which calls
+    /// `events` with each event. `disk` is the data directory's id, as recorded in the Raft log. `log_is_new` is true
+    /// if that log is empty.
     ///
     /// # Errors
     ///
@@ -160,9 +161,9 @@ impl Store {
         self.send(Work::Placements { id, changes });
     }
 
-    /// Queues a write of the identity. [`StoreEvent::ClusterKept`] reports when the write is durable. The node calls
-    /// this after it has formed or joined its cluster, and again to record a clean shutdown. Dropping the store also
-    /// waits for this write, unless the disk is full.
+    /// Queues a write of the node's identity, which includes its cluster id. [`StoreEvent::ClusterKept`] reports when
+    /// the write is durable. The node calls this after it has formed or joined its cluster, and again to record a clean
+    /// shutdown. Dropping the store also waits for this write, unless the disk is full.
     pub fn keep_cluster(&mut self, identity: Identity) {
         self.send(Work::Cluster(Box::new(identity)));
     }
@@ -252,8 +253,8 @@ impl Writer {
         }
     }
 
-    /// Writes the identity, without which the node cannot work. While the
-    /// disk is full, this retries until there is space or the node ends.
+    /// Writes the node's identity. The node cannot work without it, so if the disk is full, the write is retried until
+    /// there is space or the node stops.
     fn write_cluster(&mut self, mut identity: Identity, inbox: &Receiver<Work>) -> Result<(), End> {
         let mut has_warned = false;
         loop {

@@ -6,13 +6,17 @@
 //!
 //! | bytes | |
 //! |---|---|
-//! | 1 | version and addressing: `0x11` to one boot of one member, `0x13` the same but encrypted, `0x12` to any member (joins only) |
+//! | 1 | version and addressing mode (see below) |
 //! | 1 | key id |
 //! | 8 | sender's id |
 //! | 8 | sender's boot |
 //! | 8 | sequence number; the sender counts separately for each boot of each receiver |
 //! | ... | body |
 //! | 16 | tag: HMAC-SHA256, truncated to 16 bytes |
+//!
+//! The first byte is `0x11` if the datagram is addressed to a specific member and is valid for only one boot of that
+//! member. `0x13` means the same, but the datagram is encrypted. `0x12` marks a join request, which any member may
+//! accept.
 //!
 //! Numbers are little endian. The tag covers all preceding bytes, plus three values that are not sent: the cluster
 //! name, the receiver's id and the receiver's boot.
@@ -55,8 +59,8 @@ pub enum Reject {
     Tag,
     /// The datagram is a replay, or is older than the replay window.
     Replay,
-    /// The sender's current process has not yet echoed a challenge, so the datagram could be a replay from an earlier
-    /// run.
+    /// The datagram could be a replay from an earlier run of the sender. To rule that out, the sender's current process
+    /// must first send back (echo) a challenge from this member, and it has not done so yet.
     UnknownBoot,
     /// The datagram is authentic, but its body cannot be decoded.
     Malformed,

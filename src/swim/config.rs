@@ -37,12 +37,12 @@ pub struct SwimConfig {
     pub gossip_interval: Duration,
     /// Number of members to which each round of gossip goes.
     pub gossip_fanout: usize,
-    /// Sets how often each update is gossiped: `retransmit_multiplier * (floor(log10(live members)) + 1)` times.
+    /// Each update is gossiped `retransmit_multiplier * (floor(log10(live members)) + 1)` times.
     pub retransmit_multiplier: u32,
     /// How long a member that was declared dead still receives gossip, so that it can refute the claim if it is alive.
     pub gossip_to_dead: Duration,
-    /// Interval between messages that tell a member that it was declared dead. If the member is in fact alive, it can
-    /// then refute the claim.
+    /// Interval between attempts to reach dead members. Each attempt notifies one random dead member of its status. If
+    /// that member is in fact alive, it can then refute the claim.
     pub reconnect_interval: Duration,
     /// Interval between join requests to the seeds. Seeds that are already live members are skipped. While no other
     /// member is known to be live, the requests are sent every `ping_interval` instead.
@@ -58,8 +58,8 @@ pub struct SwimConfig {
 /// Extensions of SWIM. All are on in production; experiments switch some of them off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extensions {
-    /// Lifeguard's local health: when a member's probes fail, it lengthens its probe interval and timeout, because the
-    /// fault may be local.
+    /// Enables Lifeguard's local health. When the probes that this member sends go unanswered, the fault may be its
+    /// own. So it lengthens its probe interval and timeout.
     pub local_health: bool,
     /// Lifeguard's dynamic suspicion: a suspicion lasts long unless other members confirm it.
     pub dynamic_suspicion: bool,
@@ -71,12 +71,14 @@ pub struct Extensions {
     /// Corrects stale rumors. If an update calls a member suspect or dead at an outdated incarnation, the receiver
     /// gossips the member's current state.
     pub reassert: bool,
-    /// A datagram from a suspect shows that the suspect is alive, and so restarts its suspicion timer.
+    /// Restarts a suspect's suspicion timer when a datagram arrives from the suspect, since that is a sign of life.
     pub evidence_veto: bool,
-    /// Keeps `local_health` from slowing the survivors' probes when many members crash at once. It adds three rules:
-    /// - A failed probe carries no health penalty if most of the indirect probes return a nack.
-    /// - Otherwise, the penalty is reduced if other members also suspect the target.
-    /// - Suspects are not asked to relay indirect probes.
+    /// Keeps `local_health` from slowing the survivors' probes when many members crash at once. Normally, each failed
+    /// probe adds a penalty that slows the prober. This extension adds three rules:
+    /// - There is no penalty if most relays of the indirect probes reply with a nack, which shows that the prober's
+    ///   network works.
+    /// - If fewer relays reply, but other members also suspect the target, the penalty is reduced.
+    /// - Suspects are not asked to be relays.
     pub fair_health: bool,
     /// Makes a few members probe a suspect as soon as they hear of the suspicion. If the suspect has crashed, this
     /// confirms the crash sooner. If it is alive, it gets to refute the suspicion sooner.

@@ -8,8 +8,8 @@
 //! setting, no negotiation is needed. Even the first datagram can be encrypted, and an attacker without the key cannot
 //! force a downgrade.
 //!
-//! A member without encryption support has a fully random boot id. Once in eight million starts, that id encodes a
-//! valid setting by accident.
+//! A member without encryption support has a fully random boot id. The chance that such an id looks like a valid
+//! setting is one in eight million.
 
 const RANDOM_BITS: u32 = 40;
 const MARK_ACCEPTS: u64 = 0xe7_c35a;

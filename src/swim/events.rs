@@ -148,9 +148,9 @@ pub struct SwimStats {
     pub confirmations: u64,
     /// Times that this member raised its incarnation to refute a claim about itself.
     pub refutations: u64,
-    /// Times that a datagram from a suspect restarted its suspicion timer.
+    /// Times that this member restarted a suspicion timer, because it received a datagram from the suspect.
     pub vetoes: u64,
-    /// Times that an outdated update was answered by gossiping a member's current state.
+    /// Times that this member heard outdated news about a member, and so queued that member's current state for gossip.
     pub reassertions: u64,
     /// Times that this member marked another as dead, after a local suspicion timeout or through gossip.
     pub deaths: u64,

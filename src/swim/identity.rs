@@ -1,6 +1,6 @@
-//! A member's id, incarnation and status, and its index in the member table.
+//! This module defines a member's id, incarnation and status, and its index in the member table.
 //!
-//! This module runs on the control core and is pure.
+//! It runs on the control core and is pure.
 
 use siphasher::sip::SipHasher13;
 
@@ -8,7 +8,7 @@ use siphasher::sip::SipHasher13;
 /// member raises its incarnation when it restarts, refutes an accusation or changes its metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Incarnation {
-    /// How many times the member has started; compared before `refutation`.
+    /// How many times the member has started. Incarnations are ordered by this field first, and then by `refutation`.
     pub boot_count: u32,
     /// Number of refutations and metadata changes since the member last started.
     pub refutation: u32,

@@ -20,8 +20,8 @@ use super::Encryption;
 const KEYS_MAX: usize = 4;
 const SECRET_BYTES_MIN: usize = 16;
 const CLUSTER_BYTES_MAX: usize = 255;
-/// The label from which the cipher key is derived: the key is the MAC of this label. Datagram tags use the same MAC,
-/// but their input is always longer than the label. So no tag can reveal the cipher key.
+/// The cipher key is derived by computing the MAC of this label. Datagram tags are computed with the same MAC function,
+/// but over input that is always longer than the label. So no tag can reveal the cipher key.
 const CIPHER_LABEL: &[u8] = b"cipher key";
 
 /// Length of a datagram's tag in bytes. The HMAC-SHA256 output is truncated to half its length, as RFC 2104 allows.

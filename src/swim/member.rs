@@ -27,8 +27,8 @@ pub(super) struct Member {
     /// The suspicion's timer and accusers; `None` unless the member is a suspect.
     pub suspicion: Option<Box<Suspicion>>,
     pub session: Session,
-    /// When the member was last notified that it was declared dead. If it is alive, the notice lets it refute the
-    /// claim.
+    /// When this node last sent the member a notice that it was declared dead. A member that is in fact alive can then
+    /// refute its death.
     pub told: Option<Instant>,
     pub relays: RelayAllowance,
 }
@@ -39,12 +39,12 @@ pub(super) struct Session {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
     pub window: Window,
-    /// Whether a datagram has arrived from the peer. While this is `false`, datagrams to the peer are padded to the
-    /// length of a handshake challenge. The peer may not know this member yet and would then reply with a challenge. To
-    /// prevent amplification, it only does so if the request was at least as long.
+    /// Whether a datagram has arrived from the peer. Until one has, the peer may not know this node and may reply with
+    /// a handshake challenge. To prevent amplification attacks, a challenge is never longer than the datagram that it
+    /// answers. So while this is `false`, datagrams to the peer are padded to the length of a challenge.
     pub heard: bool,
-    /// Whether the peer must pass a new challenge to prove that its datagrams are not replays. This applies to a peer
-    /// that was once removed from the member table, since removal discards its replay window.
+    /// Whether the peer must pass a new challenge to prove that its datagrams are not replays. This is needed if the
+    /// peer was removed from the member table earlier, because its replay window was discarded then.
     pub doubted: bool,
 }
 

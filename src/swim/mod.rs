@@ -1,8 +1,9 @@
 //! Cluster membership and failure detection: SWIM (Das, Gupta, Motivala 2002) with Lifeguard
 //! (Dadgar, Phillips, Currey 2018), over authenticated datagrams. [`Keyring::with_encryption`] adds encryption.
 //!
-//! This module runs on the control core and is pure: datagrams, time and entropy are arguments, and the caller drains
-//! the datagrams to send. [`Membership`] does not depend on the rest of the system, so it can be used on its own:
+//! This module runs on the control core and does no I/O: datagrams, time and entropy are arguments, and the caller
+//! drains the datagrams to send. [`Membership`] does not depend on the rest of the system, so it can be used on its
+//! own:
 //!
 //! ```
 //! use highwater_gossip::{Entropy, Event, Input, Keyring, Membership, Output, SwimConfig};
@@ -48,7 +49,7 @@
 //! - *Fair health.* Lifeguard slows down a member whose probes fail. When many members crash at
 //!   once, that would slow down all live members. So a failed probe does not count against the prober
 //!   if most relays cannot reach the target either. Also, suspects are not chosen as relays.
-//! - *Second opinions.* The suspicion timeout is short once three other members confirm the suspicion. In a large
+//! - *Second opinions.* The suspicion timeout becomes short after three other members confirm the suspicion. In a large
 //!   cluster, regular probes take long to provide those confirmations. So each member that learns of a suspicion may
 //!   probe the suspect immediately; on average, six members do. To offset this extra traffic, regular probes skip
 //!   suspects that the prober has already accused.
@@ -109,12 +110,12 @@ const RELAYS_MAX: usize = 256;
 const RELAYS_PER_SECOND_MAX: u8 = 10;
 /// Maximum number of seeds, the addresses through which a member joins.
 const SEEDS_MAX: usize = 16;
-/// Maximum number of peers that have echoed a challenge but are not members yet.
+/// Maximum number of peers that have passed the challenge-response handshake but are not members yet.
 const GREETED_MAX: usize = 256;
 /// Maximum number of outgoing datagrams queued for the driver. Further datagrams are dropped, which the protocol treats
 /// as packet loss.
 const OUTBOX_DATAGRAMS_MAX: usize = 8192;
 /// Maximum number of boot ids kept for members that were removed from the table. A boot id is a random number that a
-/// process picks when it starts. A sender with a removed member's boot id must pass a new challenge, because its
-/// datagrams may be replays.
+/// process picks when it starts. A datagram with one of the kept ids may be a replay, so its sender must repeat the
+/// challenge-response handshake.
 const RETIRED_MAX: usize = 1024;

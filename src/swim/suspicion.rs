@@ -69,8 +69,8 @@ impl Suspicion {
         self.accusers[..self.count].iter().any(|accuser| *accuser != own && *accuser != Id::NOBODY)
     }
 
-    /// Restarts the timer, because the suspect sent a datagram. After `VETOES_MAX` restarts, returns `false` and leaves
-    /// the timer alone.
+    /// Restarts the timer, because the suspect sent a datagram. Does nothing and returns `false` if the timer has
+    /// already been restarted `VETOES_MAX` times.
     pub(super) fn veto(&mut self, now: Instant, limits: &Limits) -> bool {
         if self.vetoes >= VETOES_MAX {
             return false;
@@ -81,7 +81,7 @@ impl Suspicion {
         true
     }
 
-    /// Extends the deadline by `by`, the time for which this process was stalled or received no datagrams.
+    /// Extends the deadline. `by` is how long this process was stalled or received no datagrams.
     pub(super) fn postpone(&mut self, by: Duration) {
         self.started = self.started + by;
         self.deadline = self.deadline + by;

@@ -1,8 +1,10 @@
 //! The body of a datagram: one message, followed by membership updates ("news").
 //!
 //! This module runs on the control core and is pure. Reading borrows from the datagram and allocates nothing. A body
-//! that cannot be read to its end is malformed. Numbers are little endian, and `view` is a hash of the sender's table
-//! of members.
+//! that cannot be read to its end is malformed. Numbers are little endian.
+//!
+//! In the tables below, `view` is a hash of the sender's member list. `boot` is a random id that a member picks each
+//! time its process starts. `1 + n` and `2 + n` mean a length prefix of 1 or 2 bytes, followed by `n` bytes.
 //!
 //! | message | its fields after the kind (1 byte), with their lengths in bytes |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Measures the decompression work caused by batches with extreme compression ratios. Pure.
+//! Measures the decompression work caused by batches with extreme compression ratios. This module does no I/O.
 //!
 //! Even a tiny batch may decompress to several MiB, so one request with thousands of them could stall its shard.
 
@@ -30,7 +30,7 @@ impl Excess {
         self.0 += unpacked.len().saturating_sub(batch.len().saturating_mul(UNPACKED_PER_BYTE_MAX));
     }
 
-    /// Whether the total has grown by more than `UNPACKED_BYTES_MAX` since the snapshot `earlier`.
+    /// Whether this total exceeds the `earlier` total by more than `UNPACKED_BYTES_MAX`.
     pub(crate) fn is_too_large(self, earlier: Self) -> bool {
         self.0 - earlier.0 > UNPACKED_BYTES_MAX
     }

@@ -1,4 +1,4 @@
-//! Searches a stored batch for a timestamp, or for its largest timestamp. Pure.
+//! Searches a stored batch for a given timestamp, or for the batch's largest timestamp. This module does no I/O.
 //!
 //! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. A search may return an approximate result if
 //! decompression fails, or if the header's max timestamp matches no record. See each function for details.
@@ -15,8 +15,8 @@ pub struct Found {
     pub timestamp_ms: i64,
 }
 
-/// The search for a batch's largest timestamp decompresses at most this many bytes per stored byte, so that a
-/// decompression bomb cannot stall the shard. Even a small batch may decompress to [`TIMED_BYTES_MIN`] bytes.
+/// `max_timestamp_ms` decompresses at most this many bytes per stored byte, so that a decompression bomb cannot stall
+/// the shard. However small the batch is, the limit is at least [`TIMED_BYTES_MIN`] bytes.
 const TIMED_BYTES_PER_BYTE: usize = 64;
 const TIMED_BYTES_MIN: usize = 1024 * 1024;
 
@@ -47,9 +47,9 @@ pub(super) fn max_timestamp_counted(header: &BatchHeader, batch: &[u8], excess: 
 /// Searches the stored `batch`, starting at offset `from`, for the first record with a timestamp of at least
 /// `timestamp_ms`. `None` means that all timestamps in the batch are smaller, or that compaction left no record.
 ///
-/// The header's max timestamp may be large enough although no record matches. The result is then the batch's first
-/// offset at or after `from`, so a consumer that starts there misses nothing. That result has the first record's
-/// timestamp, or the batch's max timestamp if compaction has changed the batch.
+/// Sometimes the header's max timestamp is at least `timestamp_ms`, but the search finds no such record. The result is
+/// then the batch's first offset at or after `from`, so a consumer that starts there misses nothing. That result has
+/// the first record's timestamp, or the batch's max timestamp if compaction has changed the batch.
 pub fn first_at_or_after(
     header: &BatchHeader,
     batch: &[u8],

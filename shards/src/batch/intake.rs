@@ -8,7 +8,7 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// The batches of one append may always decompress to this many bytes in total, whatever their compression ratio.
+/// The limit on the total decompressed size of one append is never below this many bytes, however small the append is.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 
@@ -29,7 +29,7 @@ impl Intake {
     /// does not check the age of compressed records.
     ///
     /// # Errors
-    /// When records are too old or cannot be decompressed, or a rewritten batch is larger than `batch_bytes_max`.
+    /// Fails if records are too old or cannot be decompressed, or a rewritten batch is larger than `batch_bytes_max`.
     pub(crate) fn apply<'a>(
         self,
         batches: &Batches<'_>,

@@ -68,7 +68,7 @@ pub const PATCHED_PREFIX_BYTES: usize = 16;
 /// Largest number of batches that a produce request may have for one partition. Real clients send one.
 pub const RECORD_SET_BATCHES_MAX: usize = 1024;
 /// Limit on the decompressed size of records, in bytes. Compaction and timestamp searches apply the limit to each
-/// batch. A produce request to a compacted topic has one such limit per partition, shared by that partition's batches.
+/// batch. In a produce request to a compacted topic, the limit applies to the total of all batches for one partition.
 pub const UNPACKED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 const MAGIC_AT: usize = 16;
@@ -120,7 +120,7 @@ impl Attributes {
         })
     }
 
-    /// Returns whether the producer or the broker set the timestamps (bit 3).
+    /// Returns who set the timestamps: the producer or the broker (bit 3).
     pub fn timestamp_type(self) -> TimestampType {
         if self.0 & Self::LOG_APPEND_TIME == 0 { TimestampType::Create } else { TimestampType::LogAppend }
     }
@@ -154,7 +154,7 @@ impl Attributes {
     }
 }
 
-/// Whether the producer or the broker has set the timestamps of a batch.
+/// Who set the timestamps of a batch: the producer or the broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimestampType {
     /// The producer set the timestamps (Kafka's `CreateTime`).
@@ -178,8 +178,8 @@ pub struct BatchProducer {
 const NO_SEQUENCE: Sequence = Sequence(u32::MAX);
 
 impl BatchProducer {
-    /// Copies the id and epoch from `producer`, and sets the base sequence to -1 ("none"). A node uses this when it
-    /// writes a transactional batch on the producer's behalf.
+    /// Creates a `BatchProducer` with the id and epoch of `producer` and the base sequence -1 ("none"). A node uses
+    /// this when it writes a transactional batch on the producer's behalf.
     pub fn without_sequence(producer: Producer) -> Self {
         Self { id: producer.id, epoch: producer.epoch, base_sequence: NO_SEQUENCE }
     }
@@ -436,8 +436,8 @@ pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, 
     validate_counted(records, limits, &mut Excess::default())
 }
 
-/// Like [`validate_produced`], but also counts in `excess` how many bytes each batch decompressed to beyond
-/// `UNPACKED_PER_BYTE_MAX` times its compressed size.
+/// Works like [`validate_produced`], and also tracks unusually high compression. If a batch expands to more than
+/// `UNPACKED_PER_BYTE_MAX` times its compressed size, the extra bytes are added to `excess`.
 pub(crate) fn validate_counted<'a>(
     records: &'a [u8],
     limits: Limits,

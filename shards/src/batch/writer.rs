@@ -10,9 +10,10 @@ use super::{Attributes, BatchProducer, HEADER_BYTES, MAGIC, PREFIX_BYTES};
 /// A batch under construction. Like a producer's batch, it will have base offset 0 and leader epoch -1.
 #[derive(Clone, Debug)]
 pub struct BatchWriter {
-    /// Room for the header, then the records.
+    /// The batch so far. It begins with space reserved for the header, and the encoded records follow.
     bytes: Vec<u8>,
-    /// `(base timestamp, max timestamp)`, in ms since the epoch.
+    /// The batch's base and max timestamps, in ms since the epoch. They are `None` until `push` or `set_timestamp` is
+    /// called.
     timestamps_ms: Option<(i64, i64)>,
     records: u32,
 }

@@ -52,8 +52,8 @@ impl FileNo {
     }
 }
 
-/// The flag in `SegmentName::generation` that marks an [adopted](super::adopted) segment, which is a hard link to a
-/// journal file. The other 31 bits are then a checksum that identifies the journal file.
+/// The bit of `SegmentName::generation` that marks an [adopted](super::adopted) segment: a hard link to a journal file.
+/// If it is set, the other 31 bits identify that file. They are a CRC of the file's number and other header fields.
 pub const ADOPTED: u32 = 1 << 31;
 
 /// Identifies a segment by its partition, its base offset and its compaction generation.
@@ -63,8 +63,9 @@ pub struct SegmentName {
     pub partition: PartitionId,
     /// The segment's base offset: the segment holds no record before it.
     pub base: Offset,
-    /// Compaction generation of the segment: 0 if it was never compacted, and higher after each compaction. A segment
-    /// that is a hard link to a journal file has the [`ADOPTED`] bit set instead.
+    /// The segment's compaction generation: 0 if it was never compacted, and higher after each compaction. If the
+    /// [`ADOPTED`] bit is set, the value is not a count. It identifies the journal file that the segment is a hard link
+    /// to.
     pub generation: u32,
 }
 
@@ -185,14 +186,14 @@ pub enum DiskOp {
         /// Size of the new file, in bytes.
         size: u64,
     },
-    /// Hard-links a full journal file into a partition's folder, which must exist. The file is never written while the
-    /// link exists. When [`DiskEvent::Done`] arrives, the link is not durable yet.
+    /// Creates a hard link to a journal file in a partition's folder. The folder must exist. The journal file is full,
+    /// and is never written while the link exists. When [`DiskEvent::Done`] arrives, the link is not durable yet.
     Link {
         /// Identifies the operation in its completion event.
         op: OpNo,
         /// The journal file to link.
         file: FileNo,
-        /// The segment name of the new link. Its generation has the `ADOPTED` bit set.
+        /// The name that the file gets in the partition's folder. Its `generation` has the `ADOPTED` bit set.
         segment: SegmentName,
     },
     /// Moves an adopted segment (a former journal file) back into the journal's folder for reuse, by renaming it. Fails
@@ -201,9 +202,10 @@ pub enum DiskOp {
     Return {
         /// Identifies the operation in its completion event.
         op: OpNo,
-        /// The segment to move. It has already been deleted from its partition's log.
+        /// The segment whose file is moved. The partition's log no longer uses this segment.
         segment: SegmentName,
-        /// The number that the file had in the journal and now gets again. No journal file with this number may exist.
+        /// The file's original number in the journal. The file is renamed back to this number, which must not be in
+        /// use.
         to: FileNo,
         /// Size that the file must have, in bytes.
         size: u64,
@@ -317,8 +319,8 @@ pub enum DiskOp {
         /// The file to delete.
         file: FileName,
     },
-    /// Deletes a partition's folder with everything in it. The rules of [`DiskOp::Remove`] apply to
-    /// the folder and its files.
+    /// Deletes a partition's folder with everything in it. As with [`DiskOp::Remove`], a missing folder is not an
+    /// error, operations in progress continue, and a crash may undo the deletion.
     RemoveFolder {
         /// Identifies the operation in its completion event.
         op: OpNo,

@@ -87,7 +87,7 @@ impl EpochCache {
     /// - If `asked` is larger than all known epochs, the result is `None`. This
     ///   log never had records of that epoch, and the client resets its position.
     /// - If `asked` is smaller than all known epochs, the records of `asked` have been deleted. The result is the log's
-    ///   first offset, so that a client positioned there can keep reading.
+    ///   first offset, so that a client that is at this offset can keep reading.
     /// - Otherwise the result is that of [`Self::end_of`].
     pub fn end_for_client(&self, asked: LeaderEpoch, log_end: Offset) -> Option<EpochEnd> {
         let first = self.entries.first()?;

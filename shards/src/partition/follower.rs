@@ -1,4 +1,5 @@
-//! The follower role of a replica: its position, the batches that it accepts, and where it truncates its log. Pure.
+//! This module implements the follower role of a replica: its position, the batches that it accepts, and where it
+//! truncates its log. The module does no I/O.
 //!
 //! A follower uses leader epochs to find where to truncate. It never truncates to its high watermark, because committed
 //! records may lie above that offset (KAFKA-6361, KIP-101).
@@ -108,8 +109,8 @@ impl Partition {
     /// spans `start` to `end`. The refusal means that the follower's log ends outside this range, or that the two logs
     /// share no leader epoch.
     ///
-    /// If the follower's log is empty and begins after `end`, it is truncated to `end`. Otherwise it is emptied, and
-    /// restarts at `start` or at its current log start, whichever is later.
+    /// Normally the follower discards all its records. Its log then restarts at `start` or at its current log start,
+    /// whichever is later. The exception is an empty log that begins after `end`, which is truncated to `end`.
     pub fn truncation_for_range(&self, start: Offset, end: Offset) -> Truncation {
         if self.ends.log == self.log_start && self.ends.log > end {
             return Truncation::Cut { end };

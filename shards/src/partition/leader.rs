@@ -1,4 +1,5 @@
-//! The leader role of a replica: it accepts followers, tracks their progress, and decides what is committed. Pure.
+//! The leader role of a replica: it accepts followers, tracks their progress, and decides what is committed. This
+//! module is pure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +23,8 @@ pub(super) struct Leader {
     /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
     /// the transaction's commit or abort marker is appended.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
-    /// The logical timestamp of each producer's last commit or abort marker in this leader epoch. The leader uses it to
-    /// ignore delayed verifications and marker requests.
+    /// The `Stamp` (logical timestamp) of each producer's last commit or abort marker in this leader epoch. The leader
+    /// ignores a transaction verification or a request to write a marker unless its stamp is newer.
     pub marked: BTreeMap<ProducerId, Stamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,
@@ -113,7 +114,8 @@ impl Partition {
         }
     }
 
-    /// Discards the progress that `node` acknowledged under broker epochs older than `registration`.
+    /// Discards the progress that `node` acknowledged in an earlier incarnation. `registration` is the node's current
+    /// broker epoch.
     pub fn forget_before(&mut self, node: NodeId, registration: RegistrationEpoch) {
         if let Role::Leader(leader) = &mut self.role {
             leader.in_sync.forget_before(node, registration);
@@ -170,8 +172,8 @@ impl Partition {
         }
     }
 
-    /// Whether the ISR is large enough for committed records to be acknowledged to producers (rule R13). Replicas that
-    /// are proposed for the ISR count too.
+    /// Whether the ISR has the configured minimum size, counting replicas that are proposed for it. The leader
+    /// acknowledges committed records to producers only while this holds (rule R13).
     pub fn has_quorum(&self) -> bool {
         self.in_sync().is_some_and(|in_sync| in_sync.has_maximal_quorum(self.config.isr_min))
     }
@@ -225,8 +227,9 @@ impl Partition {
 
     /// Checks that all records committed by earlier leaders lie before the offset `below`.
     ///
-    /// For a search by timestamp, `below` is the high watermark when the search started. If the check fails, the search
-    /// may have missed committed records, so an empty result cannot be trusted.
+    /// A search by timestamp calls this if it finds nothing. It passes the high watermark from the start of the search
+    /// as `below`. If the check fails, the search may have missed committed records, so its empty result cannot be
+    /// trusted.
     ///
     /// # Errors
     /// [`PartitionError::OffsetNotAvailable`] if `below` lies before the start of this leader epoch (rule R16);

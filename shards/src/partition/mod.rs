@@ -59,8 +59,8 @@ pub struct Partition {
     pub(crate) bytes_written: u64,
     /// The produce and fetch requests that wait for the high watermark to advance.
     pub waiters: Waiters,
-    /// The followers' subscriptions. Only programs that embed this crate and implement their own replication use this
-    /// field. A shard leaves it empty.
+    /// The followers that subscribe to this partition's updates. A shard leaves this field empty. It exists for
+    /// programs that embed this crate and implement their own replication.
     pub audience: Audience,
 }
 
@@ -245,8 +245,8 @@ impl Partition {
         state.ledger.clone_from(&self.ledger);
     }
 
-    /// Replays a batch from the journal during recovery. `is_noted` means that the checkpoint's leader epochs,
-    /// producers and high watermark already reflect the batch. In that case only the log's end offsets change.
+    /// Replays a batch from the journal during recovery. `is_noted` is set if the checkpoint saved the leader epochs,
+    /// producers and high watermark after this batch was appended. In that case only the log's end offsets change.
     pub fn replay(&mut self, now: Instant, header: &BatchHeader, base: Offset, is_noted: bool) {
         if !is_noted {
             // A checkpoint that was made while this replica led contains the
@@ -261,7 +261,8 @@ impl Partition {
         self.ends = Ends { log: end, flushed: end };
     }
 
-    /// Returns the offset below which records survive any crash or truncation, barring an unclean election.
+    /// Returns the offset below which records are both committed and flushed. These records survive any crash. Only an
+    /// unclean election can cause them to be truncated.
     fn settled(&self) -> Offset {
         self.high_watermark.min(self.ends.flushed)
     }
@@ -279,8 +280,8 @@ impl Partition {
         self.trim_ledger();
     }
 
-    /// Replays a truncation from the journal during recovery. `is_noted` means that the checkpoint's leader epochs,
-    /// producers and high watermark already reflect the truncation.
+    /// Replays a truncation from the journal during recovery. `is_noted` is set if the checkpoint saved the leader
+    /// epochs, producers and high watermark after this truncation.
     pub fn replay_cut(&mut self, end: Offset, is_noted: bool) {
         if is_noted {
             self.ends = Ends { log: self.ends.log.min(end), flushed: self.ends.flushed.min(end) };
@@ -294,8 +295,8 @@ impl Partition {
         self.replay_start(start, false);
     }
 
-    /// Replays a change of the log start offset from the journal during recovery. `is_noted` means that the
-    /// checkpoint's transaction state already reflects the change.
+    /// Replays a change of the log start offset from the journal during recovery. `is_noted` is set if the transaction
+    /// state in the checkpoint was saved after this change.
     pub fn replay_start(&mut self, start: Offset, is_noted: bool) {
         self.log_start = self.log_start.max(start);
         // A log that ended before `start` is now empty and continues at `start`.
@@ -387,9 +388,9 @@ impl Partition {
     /// follower serves the fetch only if `from_follower` is set (KIP-392).
     ///
     /// Reading from a follower is safe, because it serves only committed records. Every leader has these records, so
-    /// the follower never has to truncate them. The exception is an unclean election, after which a consumer's offset
-    /// may lie beyond the end of a follower's log. The consumer must then ask the leader, because only the leader knows
-    /// where the log ends.
+    /// the follower never has to truncate them. An unclean election breaks this guarantee. After such an
+    /// election, a consumer's offset may lie beyond the end of a follower's log. The consumer must then ask the leader,
+    /// because only the leader knows where the log ends.
     ///
     /// # Errors
     /// - [`PartitionError::OffsetOutOfRange`] if `from` lies outside the log

@@ -1,7 +1,7 @@
 //! The idempotent producer state of one partition, used to detect duplicate and out-of-order batches.
 //!
-//! This module is pure, and reads only batch headers, never records. The partition's shard owns the state. A checkpoint
-//! saves the state, and recovery replays the batches after the checkpoint.
+//! This module does no I/O. It reads only batch headers, never records. The partition's shard owns the state. A
+//! checkpoint saves the state, and recovery replays the batches after the checkpoint.
 //!
 //! An undo log makes it possible to roll the state back when the log is truncated. For each batch that can still be
 //! truncated, the undo log keeps the producer's state from before that batch.
@@ -233,9 +233,9 @@ impl Producers {
     /// Producers that have no batch before `end` are forgotten.
     ///
     /// If the truncation removes more batches than the undo log holds, a producer's earlier state may be lost. The
-    /// partition then expects the producer to resend, starting with the oldest of its remembered batches (at most
-    /// `BATCHES_KEPT`). Older batches are no longer in flight, so the producer cannot resend them. Starting with a
-    /// later batch would leave a gap.
+    /// partition still knows the producer's last batches (at most `BATCHES_KEPT`), and expects the oldest of them to be
+    /// resent first. It cannot expect an earlier batch, because the producer no longer has that one in flight. It must
+    /// not accept a later batch first, because that would leave a gap in the sequence numbers.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {
@@ -342,8 +342,8 @@ impl Producer {
 }
 
 impl Kept {
-    /// Returns a placeholder entry that makes `next` the producer's next expected sequence number. No batch is ever
-    /// treated as a duplicate of the placeholder.
+    /// Returns a placeholder for a producer's last batch, so that `next` becomes the next expected sequence number. No
+    /// real batch is ever treated as a duplicate of the placeholder.
     fn none_before(next: Sequence, base_offset: Offset) -> Self {
         Self { first: next, last: before(next), base_offset }
     }

@@ -1,4 +1,5 @@
-//! The transaction rules of a replica: its last stable offset, and which batches and markers a leader accepts. Pure.
+//! Computes a replica's last stable offset, and decides which transactional batches and markers a leader accepts. This
+//! module does no I/O.
 //!
 //! A batch may open a transaction only after verification: the coordinator must confirm that the partition belongs to
 //! the transaction. This ensures that the coordinator knows every open transaction, and will end it with a commit or
@@ -35,8 +36,8 @@ impl Partition {
         self.is_fully_replicated
     }
 
-    /// Registers a transactional batch that was appended. Also forgets the aborted transactions that ended before
-    /// `compacted`, because compaction has removed their records.
+    /// Registers a transactional batch that was appended. Also forgets the aborted transactions that ended before the
+    /// offset `compacted`, because compaction has removed their records.
     pub fn record_transactional(&mut self, entry: Entry, compacted: Offset) {
         let settled = self.settled();
         let ledger = self.ledger.get_or_insert_default();
@@ -74,7 +75,7 @@ impl Partition {
         Some(Producer { id, epoch: self.ledger()?.open().get(&id)?.epoch })
     }
 
-    /// Whether a transactional batch of `producer` must wait for the coordinator before it is accepted or refused.
+    /// Whether the leader must ask the coordinator before it can accept or refuse a transactional batch of `producer`.
     pub fn needs_verification(&self, producer: Producer) -> bool {
         self.leader().is_ok_and(|leader| leader.verified.get(&producer.id) != Some(&producer.epoch))
             && self.open_transaction(producer.id) != Some(producer)
@@ -86,9 +87,6 @@ impl Partition {
     /// Normally an unknown producer may begin at any sequence number. If its first batch failed, a later batch could
     /// then be accepted out of order. To prevent this, the leader requires an unknown producer to begin at sequence 0
     /// if `batch` has sequence 0, or if `begins_at_zero` is set (KIP-890).
-    ///
-    /// Without the rule, an unknown producer may begin at any sequence. If its first batch failed, a later batch could
-    /// then be accepted out of order.
     pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
         if let Role::Leader(leader) = &mut self.role
             && (begins_at_zero || batch.base_sequence.0 == 0)
@@ -111,7 +109,7 @@ impl Partition {
     ///
     /// # Errors
     /// [`PartitionError::InvalidProducerEpoch`] if a marker has fenced the producer,
-    /// [`PartitionError::OutOfOrderSequence`] if the batch overtakes the producer's first one, and
+    /// [`PartitionError::OutOfOrderSequence`] if a new producer must begin at sequence 0 and this batch does not, and
     /// [`PartitionError::NotInTransaction`] if the batch neither continues the open transaction nor may open one.
     #[inline]
     pub fn check_transaction(&self, header: &BatchHeader) -> Result<(), PartitionError> {

@@ -32,11 +32,11 @@ struct Watch {
 /// The produce and fetch requests that wait for one partition's high watermark, like Kafka's purgatory.
 #[derive(Debug, Default)]
 pub struct Waiters {
-    /// Pending produce requests, ordered by `end`. New appends arrive in that order; only a retry of an earlier batch
-    /// may need to be inserted before the tail.
+    /// Pending produce requests, ordered by `end`. A new append goes to the back. A retry of an earlier batch may
+    /// belong further forward.
     produces: VecDeque<Waiter>,
-    /// The deadline of the timer for produce timeouts, if one is set. The timer is not cancelled when the requests
-    /// complete.
+    /// When the timer that expires produce requests will fire, if it is set. The timer stays set even after the
+    /// requests complete.
     armed: Option<Instant>,
     watches: Vec<Watch>,
     /// Pending `read_committed` fetch requests, which wait for the last stable offset to advance.

@@ -39,9 +39,9 @@ impl Core {
         }
     }
 
-    /// Returns how many messages the receiver sees. Each slot is written only once, just as a real ring never repeats a
-    /// position number. The tests cannot reuse a slot, because loom does not order a plain store after an earlier
-    /// atomic swap.
+    /// Returns how many messages the receiver sees. Each message sets one element of `slots`. A slot is written only
+    /// once, just as a real ring never repeats a position number. The tests cannot reuse a slot, because loom does not
+    /// order a plain store after an earlier atomic swap.
     fn came(&self) -> usize {
         self.slots.iter().map(|s| s.load(Ordering::Acquire)).sum()
     }

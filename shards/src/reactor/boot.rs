@@ -189,8 +189,8 @@ impl<F: Front> ControlLink<F> {
 }
 
 impl<F: Front> Shards<F> {
-    /// Whether the control core may sleep on its eventfd. If the result is `false`, a link has a message, so all links
-    /// must be checked again.
+    /// Whether the control core may sleep on its eventfd. Returns `false` if a message is waiting on any link. The
+    /// caller must then check all links again.
     #[must_use = "sleeping without leave loses wake-ups"]
     pub fn may_sleep(&self) -> bool {
         self.doorbell.may_sleep(|| self.links.iter().all(ControlLink::is_empty))

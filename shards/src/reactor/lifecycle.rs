@@ -152,8 +152,8 @@ impl Drop for ExitReporter {
     }
 }
 
-/// Pins the calling shard thread to `core`. The core must be in the CPU set of the process, but need not be in the
-/// affinity mask that the thread inherited.
+/// Pins the calling shard thread to `core`. The cpuset of the process's cgroup must allow that core. The affinity mask
+/// that the thread inherited does not matter, because this call replaces it.
 pub(super) fn pin(shard: ShardId, core: usize) -> Result<(), StartError> {
     let mut wanted = CpuSet::new();
     if core < CpuSet::MAX_CPU {

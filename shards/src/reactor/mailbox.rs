@@ -45,8 +45,8 @@ impl Doorbell {
         }
     }
 
-    /// Returns whether the receiver is asleep. If so, the caller must wake it with [`Self::wake`] or an io_uring
-    /// operation. A sender calls this after its pushes.
+    /// Returns whether the receiver is asleep. A sender calls this after it has pushed its messages. If the result is
+    /// `true`, the sender must wake the receiver with [`Self::wake`] or an io_uring operation.
     #[must_use = "a sleeping receiver has to be woken"]
     pub fn knock(&self) -> bool {
         self.bell.knock()

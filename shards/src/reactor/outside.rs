@@ -105,9 +105,9 @@ impl Gate {
         self.0.doorbell.ring();
     }
 
-    /// Requests a detailed snapshot of the shard's state, which is passed to `reply`. The request also makes the shard
-    /// sample append latencies for the next few seconds. `reply` runs on the shard's thread, so it must not block. It
-    /// is never called if the shard has ended.
+    /// Requests a detailed report on the shard's state. The request also makes the shard sample append latencies for
+    /// the next few seconds. `reply` receives the report on the shard's thread, so it must not block. It is never
+    /// called if the shard has ended.
     pub fn observe(&self, reply: impl FnOnce(Observation) + Send + 'static) {
         self.0.messages.push(Message::Observe(Box::new(reply)));
         self.0.doorbell.ring();
@@ -128,7 +128,8 @@ impl Gate {
     }
 }
 
-/// Sends operations to one shard from any thread. Once the visitor is dropped, outstanding answers are discarded.
+/// An in-process client, which sends operations to one shard from any thread. Once it is dropped, outstanding answers
+/// are discarded.
 pub struct Visitor {
     gate: Gate,
     conn: ConnId,

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-/// The fixed part of the descriptor reserve, which covers all uses other than clients and segments. Each shard adds
-/// twice [`BACKLOG_MAX`] to the reserve. The total is capped at a quarter of the open file limit.
+/// The base number of file descriptors reserved for uses other than clients and segments. The reserve grows by twice
+/// [`BACKLOG_MAX`] for each shard, but never exceeds a quarter of the open file limit.
 const RESERVED_MAX: usize = 4096;
 /// The number of segments and indexes that a shard may always keep open, however low the limit on open files is.
 const FILES_MIN: usize = 16;

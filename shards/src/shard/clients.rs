@@ -256,8 +256,8 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    /// Checks whether the metadata snapshot now suffices to serve clients. If it does, opens the sessions of the
-    /// clients that wait, and handles their frames.
+    /// Checks whether the shard now has enough metadata to serve clients. If so, opens a session for each client that
+    /// connected earlier, and handles that client's queued frames.
     pub(super) fn look_whether_ready(&mut self) {
         if self.clients.is_ready || !self.view.as_ref().is_some_and(|view| self.front.is_ready(view)) {
             return;

@@ -8,8 +8,8 @@ pub struct ShardMemory {
     /// The memory limit for large requests. A request counts against it from its first byte until the request is
     /// handled. At the limit, further large requests wait.
     pub requests_bytes_max: usize,
-    /// The limit on unsent response bytes. Above it, a client gets its next response only
-    /// after its earlier responses are sent.
+    /// The limit on unsent response bytes, summed over all clients. Above the limit, the shard takes a client's next
+    /// request only after that client's earlier responses are sent.
     pub answers_bytes_max: usize,
 }
 
@@ -23,7 +23,7 @@ impl Default for ShardMemory {
 /// Limits and delays of a shard's replication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicationConfig {
-    /// A follower leaves the ISR if it has not been caught up for longer than this.
+    /// A follower leaves the ISR once more than this time has passed since it was last caught up.
     ///
     /// The default is below Kafka's 30 s, so that an unresponsive follower leaves the ISR before produce requests reach
     /// their 30 s timeout. A lower value is safe here because the leader pushes records instead of waiting for fetches.
@@ -42,14 +42,14 @@ pub struct ReplicationConfig {
     /// `Durability::Fsync`.
     ///
     /// The limit protects produce latency, because new records queue behind catch-up records in a follower's journal.
-    /// - At the limit, each follower outside the ISR still gets an occasional send.
+    /// - At the limit, each follower outside the ISR is still sent records now and then, so that it does not starve.
     /// - One catch-up send is capped at a quarter of the limit, and at `turn_bytes`.
     /// - If a follower's lag does not shrink, the limit for that follower grows up to sixteenfold.
     pub catch_up_in_flight_max: usize,
     /// Maximum number of concurrent segment reads per stream. At the limit, followers outside the ISR must wait.
     pub reads_in_flight_max: usize,
-    /// The shard-wide rate limit on record bytes sent to followers outside the ISR. With `None`, these followers get
-    /// the capacity that in-sync followers leave unused. In that case, a follower's share grows if its lag does not
+    /// The shard-wide rate limit on record bytes sent to followers outside the ISR. `None` means no fixed rate: these
+    /// followers get the capacity that in-sync followers leave unused, and a follower gets more if its lag does not
     /// shrink.
     pub catch_up_bytes_per_second: Option<u64>,
     /// How long a leader may delay a high watermark update, so that the update can be sent along with records.

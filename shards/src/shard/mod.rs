@@ -47,9 +47,9 @@ pub trait Machine {
     /// The client protocol that the state machine serves.
     type Front: Front;
 
-    /// Tells the state machine that the wall clock reads `wall_ms` (Unix time in ms) at the monotonic time `now`. A
-    /// driver calls this before the first input. Because the wall clock can jump, the driver repeats the call at least
-    /// every [`WALL_CLOCK_EVERY`].
+    /// Tells the state machine the wall-clock time. `wall_ms` (Unix time in ms) and the monotonic time `now` are the
+    /// same moment. A driver calls this before the first input. Because the wall clock can jump, the driver repeats the
+    /// call at least every [`WALL_CLOCK_EVERY`].
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         let _ = (now, wall_ms);
     }
@@ -64,7 +64,7 @@ pub trait Machine {
     /// Returns the time at which the next [`Input::Timeout`] is due. It may change whenever outputs are drained.
     fn poll_timeout(&self) -> Option<Instant>;
 
-    /// Whether clients of this listener must use TLS, see [`Front::has_tls`].
+    /// Returns whether clients of this listener must use TLS. See [`Front::has_tls`].
     fn has_tls(&self, listener: u8) -> bool {
         let _ = listener;
         false
@@ -76,13 +76,13 @@ pub trait Machine {
         let _ = (conn, certificate);
     }
 
-    /// Whether this listener carries an unframed byte stream, see [`Front::is_raw`].
+    /// Returns whether this listener carries an unframed byte stream. See [`Front::is_raw`].
     fn is_raw(&self, listener: u8) -> bool {
         let _ = listener;
         false
     }
 
-    /// Whether the driver opens an in-process client session for the program that embeds the engine. See
+    /// Returns whether the driver should open an in-process client session for the program that embeds the engine. See
     /// [`Front::has_inside`].
     fn has_inside(&self) -> bool {
         false
@@ -93,7 +93,7 @@ pub trait Machine {
         usize::MAX
     }
 
-    /// Returns a detailed snapshot of the shard for operators. The driver fills in [`Observation::busy`].
+    /// Returns a detailed report on the shard's state, for operators. The driver fills in [`Observation::busy`].
     fn observe(&mut self, now: Instant) -> Observation {
         Observation { at: now, ..Observation::default() }
     }
@@ -126,16 +126,16 @@ impl ShardConfig {
     }
 }
 
-/// A reserved connection id that stands for the control core: answers addressed to this id go there. No client
+/// A reserved connection id. Answers addressed to it go to the node's control core instead of a client. No client
 /// connection has this id.
 const CONTROL: ConnId = ConnId(u64::MAX);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
     Session(ConnId, Token),
-    /// A client connected before the node was ready, and has now waited too long. Its connection is closed.
+    /// A client has waited too long for the node to become ready. The shard now closes that client's connection.
     Early,
-    /// The shutdown deadline has passed. Connections that are still open are closed.
+    /// The shutdown deadline has passed. The shard now closes all remaining connections.
     Stop,
 }
 
@@ -166,8 +166,8 @@ enum Stop {
     Done,
 }
 
-/// An adapter that implements `Topics` for the client protocol's metadata snapshot. It lets protocol-independent code
-/// look up topic names and partition owners.
+/// A wrapper that implements `Topics` on top of the client protocol's view of the metadata. Through it, code can look
+/// up topic names and partition owners without knowing the protocol.
 struct Seen<F: Front>(F::View);
 
 impl<F: Front> Topics for Seen<F> {

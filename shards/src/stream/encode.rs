@@ -10,7 +10,7 @@ use crate::ids::{LeaderEpoch, ShardId};
 /// Collects messages into one frame. Record bytes are not copied.
 #[derive(Debug, Default)]
 pub struct Encoder {
-    /// The completed parts of the frame. `parts[0]` stays empty until `take` moves the buffer `self.first` there.
+    /// The completed parts of the frame. `parts[0]` is an empty placeholder, which `take` replaces with `self.first`.
     parts: Vec<Bytes>,
     /// The first part of a multi-part frame. This part starts with the length field, so it stays mutable until the
     /// frame is complete.

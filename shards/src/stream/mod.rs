@@ -18,7 +18,7 @@
 //! Accepted    16   handle u32, leader_epoch u32, high_watermark u64, log_start u64
 //! Diverging   17   handle u32, epoch u32, end u64
 //! Refused     18   handle u32, reason u8, a u64, b u64
-//! Records     19   handle u32, leader_epoch u32, high_watermark u64, log_start u64, len u32, so many bytes of batches
+//! Records     19   handle u32, leader_epoch u32, high_watermark u64, log_start u64, len u32, batches (len bytes)
 //! Watermark   20   handle u32, high_watermark u64, log_start u64
 //! ```
 //!

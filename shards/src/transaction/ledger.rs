@@ -13,7 +13,8 @@ use super::{Aborted, Outcome, Producer};
 use crate::batch::{BatchHeader, parse_header};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
 
-/// Maximum number of producers in `Ledger::fences`. When the limit is reached, the older half is evicted.
+/// Maximum number of producers in `Ledger::fences`. At this limit, the ledger evicts half of the producers: those whose
+/// last markers are oldest.
 pub(crate) const FENCES_MAX: usize = 10_000;
 
 /// The effect of one transactional batch on a [`Ledger`].
@@ -64,8 +65,7 @@ pub struct Ledger {
     pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
     /// The aborted transactions, by producer and marker offset.
     pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
-    /// The offset below which `aborted` has been pruned. Transactions that ended below it are no longer needed, because
-    /// their records are deleted.
+    /// Transactions that ended below this offset have been removed from `aborted`, because their records are deleted.
     pub(crate) forgotten: Offset,
     /// The epochs from each producer's last marker, used for fencing. Truncation does not roll these epochs back,
     /// because the coordinator persisted them before it sent the marker.
@@ -73,8 +73,8 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Applies the log's next transactional batch to the ledger. `settled` is an offset below which only an unclean
-    /// election can truncate the log. Markers below `settled` are treated as final.
+    /// Applies the log's next transactional batch to the ledger. Markers below the offset `settled` are treated as
+    /// final, because only an unclean election can truncate that part of the log.
     pub fn record(&mut self, entry: Entry, settled: Offset) {
         let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
         let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {
@@ -140,8 +140,9 @@ impl Ledger {
 
     /// Rolls the ledger back after the log was truncated to `end`.
     ///
-    /// A commit is not undone if `record` has already treated its marker as final (below `settled`). The transaction's
-    /// remaining records then stay readable, which is safe because a coordinator never reverses a commit.
+    /// The truncation may remove a commit marker that `Self::record` has already treated as final. Such a transaction
+    /// is not reopened, and its remaining records stay readable. This is safe, because a coordinator never reverses a
+    /// commit.
     pub fn cut(&mut self, end: Offset) {
         self.open.retain(|_, begun| begun.first < end);
         self.firsts.retain(|first| *first < end);
@@ -156,7 +157,8 @@ impl Ledger {
         self.forgotten = self.forgotten.min(end);
     }
 
-    /// Forgets the aborted transactions that ended before `offset`. The log must not hold their records any more.
+    /// Forgets the aborted transactions that ended before `offset`. Call this only once their records are gone from the
+    /// log.
     pub fn forget_before(&mut self, offset: Offset) {
         if offset > self.forgotten {
             self.forgotten = offset;
@@ -184,8 +186,8 @@ impl<'a> CommittedFilter<'a> {
         Self { ahead: aborted, aborting: BTreeSet::new() }
     }
 
-    /// Whether to deliver this batch to the consumer: false for markers and aborted batches. Call this for every batch
-    /// of the read, in order.
+    /// Returns `true` if the consumer should receive this batch, and `false` for markers and aborted batches. Call this
+    /// for every batch of the read, in order.
     pub fn delivers(&mut self, header: &BatchHeader) -> bool {
         let Some(producer) = header.transactional() else { return !header.attributes.is_control() };
         let begun = self.ahead.partition_point(|aborted| Some(aborted.first) <= header.base());

@@ -71,7 +71,7 @@ pub struct Verification {
     pub partition: PartitionId,
 }
 
-/// A transactional batch that comes from the node's own control plane, not from a produce request.
+/// Transactional records or a transaction marker, written by the node's own control plane instead of a produce request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
     /// A record batch without sequence numbers, such as a group's transactional offset commits. The `Stamp` was issued

@@ -164,7 +164,7 @@ impl Member {
         }
     }
 
-    /// Handles a command. For `Leave`, returns the reply channel, on which the caller answers after leaving the group.
+    /// Handles a command. For `Leave`, it only returns the reply channel: `run` then leaves the group and replies.
     fn on_order(&mut self, order: Order) -> Option<oneshot::Sender<Result<()>>> {
         match order {
             Order::GaveUp => self.membership.gave_up(),

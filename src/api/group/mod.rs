@@ -71,7 +71,7 @@ pub enum GroupEvent {
     /// partitions to other members.
     Revoked(Vec<u32>),
     /// These partitions were already reassigned, because the coordinator considered this member dead. Their new owners
-    /// process the records after the last commit again.
+    /// resume at the last commit, so any later records are processed again.
     Lost(Vec<u32>),
     /// The next records of one of this member's partitions.
     Records(Records),
@@ -159,7 +159,7 @@ impl Group {
     }
 }
 
-/// Waits for an event of a group: await it, or call [`NextEvent::wait`].
+/// A future for a group member's next event. Await it, or block on it with [`NextEvent::wait`].
 #[derive(Debug)]
 #[must_use = "nothing is read before somebody waits"]
 pub struct NextEvent<'a>(&'a mut Group);

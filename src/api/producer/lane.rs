@@ -45,7 +45,8 @@ struct Flight {
 /// The producer's next step after a response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// The batch succeeded or failed for good. The value is the number of bytes freed in the producer's buffer.
+    /// The batch succeeded, or it failed and will not be retried. The value is the number of bytes freed in the
+    /// producer's buffer.
     Done(usize),
     /// The batch must be retried after a backoff.
     Again,
@@ -203,7 +204,7 @@ impl Lane {
         self.failed.take()
     }
 
-    /// Returns the delivery of the newest unacknowledged record, if any.
+    /// Returns a `Delivery` with which to wait for the newest unacknowledged record, if there is such a record.
     pub fn last(&self) -> Option<Delivery> {
         let of = |ticket, records: u32| Delivery::new(ticket, records.saturating_sub(1));
         let filling = self.filling.back().map(|filling| of(&filling.ticket, filling.writer.records()));

@@ -372,8 +372,8 @@ impl Shared {
         });
     }
 
-    /// Sets the linger timer of partition `index`, which sends the waiting batch after `time`. If that batch has
-    /// already left and a newer one is waiting, the timer is re-armed for the newer batch.
+    /// Sets the linger timer of partition `index`. The timer fires after `time` and sends the waiting batch. If that
+    /// batch was already sent and a newer one is waiting, the timer is set again for the newer batch.
     fn set_linger_alarm(&self, time: Duration, index: usize) {
         let this = self.this.clone();
         self.site.alarm().after(time, move || {
@@ -390,8 +390,8 @@ impl Shared {
         });
     }
 
-    /// Requests a new producer id after the delay `after`. One is needed at startup, and again whenever a failed batch
-    /// leaves the next sequence number uncertain.
+    /// Requests a new producer id after the delay `after`. The producer needs a new id at startup, and whenever a
+    /// failed batch leaves the next sequence number uncertain.
     fn renew(&self, after: Duration) {
         let this = self.this.clone();
         self.site.alarm().after(after, move || {

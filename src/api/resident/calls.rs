@@ -80,8 +80,8 @@ impl<R: Resident> Calls<R> {
         Some(Self { queues, site: Arc::clone(site) })
     }
 
-    /// Calls the application state on the core that owns a partition. Calls from one thread to one partition arrive in
-    /// order.
+    /// Sends `call` to the application state on the core that owns the partition. One thread's calls to the same
+    /// partition arrive in order.
     ///
     /// A call fails if this node does not lead the partition, or if 65,536 calls are already waiting for that core.
     pub fn call(&self, topic: &str, partition: u32, call: R::Call) -> Pending<R::Answer> {

@@ -1,5 +1,5 @@
-//! The actions available to the application's per-core state. An action takes effect when the callback that requested
-//! it returns.
+//! The actions that the application's `Resident` can request from its callbacks. An action takes effect when the
+//! callback returns.
 
 use std::collections::BTreeMap;
 use std::fmt;

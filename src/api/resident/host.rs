@@ -1,5 +1,5 @@
-//! Runs the application's per-core state (`Resident`) on its shard. The shard drives it as an ordinary protocol handler
-//! (`Front`), whose only client is the embedding program.
+//! Runs the application's per-core state (`Resident`) on its shard. To the shard, this module is an ordinary protocol
+//! handler (`Front`). The handler's only client is the program that embeds the engine.
 //!
 //! A partition is "followed" if its log is replayed into the application state. The replay restarts in each leader
 //! epoch, and goes through the steps of [`Stage`]. Each replay has its own `Token`, which tags its operations and
@@ -70,9 +70,11 @@ pub(in crate::api) fn prepare<R: Resident>(
 enum Stage {
     /// The latest snapshot is being read from disk.
     Loading(Receiver<Saved>),
-    /// The snapshot is being validated: the log must not have been truncated below the snapshot's offset.
+    /// The snapshot is being checked against the log. It is discarded if the log has since lost records from its end
+    /// that the snapshot includes.
     Checking(Saved),
-    /// The high watermark is being looked up, to learn how far to replay. `Resident::begins` has already been called.
+    /// The high watermark is being looked up, to learn how far to replay. The application has already initialized the
+    /// partition's state in `Resident::begins`.
     Locating,
     /// The log is being replayed into the state. Calls are deferred until the replay reaches the offset `until`.
     Reading { until: Offset },
@@ -87,7 +89,8 @@ struct Followed {
     /// The offset of the next record to apply to the state. It is never below the latest snapshot's offset, `saved`.
     next: Offset,
     saved: Offset,
-    /// The snapshot that is being written to disk. This reference expires when the write is done.
+    /// The snapshot that is being written to disk. The writer drops it when done, so a strong count of zero means that
+    /// no write is pending.
     saving: Weak<Saved>,
 }
 

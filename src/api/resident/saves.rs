@@ -1,4 +1,5 @@
-//! Snapshots of the application's per-core state: one file per partition, under `residents` in the data directory.
+//! Snapshots of the state that the application keeps on the shard cores. Each partition has one snapshot file, under
+//! `residents` in the data directory.
 //!
 //! One thread reads and writes the files for all shards, in request order. A snapshot only shortens log replay, so a
 //! missing or damaged file is not fatal.
@@ -55,7 +56,7 @@ impl Saves {
         Ok(Self { jobs, thread: Some(thread) })
     }
 
-    /// Reads a partition's latest snapshot. The channel closes without a message if there is none.
+    /// Reads a partition's latest snapshot. If no snapshot can be read, the returned channel closes without a message.
     pub fn load(&self, partition: PartitionId) -> mpsc::Receiver<Saved> {
         let (found, loading) = mpsc::channel();
         self.send(Job::Load(partition, found));

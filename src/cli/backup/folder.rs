@@ -202,8 +202,8 @@ impl Content {
         Ok(())
     }
 
-    /// Reads every file under `from` and verifies its checksum. If a file has no checksum yet, records the checksum
-    /// instead. If `to` is given, also copies the files there durably.
+    /// Reads each listed file from the folder `from` and verifies its checksum. If the listing has no checksum for a
+    /// file yet, the computed one is stored in it. If `to` is given, the files are also copied durably to that folder.
     fn copy(&mut self, from: &Path, to: Option<&Path>) -> Result<(), Failure> {
         let folders: Vec<_> = self.folders.iter().filter_map(|folder| Some(to?.join(folder))).collect();
         folders.iter().try_for_each(|folder| fs::create_dir_all(folder).map_err(file_error(folder)))?;

@@ -17,7 +17,7 @@ use crate::metadata::image::Image;
 use crate::metadata::snapshot;
 use crate::runtime::restore::Restored;
 
-/// Maximum size of a backup file. A larger file, once base64-encoded, would exceed the admin port's request size limit.
+/// Maximum size of a backup file. The file is sent to the admin port in base64, and must fit in one request.
 const FILE_BYTES_MAX: u64 = 48 << 20;
 
 pub(super) fn back_up(args: &FileArgs, out: &mut dyn Write) -> Result<(), Failure> {

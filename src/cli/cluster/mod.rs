@@ -70,8 +70,8 @@ fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
     Ok((answer.read()?, answer.read()?))
 }
 
-/// Repeats the removal request until the node has left the cluster. One request may not be enough: a removal takes
-/// several steps, and a metadata leader elected midway does not know that it was requested.
+/// Repeats the removal request until the node has left the cluster. One request may not be enough, because a removal
+/// takes several steps. If the metadata leader changes between them, the new leader does not know of the request.
 fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let RemoveArgs { node: id, force, admin } = args;
     let id = *id;

@@ -50,7 +50,7 @@ struct Member {
     id: u32,
     address: String,
     votes: bool,
-    /// The member's lag in metadata log entries. Only the leader reports `behind` and `silent_ms`.
+    /// How many metadata log entries the member lags behind. Only the leader reports this field and `silent_ms`.
     behind: Option<u64>,
     silent_ms: Option<u64>,
 }

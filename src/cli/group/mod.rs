@@ -59,7 +59,7 @@ fn refused(group: &str, code: i16) -> Failure {
 
 /// The failure of one attempt to reach a coordinator.
 enum AttemptError {
-    /// A failover or the loading of groups may be in progress, so a later attempt may succeed.
+    /// A later attempt may succeed: the coordinator may be failing over, or still loading its groups.
     Transient(Failure),
     Final(Failure),
 }
@@ -70,7 +70,8 @@ impl AttemptError {
         if NOT_READY.contains(&code) { Self::Transient(failure) } else { Self::Final(failure) }
     }
 
-    /// Classifies the failure of a call to an advertised address. The cluster advertises a dead node until it is fenced.
+    /// Classifies a failed call to a node that the cluster advertises. An unreachable node counts as a transient
+    /// failure, because the cluster keeps advertising a dead node until that node is fenced.
     fn of_broker(failure: Failure) -> Self {
         match failure.status {
             ExitStatus::Unreachable => Self::Transient(failure),

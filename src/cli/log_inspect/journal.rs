@@ -1,5 +1,5 @@
-//! Inspects the journal files in one folder by doing a dry run of startup recovery. The dry run performs reads, skips
-//! syncs, and stops before the first write.
+//! Inspects the journal files in one folder by doing a dry run of startup recovery. The dry run only reads the files.
+//! It never syncs or writes them.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -34,7 +34,7 @@ use crate::error::{ExitStatus, Failure};
 use file::Source;
 use report::{Report, Severity};
 
-/// How many folder levels are searched below the given path. A data directory has two levels.
+/// How many folder levels are searched below the given path. A data directory needs only two, so one is spare.
 const DEPTH_MAX: usize = 3;
 
 impl LogCommand {
@@ -52,8 +52,8 @@ struct Known {
     /// For each segment, the number of bytes that its checkpoint guarantees to be present and valid. `None` means that
     /// two checkpoints list the segment. One of the two is outdated, so neither size is trusted.
     promised: BTreeMap<SegmentName, Option<u64>>,
-    /// For each folder, these values from its checkpoint:
-    /// `(start position of journal recovery, journal id, incarnation that wrote the checkpoint)`.
+    /// Maps each folder to three values from its checkpoint: the position at which journal recovery starts, the journal
+    /// id, and the incarnation that wrote the checkpoint.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
     /// For each partition, the last journal entry that had been written to segments when the checkpoint was taken.
     moved: BTreeMap<PartitionId, Lsn>,

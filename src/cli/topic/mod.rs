@@ -210,7 +210,7 @@ impl Leader {
         Self { id, address }
     }
 
-    /// Connects to this node.
+    /// Connects to this leader's address, using the connection settings in `node`.
     pub(in crate::cli) fn connect(&self, node: &NodeArgs) -> Result<Connection, Failure> {
         node.connect_to(&self.address).map_err(|failure| {
             let why = format!(

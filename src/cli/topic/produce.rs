@@ -44,7 +44,7 @@ pub struct ProduceArgs {
     /// Split each line into a key and a value at this separator
     #[arg(long, short = 'K', value_name = "TEXT", conflicts_with = "format", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     key_separator: Option<String>,
-    /// A header of every record; may be repeated
+    /// Add this header to every record; may be repeated
     #[arg(long, short = 'H', value_name = "NAME=VALUE", value_parser = key_and_value)]
     header: Vec<(String, String)>,
     /// The format of each input line
@@ -56,9 +56,9 @@ pub struct ProduceArgs {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Input {
-    /// The value of a record
+    /// Each line is the value of a record
     Text,
-    /// A record as `topic consume --json` prints it
+    /// Each line is a record in the format that `topic consume --json` prints
     Json,
 }
 
@@ -120,7 +120,8 @@ struct Producer<'a> {
     router: Router<'a>,
     /// One entry per partition: `(partition index, producer state with the next sequence number, unsent records)`.
     lanes: Vec<(i32, BatchProducer, BatchWriter)>,
-    /// Round-robin counter that selects the partition for records without a key. It advances with every send.
+    /// Round-robin counter that selects the partition for records without a key. It advances each time the buffered
+    /// records are sent.
     turn: usize,
     /// Size of the unsent records.
     bytes: usize,

@@ -13,10 +13,10 @@ use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::metadata::MetadataResponse;
 
-/// The last version of Produce and Fetch that identifies topics by name.
+/// Produce and Fetch identify topics by name up to this version. Later versions use topic ids.
 const BY_NAME: i16 = 12;
 
-/// Transient errors, which end once a leader is elected or a replica comes back.
+/// These errors are worth a retry: they stop once a leader is elected or a replica comes back.
 const RETRIABLE: [ErrorCode; 7] = [
     ErrorCode::UnknownTopicOrPartition,
     ErrorCode::LeaderNotAvailable,
@@ -89,8 +89,8 @@ impl<'a> Router<'a> {
         Self::of(&first_to_answer(addresses, ask).ok()?, self.node, self.target).ok()
     }
 
-    /// Sends a request to a partition's leader. If the response is slow, asks other nodes who the leader is, and fails
-    /// as soon as the leader has changed.
+    /// Sends a request to a partition's leader. While a slow response is pending, this method asks other nodes who the
+    /// leader is. If the leader has changed, the call fails without waiting for the response.
     pub fn call<C>(&mut self, partition: i32, version_min: i16, request: C) -> Result<C::Response, Failure>
     where
         C: Call + Send + 'static,

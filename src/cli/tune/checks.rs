@@ -32,7 +32,7 @@ impl Verdict {
         Finding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
     }
 
-    /// Builds the finding for a kernel setting. The verdict is `Fine` if no changes are needed, and `self` otherwise.
+    /// Builds the finding for a kernel setting. The finding has the verdict `self`, or `Fine` if `changes` is empty.
     ///
     /// - `now` describes the setting's current state.
     /// - `why` gives the reason for changing it.
@@ -54,7 +54,7 @@ pub struct Finding {
     pub changes: Vec<Change>,
 }
 
-/// Checks the host for a node whose data directory is in `folder`.
+/// Runs all checks on the host. `folder` is the node's data directory, or its nearest existing ancestor.
 pub fn all(host: &Host, folder: &Path) -> Vec<Finding> {
     let disk = host.disk_under(folder);
     let of_disk = |check: fn(&Host, &str) -> Option<Finding>| check(host, disk.as_ref()?);

@@ -52,7 +52,7 @@ struct Common {
 pub struct HostArgs {
     #[command(flatten)]
     common: Common,
-    /// The folder under which the host's proc and sys are mounted
+    /// The folder that contains the host's `proc` and `sys` file systems
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
 }

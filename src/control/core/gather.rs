@@ -32,7 +32,7 @@ impl Gather {
         }
     }
 
-    /// Whether to keep delaying the next entry, given `waiting` queued requests.
+    /// Returns whether to keep delaying the next entry. `waiting` is the number of queued requests.
     pub fn waits(&mut self, waiting: usize) -> bool {
         if waiting < self.wanted {
             return true;

@@ -1,7 +1,7 @@
 //! Connects the coordinator of consumer groups with the metadata log, the shards and the clients.
 //!
-//! This module runs on the control core and is pure. Group state changes share the next metadata log entry with the
-//! node's other proposals.
+//! This module runs on the control core and does no I/O. The node puts changes to group state into its next metadata
+//! log entry, together with its other proposals.
 
 use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;

@@ -1,7 +1,8 @@
 //! Proposes ISR changes to the metadata log for the partitions that this node leads.
 //!
-//! This module runs on the control core and is pure. Proposals that arrive while an entry is in flight are batched into
-//! the next entry. Only the latest proposal per partition is kept.
+//! This module runs on the control core, does no I/O and reads no clock. It has at most one metadata log entry in
+//! flight. Proposals that arrive in the meantime are batched into the next entry. Only the latest proposal per
+//! partition is kept.
 //!
 //! If a proposal is committed, the shard sees the new ISR in its next metadata update. The shard gets a direct reply
 //! only if the proposal will definitely not be committed (rule R10 in `shards/README.md`).
@@ -21,7 +22,7 @@ use highwater_metadata::request::{Refusal, Why};
 #[derive(Debug, Default)]
 pub(super) struct IsrProposals {
     waiting: BTreeMap<PartitionId, IsrChange>,
-    /// Proposals in flight, in the same order as in the command that contains them.
+    /// The proposals in flight, in the order in which the `AlterIsr` command lists them.
     proposed: Vec<IsrChange>,
 }
 
@@ -39,8 +40,9 @@ impl IsrProposals {
         self.waiting.is_empty()
     }
 
-    /// Returns a command with as many pending proposals as fit into `bytes_max`. A proposal with a stale leader epoch
-    /// or partition epoch is dropped without a reply: its shard gets the newer state in a metadata update.
+    /// Returns an `AlterIsr` command with as many pending proposals as fit into `bytes_max`. A proposal with a stale
+    /// leader epoch or partition epoch is dropped without a reply. The shard that made it gets the newer state in a
+    /// metadata update.
     pub(super) fn command(
         &mut self,
         node: NodeId,
@@ -82,7 +84,8 @@ impl IsrProposals {
         (!alter.topics.is_empty()).then_some(Command::AlterIsr(alter))
     }
 
-    /// Requeues the proposals of a failed entry, except for partitions with a newer pending proposal.
+    /// Requeues the proposals in flight after their `AlterIsr` command has failed. Skips any partition that has a newer
+    /// pending proposal.
     pub(super) fn on_failed(&mut self) {
         for change in std::mem::take(&mut self.proposed) {
             self.waiting.entry(change.partition).or_insert(change);

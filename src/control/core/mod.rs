@@ -68,7 +68,7 @@ pub struct ControlConfig {
     pub lease: Times,
     /// How long the first rebalance of a consumer group waits for further members.
     pub first_rebalance_delay: Duration,
-    /// Seeds topic ids and retry jitter; drawn from the operating system's entropy at each start.
+    /// The random seed for topic ids and retry jitter. It comes from the operating system at each start.
     pub seed: [u8; 32],
 }
 
@@ -147,12 +147,13 @@ pub struct Control {
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
-    /// Time left for the shards to stop, counted from when [`Timer::Stop`] next fires.
+    /// The remaining time that the shards have to stop. It is counted down in steps by [`Timer::Stop`], and the current
+    /// step is already subtracted.
     stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// The read barrier. If a request has a lower number, the image includes everything that was committed before the
-    /// request arrived.
+    /// The read barrier, as a request number. For any request numbered below it, `image` includes everything that was
+    /// committed before that request arrived.
     barrier: RequestNo,
     /// Requests queued for the next entry.
     queue: VecDeque<RequestNo>,
@@ -175,31 +176,31 @@ pub struct Control {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
-    /// Waits until this node is registered and every shard has recovered.
+    /// The node waits until it is registered and every shard has recovered.
     Starting,
-    /// Waits until every shard has applied its first assignments, which carry this revision.
+    /// The node waits until every shard has applied its first assignments. `revision` is their metadata revision.
     Assigning {
         revision: Revision,
     },
-    /// Waits until this node is unfenced, then until every shard has applied the revision that unfenced it.
+    /// The node waits until it is unfenced. Then it waits until every shard has applied that change.
     Joining {
         unfenced: Option<Revision>,
     },
     Serving,
-    /// Waits until a committed entry moves this node's partition leaderships to other nodes, then until every shard has
-    /// applied that revision.
+    /// The node waits until a committed entry moves its partition leaderships to other nodes. Then it waits until every
+    /// shard has applied that change.
     Leaving {
         left: Option<Revision>,
     },
-    /// Stays up a moment longer, so that clients can learn the new leaders from this node.
+    /// The node stays up a moment longer, so that clients can ask it for the new leaders.
     Lingering,
-    /// Waits until every shard has stopped. `assigned` is false if the stop came before the shards got their
+    /// The node waits until every shard has stopped. `assigned` is false if the stop came before the shards got their
     /// partitions. The shards then get no assignments at all, because the metadata may still describe this node's
-    /// previous incarnation.
+    /// previous run.
     Stopping {
         assigned: bool,
     },
-    /// Waits until the fencing of this node is committed.
+    /// The node waits until the entry that fences it is committed.
     Departing,
     /// The control core has stopped or failed, and ignores further inputs.
     Over,
@@ -234,13 +235,14 @@ enum Asker {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
     Request(RequestNo),
-    /// Ends the delay after a failed proposal.
+    /// This timer ends the delay after a failed proposal.
     Retry,
-    /// Ends the wait for more requests, and proposes those that are queued.
+    /// This timer limits how long queued requests wait for others to join their batch. When it fires, they are
+    /// proposed.
     Gather,
-    /// Fires when the metadata log has been without a leader for [`LEADER_WAIT`].
+    /// This timer fires when the metadata log has been without a leader for [`LEADER_WAIT`].
     Leader,
-    /// Starts the periodic preferred leader election.
+    /// This timer starts the periodic preferred leader election.
     Balance,
     Keep,
     Leave,
@@ -549,7 +551,8 @@ impl Control {
         self.on_applied();
     }
 
-    /// Stops the control core with an error if this node was removed, or a later incarnation has registered.
+    /// Stops the control core with an error if this node was removed from the cluster, or if a newer process has
+    /// registered with the same node id.
     fn look_at_this_node(&mut self) {
         if self.phase == Phase::Over {
             return;

@@ -34,12 +34,14 @@ pub(super) struct Proposed {
     /// Whether a snapshot was installed while the entry was in flight. If so, this node may never learn whether the
     /// entry was committed.
     pub(super) in_doubt: bool,
-    /// Predicted outcomes of the entry's commands. The prediction holds unless another node's entry is committed first.
+    /// The outcome that this node predicts for each command in the entry. The predictions can be wrong only if an entry
+    /// from another node is committed first.
     drafted: Vec<Outcome>,
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
-    /// Requests numbered below this value arrived before the entry was built. The entry serves as their read barrier.
+    /// The next unused request number when the entry was built. All requests with lower numbers arrived earlier, so
+    /// they can use this entry as their read barrier.
     request_next: RequestNo,
 }
 
@@ -69,8 +71,8 @@ struct InEntry {
     goes_on: bool,
     /// Whether the request must wait for this entry as its read barrier, because the image may be stale.
     needs_barrier: bool,
-    /// The request's commands in this entry, as `(index of the command in the entry, item indexes)`. The items are the
-    /// parts of the request, such as topics, that get their results from the command.
+    /// Each pair describes one of the request's commands: its index in the entry, and the indexes of the request items
+    /// that it answers. An item is one part of a request, such as one topic.
     steps: Vec<(usize, Vec<usize>)>,
     /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
     held: Vec<(Step, Outcome)>,
@@ -111,8 +113,8 @@ impl Draft {
         self.entry.commands.is_empty()
     }
 
-    /// Whether the command in `step` still fits into the entry. The first command always fits, because large requests
-    /// are split into small enough commands.
+    /// Whether the entry has room for the command in `step`. An empty entry has room for any command, because large
+    /// requests are split into small enough commands.
     fn has_room(&self, step: &Step) -> bool {
         self.is_empty()
             || (self.bytes + step.weight <= ENTRY_BYTES_MAX
@@ -294,7 +296,7 @@ impl Control {
         all
     }
 
-    /// Whether the shards are so far behind that more changes would only pile up.
+    /// Whether so many partition changes are waiting to be sent to the shards that new requests must stay queued.
     fn is_congested(&self) -> bool {
         self.publications.changes_waiting() >= CHANGES_WAITING_MAX
     }
@@ -549,8 +551,8 @@ impl Control {
     }
 }
 
-/// Whether this kind of request is retried automatically until it succeeds. Such requests skip the read barrier;
-/// otherwise every retry would add an entry to the metadata log.
+/// Whether this kind of request is retried automatically until it succeeds. Such requests skip the read barrier,
+/// because waiting for one would add an entry to the metadata log on every retry.
 fn is_repeated(request: &Request) -> bool {
     match request {
         Request::CreateTopics { topics, .. } => topics.iter().all(|topic| topic.automatic),

@@ -27,7 +27,7 @@ struct Batch {
     assign: BTreeSet<PartitionId>,
     /// Partitions to unassign, each with its shard. Several shards may hold an old log of the same partition.
     unassign: BTreeSet<(PartitionId, ShardId)>,
-    /// Changes of the partition-to-shard mapping that must be durable before the batch is sent.
+    /// Changes to the partition-to-shard mapping. They must be durable before this `Batch` is sent to the shards.
     keep: Placements,
 }
 
@@ -52,15 +52,15 @@ impl Batch {
 /// Changes that were sent to the shards, and changes that are still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Publications {
-    /// The batch that is held back until its write to the partition-to-shard mapping is durable, with the id of that
-    /// write.
+    /// The `Batch` whose changes to the partition-to-shard mapping are being written, and the id of that write. The
+    /// `Batch` is sent once the write is durable.
     keeping: Option<(KeepId, Batch)>,
     /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
     keep_failed: bool,
     keep_next: u64,
     /// Batches to send after the one in `keeping`, in order.
     waiting: VecDeque<Batch>,
-    /// Revisions that were sent to the shards but are not yet applied by all of them.
+    /// The revisions (metadata log positions) that were sent to the shards, but that some shard has not yet applied.
     told: VecDeque<Revision>,
     /// The list of nodes that was last sent to the shards.
     nodes: Option<Arc<[PeerNode]>>,
@@ -119,8 +119,8 @@ impl Control {
     /// a log may be missing from the mapping, or may have moved because the node's shard count changed. The mapping is
     /// then corrected to match the logs.
     ///
-    /// A log is unassigned if its partition no longer has a replica on this node, for example because the topic was
-    /// deleted.
+    /// A recovered log may belong to a partition that no longer has a replica on this node, for example because the
+    /// topic was deleted. Such logs are returned in `strays`, for the caller to unassign.
     fn reconcile(&mut self) -> Result<Reconciled, ControlFatal> {
         let mut changes = Vec::new();
         let mut held: BTreeMap<PartitionId, Vec<ShardId>> = BTreeMap::new();

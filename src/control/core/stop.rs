@@ -5,12 +5,12 @@
 //! 3. It stops its shards, which flush their writes.
 //! 4. It fences itself, so that the other nodes need not detect its absence.
 //!
-//! Step 2 avoids a stall in librdkafka 2. Otherwise the client would get its metadata from another node, and that
-//! response would no longer list this node. librdkafka then forgets this node and the partitions that it led, and waits
-//! a second before it looks up their new leaders.
+//! Step 2 avoids a stall in librdkafka 2. Without this step, the client would get its metadata from another node, which
+//! no longer lists the stopped node. librdkafka would then forget the stopped node and the partitions that it led, and
+//! wait a second before looking up their new leaders.
 //!
-//! This module runs on the control core and is pure. Each step has a timeout. If a step is not committed in time, the
-//! other nodes complete the work by fencing the unresponsive node.
+//! This module runs on the control core and does no I/O. Each step has a timeout. If the handover or the fencing is not
+//! committed to the metadata log in time, the other nodes fence this node once it stops responding.
 
 use std::time::Duration;
 
@@ -67,7 +67,8 @@ impl Control {
         self.wait_for_shards();
     }
 
-    /// Waits up to one more `STOP_STEP` for the shards, unless all have stopped or the timeout is used up.
+    /// Sets a timer to wait for the shards a little longer, at most `STOP_STEP`. Moves on instead if all shards have
+    /// stopped or the timeout has run out.
     ///
     /// The timeout is counted down in short steps. A single deadline could pass while the process is suspended, which
     /// would leave the shards no time to stop.

@@ -39,7 +39,7 @@ pub(super) struct Relay {
     /// Progress of each request that appends transaction markers, keyed by request number. The value holds one result
     /// per marker, and the number of markers still outstanding.
     marked: BTreeMap<u64, (Vec<Result<(), TxnError>>, usize)>,
-    /// Maps each marker being appended to `(request number, index of the marker in that request)`.
+    /// The marker appends in flight, by id. Each value is `(request number, index of the marker in that request)`.
     markers: BTreeMap<u64, (u64, usize)>,
     /// Verifications in flight, as `(coordinator, requesting shard, the shard's request id)`. A verification checks
     /// that a partition is part of a transaction. The set is used to drop duplicate requests.
@@ -53,7 +53,8 @@ pub(super) enum Then {
     /// Send the result to the shard that requested verification. The fields are
     /// `(coordinator, shard, ids of the shard's verification requests)`.
     Verified(NodeId, ShardId, Vec<u64>),
-    /// Commit the transaction's offsets, if the group's `__consumer_offsets` partition still has this leader epoch.
+    /// Commit the transaction's offsets once verification succeeds. The group's `__consumer_offsets` partition had this
+    /// leader epoch when verification began, and must still have it.
     Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
     Marked(Markers),
 }

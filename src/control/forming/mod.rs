@@ -5,8 +5,8 @@
 //! in rounds. In each round, it asks every seed for its identity and for the founders that it proposes. The rounds end
 //! in one of three ways:
 //!
-//! - A seed is already in a cluster. This node joins that cluster. If the founders include this node with its current
-//!   disk, it starts as a founder instead, with the same list of founders.
+//! - A seed is already in a cluster. This node joins that cluster. But if the cluster already lists this node and its
+//!   current disk among the founders, this node starts as a founder, using that list.
 //! - All seeds answer, none is in a cluster, and all propose the same founders as this node. This node then founds the
 //!   cluster with them. It must have made its own proposal *before it sent this round's requests*.
 //! - No further round can help. The result is [`Fatal`].
@@ -19,8 +19,8 @@
 //! 1. A node proposes one set of founders at a time. It counts a matching response only if it already proposed that set
 //!    when it sent the request.
 //! 2. Suppose that node x founded a cluster with set S, node y founded another with set T, and both disks still exist.
-//! 3. After x last switched to S, it saw y propose S too. So y last switched to T after x last switched to S.
-//! 4. By symmetry, x switched after y. Both cannot be true.
+//! 3. After x last switched to S, it saw y propose S too. But y ended up with T, so y switched later than x.
+//! 4. By symmetry, x switched later than y. Both cannot be true.
 //!
 //! The proof also holds if a node's disk was wiped, whether the sets contain the old disk or the new one.
 //!
@@ -63,11 +63,11 @@ pub const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a node keeps retrying after it is rejected for a disk id mismatch. The rejection may be temporary: some
-/// seeds may not know yet that an operator has allowed the disk to be replaced.
+/// For this long after formation starts, a node retries if a seed rejects its disk id. An operator may have approved
+/// the new disk, and that seed may not know it yet.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
-/// Delay before a waiting node first logs why it is waiting. It is also the minimum interval between two such messages
-/// with different reasons.
+/// Delay before a waiting node first logs why it is waiting. After any such message, the node also waits at least this
+/// long before it logs a different reason.
 const SAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum delay before a waiting node logs the same reason again.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
@@ -106,10 +106,10 @@ pub enum Standing {
 pub struct FormingConfig {
     /// This node's identity and advertised address. The node recognizes itself in `seeds` by this address.
     pub member: Member,
-    /// The configured seeds. This node may omit itself from the list: it still counts as a seed if all other seeds list
-    /// it.
+    /// The configured seeds. A node that is missing from its own list still counts as a seed if it is in the list of
+    /// every other seed.
     pub seeds: Vec<Endpoint>,
-    /// Random seed for the jitter between rounds, and for choosing which member gets the join request.
+    /// Initializes the random generator, which adds jitter between rounds and picks the member to ask for a join.
     pub seed: u64,
 }
 
@@ -203,7 +203,7 @@ pub enum Output {
         /// The nodes that created the cluster; empty if a standalone node created it.
         founders: Founders,
     },
-    /// Log why this node is waiting. This output is rate-limited.
+    /// Write this text to the log. It says why this node is waiting. This output is rate-limited.
     Waiting(String),
     /// The node must stop because of a fatal error. This is the last output.
     Fatal(Fatal),
@@ -238,7 +238,7 @@ pub enum Fatal {
         /// The address of the node that has the old disk id on record.
         at: Endpoint,
     },
-    /// This variant is never reported, and is kept for API compatibility. See [`Self::UnderOldIdentity`].
+    /// This variant exists only for API compatibility. A replaced disk is reported as [`Self::UnderOldIdentity`].
     #[error("node {node} founded cluster {cluster} with another disk: put the old data directory back")]
     DiskReplaced {
         /// This node's id.
@@ -286,11 +286,11 @@ pub enum Fatal {
 
 #[derive(Debug)]
 enum Phase {
-    /// Backs off before querying the seeds again.
+    /// The node backs off before querying the seeds again.
     Pausing,
-    /// Waits until all seeds have answered or the round times out.
+    /// The node waits until all seeds have answered or the round times out.
     Asking(Vec<AskedNode>),
-    /// Waits until the join request is answered or times out.
+    /// The node waits until its join request is answered or times out.
     Joining {
         call: CallId,
         cluster: ClusterId,
@@ -315,8 +315,8 @@ pub struct Forming {
     /// The founders that this node proposes in its responses. The proposal changes only between rounds.
     proposal: Option<Founders>,
     pause: Duration,
-    /// Nodes that responded in the last round, or have sent this node a request since then. The cluster's size bounds
-    /// this set, because only nodes that know the cluster's secret can get into it.
+    /// Nodes that responded in the last round, or have sent this node a request since then. The set is no larger than
+    /// the cluster, because a node must know the cluster's secret to be heard.
     heard: BTreeSet<NodeId>,
     call_next: u64,
     outputs: VecDeque<Output>,

@@ -14,7 +14,8 @@ pub(super) struct AskedNode {
     /// Whether the address is a seed. If not, an operator supplied the address, and it is used only to join an existing
     /// cluster.
     is_seed: bool,
-    /// Id of the request sent; `None` for this node's own address, which is not queried.
+    /// The id of the request that was sent to this address. It is `None` for this node's own address, which is not
+    /// queried.
     pub(super) call: Option<CallId>,
     heard: Option<Result<Vec<Heard>, String>>,
 }
@@ -64,8 +65,9 @@ pub(super) enum Verdict {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed responded, and none is in a cluster. `agree` is the digest of the founders that the other seeds
-    /// propose. It is `None` if they disagree, or if one has no proposal yet.
+    /// Every seed responded, and none is in a cluster. Each of the other seeds proposes a set of founders, as a digest.
+    /// `agree` holds that digest if they all propose the same one. It is `None` if they differ, or if a seed has no
+    /// proposal yet.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,
@@ -74,8 +76,8 @@ pub(super) enum Verdict {
     Waiting(String),
 }
 
-/// Evaluates the seeds' responses. A node that is missing from its own seed list can still be a founder, if `may_found`
-/// is true and all other seeds list the node.
+/// Evaluates the seeds' responses. Normally this node can be a founder only if `seeds` contains its address. If
+/// `may_found` is true, it is enough that all the seeds have this node in their own seed lists.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
@@ -126,7 +128,8 @@ fn mistaken_identity(me: &Member, who: &Who) -> Option<Fatal> {
     }
 }
 
-/// Returns the verdict if any responding node is already in a cluster; otherwise `None`.
+/// Decides what this node does about an existing cluster: join it, take part as one of its founders, or fail because
+/// there are two clusters. Returns `None` if no responding node is in a cluster.
 fn join_or_found_with(me: &Member, asked: &[AskedNode]) -> Option<Verdict> {
     let formed = asked.iter().flat_map(AskedNode::nodes).filter_map(|who| match &who.standing {
         Standing::Formed { cluster, founders } => Some((who, *cluster, founders)),

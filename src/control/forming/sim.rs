@@ -1,14 +1,14 @@
-//! Simulates nodes that form a cluster, in virtual time: with
-//! random starts, lost and late messages, crashes and wiped disks.
+//! Simulates, in virtual time, how nodes form a cluster. Nodes start at random times and crash, disks are wiped, and
+//! messages are lost or late.
 //!
 //! The checker enforces three invariants:
 //!
-//! - Surviving disks never belong to different clusters.
-//! - All nodes know the same founders.
+//! - Nodes never belong to different clusters. A node whose disk is wiped forgets its cluster.
+//! - All nodes agree on the founders, the cluster's initial members.
 //! - No node founds a cluster before every seed has started.
 //!
-//! Once the faults stop, every node must get into the cluster, except those whose disks were replaced. [`Planted`] bugs
-//! show that the checker catches errors.
+//! Once the faults stop, every node must get into the cluster, unless the cluster refuses it because its disk was
+//! wiped. [`Planted`] bugs show that the checker catches errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +19,11 @@ use highwater_metadata::image::DiskId;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Planted {
     Nothing,
-    /// Every response echoes the requester's proposal, so that nodes create a cluster after one round.
+    /// Every response proposes the same founders as the requester, so that nodes create a cluster after one round.
     AgreeAtOnce,
     /// A node's seed list holds only the seeds that are already running when the node starts.
     FewerSeeds,
-    /// A cluster member responds as if it were in no cluster, and echoes the requester's proposal.
+    /// A cluster member responds as if it were in no cluster, and proposes the same founders as the requester.
     FormedLooksFresh,
 }
 
@@ -469,7 +469,7 @@ impl World {
         self.nodes.iter().all(|node| node.formed.is_some())
     }
 
-    /// Returns the node's reports of why it was waiting, each with its time.
+    /// Returns when the node reported that it was waiting, and the reason that it gave each time.
     pub(super) fn waited(&self, node: usize) -> &[(Instant, String)] {
         &self.nodes[node].waited
     }

@@ -60,7 +60,8 @@ impl Rig {
         asked.collect()
     }
 
-    /// Runs one round. `answer` gives the answer of each address that is asked.
+    /// Fires the timer, answers the node's identity requests, and returns its outputs. `answer` supplies the answer
+    /// from each address.
     fn round(&mut self, answer: impl Fn(&Endpoint) -> Result<Vec<Heard>, String>) -> Vec<Output> {
         for (call, seed) in self.wake() {
             self.forming.handle(self.now, Input::Heard { call, from: answer(&seed) });
@@ -72,7 +73,7 @@ impl Rig {
         (0..n).flat_map(|_| self.round(&answer)).collect()
     }
 
-    /// Runs several rounds with the same answers. Returns the node's last report of why it is waiting.
+    /// Calls `round` several times with the same answers. Returns the node's last report of why it is waiting.
     fn complaint(&mut self, answer: impl Fn(&Endpoint) -> Result<Vec<Heard>, String>) -> String {
         let outputs = self.rounds(8, answer);
         match outputs.last() {
@@ -82,7 +83,7 @@ impl Rig {
     }
 }
 
-/// Returns the answers of nodes 2 and 3. Neither is in a cluster, and both report `proposes` as their proposal.
+/// Returns the answers of nodes 2 and 3. Neither is in a cluster yet. `proposes` is the proposal that both report.
 fn others(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
     move |seed| match seed.host.as_str() {
         "n2" => Ok(vec![fresh(member(2, 2), proposes)]),

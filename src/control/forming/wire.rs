@@ -41,7 +41,7 @@ pub struct Joining {
 /// The answer to a [`Joining`]. New variants are added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum JoinAnswer {
-    /// The node is a member now, with the disk id from its request.
+    /// The node is now a member. The cluster has recorded the disk id that the node sent.
     Welcome {
         /// The cluster that admitted the node.
         cluster: ClusterId,

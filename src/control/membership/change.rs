@@ -1,7 +1,7 @@
 //! Membership changes that an operator requests, and their responses. Both have a wire encoding, so that any node can
 //! forward a change to the leader.
 //!
-//! This module is pure.
+//! This module does no I/O.
 
 use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,8 @@ const CHANGED: Schema = Schema { name: "answer to a change of the members", kind
 /// A membership change that an operator requests. Every change is safe to retry. Add new variants at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
-    /// Join the cluster of the node at this address. The operator sends this to a node that is not in a cluster yet.
+    /// Join a cluster by contacting one of its members at the given address. The operator sends this change to the node
+    /// that is to join, which must not be in a cluster yet.
     JoinThrough(Endpoint),
     /// Remove the node. This takes several steps, which continue after the response.
     Remove(NodeId),

@@ -89,7 +89,7 @@ pub struct View {
 pub enum Step {
     /// Makes exactly these nodes voters and all others learners, in one change of the log's membership.
     SetVoters(BTreeSet<NodeId>),
-    /// Transfers leadership to this voter, because the leader is to leave or has no space left.
+    /// Transfers leadership to this voter, because the current leader is leaving the cluster or its disk is full.
     TransferLeader(NodeId),
     /// Removes a learner from the cluster.
     Remove(NodeId),
@@ -180,9 +180,9 @@ impl View {
         others.min_by_key(|(id, node)| (node.behind.unwrap_or(u64::MAX), **id)).map(|(id, _)| *id)
     }
 
-    /// Returns a voter that can take over from a leader whose disk is full. A voter is assumed to have disk space if it
-    /// has all log entries. Returns `None` unless a majority of the voters have space, because the new leader would be
-    /// unable to commit.
+    /// Returns a voter that can take over from a leader whose disk is full. A voter that has stored every log entry is
+    /// assumed to have disk space. A new leader can commit only if a majority of the voters have space, so the result
+    /// is `None` without such a majority.
     fn successor_with_space(&self) -> Option<NodeId> {
         let has_space = |(id, node): &(&NodeId, &Node)| {
             **id != self.leader && node.votes && node.silent < HEARD_WITHIN && node.behind == Some(0)
@@ -273,9 +273,8 @@ pub enum Admission {
     Refuse(Refused),
 }
 
-/// Decides whether to admit a joining node. `was_here` tells whether a node id has ever been in the cluster. A node
-/// that was removed earlier is refused. If it came back with an empty disk, it would have forgotten its votes and could
-/// vote twice in one term.
+/// Decides whether to admit a joining node. A removed node is refused: with an empty disk, it would have forgotten its
+/// votes and could vote twice in one term. `was_here(id)` returns whether that id has ever been in the cluster.
 pub fn admit(
     cluster: ClusterId,
     nodes: &BTreeMap<NodeId, Node>,

@@ -1,6 +1,6 @@
 //! Plans changes to the settings of topics, nodes and the cluster, and to the quotas of clients.
 //!
-//! This module runs on the control core and is pure.
+//! This module runs on the control core and does no I/O.
 
 use super::*;
 use highwater_metadata::node_config;

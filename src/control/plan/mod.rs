@@ -161,7 +161,7 @@ pub struct Plan {
     /// Indexes of the items whose results are tentative, because they depend on an uncommitted log entry.
     tentative: Vec<usize>,
     /// The partition of each item in a leader election request; `None` for other requests. If the request lists no
-    /// partitions, the plan selects those that need an election, and this is `None` until then.
+    /// partitions, this starts as `None`, and planning fills in the partitions that need an election.
     partitions: Option<Vec<PartitionRef>>,
     /// Steps that are still to be proposed, in order.
     steps: VecDeque<Step>,
@@ -276,7 +276,7 @@ impl Plan {
         self.slots[slot] = Some(Err(refusal));
     }
 
-    /// Returns the next step to propose. Drops a step if all of its items already have a result.
+    /// Returns the next step to propose. If every item of a step already has a result, that step is dropped instead.
     pub fn next_step(&mut self) -> Option<&Step> {
         while let Some(step) = self.steps.front()
             && step.slots.iter().all(|&slot| self.slots[slot].is_some())
@@ -291,8 +291,8 @@ impl Plan {
         self.steps.pop_front()
     }
 
-    /// Requeues the `held` steps, which were left out of a proposal because they were predicted to be no-ops. Call this
-    /// if the proposal failed or had an unexpected outcome, because the prediction may no longer hold.
+    /// Puts the `held` steps back at the front of the plan. A proposal left them out because they were expected to
+    /// change nothing. Call this if that proposal failed or had an unexpected outcome: the steps may now be needed.
     pub fn put_back(&mut self, held: Vec<(Step, Outcome)>) {
         for (step, _) in held.into_iter().rev() {
             self.steps.push_front(step);
@@ -332,13 +332,13 @@ impl Plan {
         }
     }
 
-    /// Marks all results so far as tentative. They were computed from the predicted outcome of an uncommitted log
-    /// entry, and are valid only if that prediction is right.
+    /// Marks all results so far as tentative. Call this if the plan was made from metadata that already includes the
+    /// predicted changes of an uncommitted log entry. The results are valid only if that prediction is right.
     pub fn rely_on_entry(&mut self) {
         self.tentative = (0..self.slots.len()).filter(|&slot| self.slots[slot].is_some()).collect();
     }
 
-    /// Makes tentative results final, because the log entry had its predicted outcome.
+    /// Makes the tentative results final. Call this when the log entry that they depend on was applied as predicted.
     pub fn confirm(&mut self) {
         self.tentative.clear();
     }
@@ -374,8 +374,9 @@ impl Plan {
         (self.terms.reply)(Results { items, partitions: self.partitions })
     }
 
-    /// Splits a replica assignment that is too large for one command. Every part but the last is sent ahead in a
-    /// `Stage` command. Returns the number of partitions sent ahead, and the replica sets left for the final command.
+    /// Splits a replica assignment that is too large for one command. Adds a `Stage` step to the plan for every part
+    /// but the last. Returns the number of partitions in those steps, and the last part, which goes into the final
+    /// command.
     fn stage(
         &mut self,
         by: NodeId,

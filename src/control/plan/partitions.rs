@@ -1,7 +1,7 @@
 //! Plans reassignments and elections, partition by partition.
 //!
-//! This module runs on the control core and is pure. It does not check whether a change is possible; that check happens
-//! when the command is applied.
+//! This module runs on the control core and does no I/O. It does not check whether a change is possible; that check
+//! happens when the command is applied.
 
 use super::*;
 use highwater_metadata::command::{ElectLeaders, ElectionKind, NewReplicas, ReassignTopic};

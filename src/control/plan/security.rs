@@ -1,4 +1,5 @@
-//! Plans changes to users and ACLs, with one command per change. This module runs on the control core and is pure.
+//! Turns each requested change to a user or an ACL into one command for the metadata log. This module does no I/O. It
+//! runs on the control core, which handles the cluster's metadata.
 
 use super::{Plan, check_level};
 use crate::limits::{ENTRY_PARTITIONS_MAX, ITEMS_MAX};
@@ -7,8 +8,8 @@ use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::SecurityChange;
 
-/// Each log entry has a work budget, measured in partition changes. Matching a DeleteAcls filter against this many ACLs
-/// counts as one partition change, because it takes about as long.
+/// One metadata log entry may change at most `ENTRY_PARTITIONS_MAX` partitions, so that it is quick to apply. A
+/// DeleteAcls filter counts toward that limit: checking this many ACLs takes about as long as changing one partition.
 const ACLS_PER_PARTITION: usize = 100;
 
 pub(super) fn changes(plan: &mut Plan, changes: &[SecurityChange], image: &Image) {

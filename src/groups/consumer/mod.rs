@@ -41,9 +41,9 @@ use highwater_metadata::image::Image;
 pub const SESSION: Duration = Duration::from_secs(45);
 /// The longest interval between a member's heartbeats.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(5);
-/// Minimum number of heartbeats that a member sends per session timeout. Kafka's defaults have the same ratio.
+/// Minimum number of heartbeats that a member sends per session timeout. Kafka's defaults also give 9 (45 s / 5 s).
 const HEARTBEATS_PER_SESSION: u32 = 9;
-/// Bytes budgeted in the metadata log for each partition of the group's topics.
+/// Estimated bytes that each subscribed partition adds to the group's stored state. Used to check the group size limit.
 const PARTITION_BYTES: usize = 20;
 
 #[derive(Debug, Default)]
@@ -113,7 +113,7 @@ struct Unsaved {
     is_whole: bool,
     has_changed: bool,
     members: BTreeSet<String>,
-    /// The changes in the in-flight proposal.
+    /// The changes that were proposed to the metadata log, and whose outcome is not known yet.
     storing: Option<Box<Unsaved>>,
 }
 
@@ -433,7 +433,8 @@ impl Group {
         self.unsaved.has_changed = true;
     }
 
-    /// Revokes the member's partitions that are outside its target, or assigns it the target partitions that are free.
+    /// Moves a member towards its target assignment. The member must first give up the partitions outside its target.
+    /// After that, it gets the target partitions that no other member holds.
     fn reconcile(&mut self, cx: &Cx<'_>, id: &str, owned: Option<&Partitions>) {
         let member = self.members.get_mut(id).expect("the caller found it");
         let kept = &member.kept;
@@ -609,7 +610,7 @@ impl Group {
         }
     }
 
-    /// Marks the update from [`Self::to_store`] as in flight.
+    /// Records that the changes returned by [`Self::to_store`] have been proposed to the metadata log.
     pub fn on_storing(&mut self) {
         let storing = std::mem::take(&mut self.unsaved);
         self.unsaved.storing = Some(Box::new(storing));

@@ -1,8 +1,8 @@
-//! Tracks which of its assigned partitions a member has not yet reported as owned.
+//! Tracks the partitions that are assigned to a member but that its heartbeats have not yet reported as owned.
 //!
-//! This module is pure. A client reports a new partition only after the application has taken it. Until then the
-//! client may repeat an older report, which looks the same as a release of the partition. To tell the two apart, the
-//! coordinator revokes a partition only after the member has reported it.
+//! This module does no I/O. A client reports a new partition only after the application has accepted the assignment.
+//! Until then the client may repeat an older report. That report lacks the partition, so it looks as if the client had
+//! released it. To avoid this confusion, the coordinator revokes a partition only after the member has reported it.
 //!
 //! The coordinator waits for one rebalance timeout at most. It does not wait for a member that has sent no report since
 //! it joined or since the coordinator took over, because that member may never send one.
@@ -45,15 +45,17 @@ impl Reports {
             each(new).filter(|partition| is_new(partition) || unreported.contains(partition)).collect();
     }
 
-    /// Whether the member's reports show that it may have missed its current assignment. librdkafka does not ask
-    /// again after a heartbeat has timed out, so the coordinator repeats the assignment.
+    /// Whether the member's reports show that it may have missed its current assignment. The coordinator then sends the
+    /// assignment again, because librdkafka does not ask for it after a heartbeat has timed out.
     pub fn is_behind(&self, revoking: &Partitions) -> bool {
         self.unreported.as_ref().is_some_and(|unreported| !unreported.is_empty() || !revoking.is_empty())
     }
 
-    /// Whether the revocation of `revoking` must wait for a report. A wait that begins now ends at `deadline`.
+    /// Whether the coordinator must wait for the member to report the partitions in `revoking` as owned, before it
+    /// revokes them. A wait that begins now ends at `deadline`.
     ///
-    /// Only topics for which `is_subscribed` holds are awaited, because clients do not look up other topics.
+    /// The coordinator waits only for topics for which `is_subscribed` is true. A client does not look up other topics,
+    /// so it may never report their partitions.
     pub fn must_wait(
         &mut self,
         now: Instant,

@@ -36,16 +36,16 @@ pub fn compile(pattern: &str) -> Option<Regex> {
     build(&format!(r"\A(?:{pattern})\z"))
 }
 
-/// The topics that a member may be assigned through its regex subscription. A matching topic is skipped if the member
-/// lacks permission for it.
+/// A member's permissions on the topics that match its regex subscription. A matching topic is not assigned to the
+/// member if the member lacks permission for it.
 #[derive(Debug, Default, PartialEq)]
 pub enum Rights {
     /// The permissions are unknown, because the member has not yet sent a heartbeat to this coordinator. If the cluster
-    /// has ACLs, the member is permitted only the topics already in its target assignment.
+    /// has ACLs, the member may get only the topics that are already in its target assignment.
     #[default]
     Unknown,
     All,
-    /// The member is permitted a topic only if the ACLs grant this client `Describe` on the topic.
+    /// The member may get a topic only if the ACLs grant `Describe` on it. The field identifies the member's client.
     Of(Arc<Subject>),
 }
 

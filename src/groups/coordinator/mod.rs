@@ -86,16 +86,16 @@ pub struct GroupOffset {
     pub offset: i64,
 }
 
-/// The request or follow-up action that waits for an append to the offsets topic.
+/// What is waiting for an append to the offsets topic: a request, a group's removal, or nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Waiter {
     /// A client's OffsetCommit request, with its arrival time.
     Commit(AskId, Instant),
     /// A client's request to delete offsets. The request's results are collected in `Coordinator::partial`.
     Delete(AskId),
-    /// The removal of a group, which continues once the group's offsets are deleted.
+    /// A group is being removed. The append deletes its offsets, and then the removal continues.
     Remove,
-    /// A request to end a transaction.
+    /// A request to end a transaction by appending a commit or abort marker.
     Marker(AskId),
     Nobody,
 }
@@ -105,7 +105,8 @@ enum Waiter {
 struct Fetch {
     ask: AskId,
     index: PartitionIndex,
-    /// The response waits until the partition has completed this many commits in total (see [`Slot::ended`]).
+    /// The response waits until partition `index` of the offsets topic has completed this many commits in total (see
+    /// [`Slot::ended`]).
     after: u64,
     fetch: FetchOffsets,
     requires_stable: bool,
@@ -116,7 +117,7 @@ struct Fetch {
 pub struct Coordinator {
     node: NodeId,
     lease: Duration,
-    /// Leadership lease expiry; `None` means no limit.
+    /// The time at which this node's leadership lease expires; `None` means no limit.
     lease_until: Option<Instant>,
     first_delay: Duration,
     /// The shortest session timeout that a classic member may ask for.
@@ -142,8 +143,8 @@ pub struct Coordinator {
     timers: TimerTable<Timer>,
     /// Groups whose state is to be stored in the metadata log.
     to_store: BTreeSet<String>,
-    /// `(group id, whether the group is being removed)` for each change in the in-flight metadata log proposal, in
-    /// order.
+    /// The changes in the in-flight metadata log proposal, in order. Each entry is `(group id, whether the group is
+    /// being removed)`.
     storing: Vec<(String, bool)>,
     /// The per-item results so far of each pending OffsetDelete or DeleteGroups request.
     partial: BTreeMap<AskId, Vec<Option<Result<(), GroupError>>>>,

@@ -8,7 +8,7 @@ use highwater_shards::time::Instant;
 
 use super::Coordinator;
 
-/// How long a node keeps answering OffsetFetch with `Loading` while it has no leadership lease. Afterwards it answers
+/// How long a node without a leadership lease answers OffsetFetch with `Loading` before it switches to
 /// `NotCoordinator`. The time counts from the lease's expiry or the last metadata change, whichever is later.
 const LEASE_EXPECTED_FOR: Duration = Duration::from_secs(10);
 
@@ -34,9 +34,10 @@ impl Coordinator {
     /// leadership lease. Such a node answers `Loading` for a while (`LEASE_EXPECTED_FOR`). Then it answers
     /// `NotCoordinator`, so that clients look for another coordinator.
     ///
-    /// A short gap in the lease is normal in a controller failover. The new controller commits pending assignments
-    /// before it grants leases, so members fetch offsets during the gap. librdkafka retries after `Loading`. After
-    /// `NotCoordinator`, it would not consume its newly assigned partitions until the next rebalance.
+    /// A node is normally without a lease for a moment in a controller failover. The new controller first commits
+    /// pending assignments, and only then grants leases. In between, members get their assignments and fetch offsets.
+    /// librdkafka retries if the answer is `Loading`. If the answer were `NotCoordinator`, librdkafka would not consume
+    /// its new partitions until the next rebalance.
     pub(super) fn check_fetch(&self, group: &str, leads: bool) -> Result<(), GroupError> {
         let contact = self.lease_until.map_or(self.image_at, |until| until.max(self.image_at));
         if !leads && self.now >= contact + LEASE_EXPECTED_FOR {

@@ -17,7 +17,8 @@ impl Coordinator {
     /// Commits offsets as part of the transaction of `producer`. The reply is [`GroupReply::CommitOffsets`].
     ///
     /// The caller must first verify the transaction with the transaction coordinator.
-    /// - `stamp` is the logical timestamp from the transaction coordinator's reply.
+    /// - `stamp` is the logical timestamp from the transaction coordinator's reply. It shows whether that reply is
+    ///   newer than the producer's last transaction marker.
     /// - `epoch` is the leader epoch that the group's offsets partition had when the verification began.
     pub fn commit_in_transaction(
         &mut self,
@@ -56,9 +57,9 @@ impl Coordinator {
         }
     }
 
-    /// Appends a transaction marker to partition `index` of the offsets topic. This node must be its leader in `epoch`.
-    /// Replies with [`GroupReply::CommitOffsets`] once the transaction's offsets are applied (commit) or dropped
-    /// (abort).
+    /// Appends a transaction marker to partition `index` of the offsets topic. This node must lead that partition in
+    /// `epoch`. The reply is [`GroupReply::CommitOffsets`]. It is sent once the transaction's offsets are applied
+    /// (commit) or dropped (abort).
     pub fn end_transaction(&mut self, ask: AskId, index: PartitionIndex, epoch: LeaderEpoch, ending: Ending) {
         match self.slots.get_mut(&index).filter(|slot| slot.epoch == epoch && slot.is_ready()) {
             Some(slot) => {

@@ -1,4 +1,4 @@
-//! Oversized or inconsistent requests, and offset removals that race with other operations.
+//! Tests of oversized or inconsistent requests, and of offset removals that race with other operations.
 
 use super::*;
 

@@ -49,7 +49,8 @@ impl Draw for Count {
     }
 }
 
-/// A coordinator for one offsets partition, with simulated metadata and a simulated partition log.
+/// The test fixture. It runs a coordinator for one offsets partition, and simulates the metadata and the partition's
+/// log.
 struct World {
     groups: Coordinator,
     image: Image,

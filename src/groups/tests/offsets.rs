@@ -1,4 +1,4 @@
-//! Committed offsets, and behavior that is common to both group protocols.
+//! Tests of committed offsets, and of behavior that is common to both group protocols.
 
 use super::*;
 

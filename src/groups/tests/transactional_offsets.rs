@@ -1,4 +1,4 @@
-//! Offsets within transactions (KIP-447).
+//! Tests of offsets that are committed within transactions (KIP-447).
 
 use highwater_shards::ids::{PartitionIndex, ProducerEpoch, ProducerId};
 use highwater_shards::transaction::{Outcome, Producer, Stamp};

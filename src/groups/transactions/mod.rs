@@ -39,9 +39,9 @@ struct No(u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum Timer {
-    /// Fires to time out the transaction, resend its markers, or expire an idle transactional id.
+    /// This timer times out the transaction, resends its markers, or expires an idle transactional id.
     State(No),
-    /// Fires to fail requests that have waited too long.
+    /// This timer fails requests that have waited too long.
     Requests(No),
 }
 
@@ -51,15 +51,15 @@ struct Entry {
     id: Arc<str>,
     slot: PartitionIndex,
     txn: Option<Transaction>,
-    /// The in-memory version of `txn`, incremented on each change. The field `stored` is the newest version that has
-    /// reached the log.
+    /// A counter that is incremented on each change to `txn`. The field `stored` is the newest version that has reached
+    /// the log.
     version: u64,
     stored: u64,
     /// The value of `version` when `txn` entered its current state.
     entered: u64,
     /// Held replies, each with the version of `txn` that must be stored before the reply is sent.
     held: VecDeque<(u64, AskId, TxnResult)>,
-    /// Requests held until the markers are written. Refusing them instead would cost the client a retry backoff.
+    /// The requests that wait for the markers to be written. Refusing them would cost the client a retry backoff.
     blocked: Vec<(AskId, TxnStep)>,
     marking: Option<Marking>,
 }
@@ -114,7 +114,7 @@ pub struct TxnCoordinator {
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The last number issued, either as a key of `entries` or as the serial number of a `Stamp` (a logical timestamp).
+    /// The last value of a counter that numbers both the keys of `entries` and each `Stamp` (a logical timestamp).
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,

@@ -1,4 +1,5 @@
-//! Drives each transactional id: applies requests, releases replies, sends markers and handles timeouts. Pure.
+//! Runs the state machine of each transactional id: applies requests, queues replies and markers, and handles timeouts.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,8 @@ const RETRY: Duration = Duration::from_millis(50);
 /// How long an idle transactional id is kept (Kafka's `transactional.id.expiration.ms`).
 const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Returns `(duration, start)` for the timer of `txn`. The start is in ms since the Unix epoch. When the timer fires:
+/// Returns how long the timer of `txn` runs, and when it started (in ms since the Unix epoch). What happens when the
+/// timer fires depends on the state:
 /// - an ongoing transaction is aborted;
 /// - a committing or aborting transaction resends its markers;
 /// - an idle transactional id expires.
@@ -31,7 +33,8 @@ fn lifetime(txn: &Transaction) -> (Duration, i64) {
 
 impl TxnCoordinator {
     /// Resumes a transactional id that was loaded after a failover: sets its timer and continues any unfinished commit
-    /// or abort. The timer's remaining time is computed from the wall clock, which no other timeout uses.
+    /// or abort. The wall clock tells how much of the timer has already elapsed. No other timeout depends on the wall
+    /// clock.
     pub(super) fn take_over(&mut self, no: No) {
         if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(lifetime) {
             let passed =
@@ -46,8 +49,8 @@ impl TxnCoordinator {
         Stamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
     }
 
-    /// Runs the state transition `change`. If the transaction state, producer id or producer epoch differs afterwards,
-    /// queues a log write and restarts the transaction's timer.
+    /// Calls `change` on the transaction. If the call alters `txn.state`, the producer id or the producer epoch, this
+    /// method queues a log write and restarts the transaction's timer.
     fn change<T>(&mut self, no: No, change: impl FnOnce(&mut Rules<'_>, &mut Option<Transaction>) -> T) -> T {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let phase = |txn: &Transaction| (txn.state, txn.producer);
@@ -91,7 +94,7 @@ impl TxnCoordinator {
         self.advance(no);
     }
 
-    /// Releases held replies and markers once the state that they depend on is stored.
+    /// Queues replies and markers for sending, once the state that they depend on has been written to the log.
     pub(super) fn advance(&mut self, no: No) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let ready = entry.held.partition_point(|(version, ..)| *version <= entry.stored);
@@ -180,8 +183,8 @@ impl TxnCoordinator {
         }
     }
 
-    /// Fails all waiting requests. Requests waiting for a log write get the error `unstored`. Requests waiting for
-    /// markers get the error `blocked`.
+    /// Fails all waiting requests of this transactional id. `unstored` is the error for requests that wait for a log
+    /// write. `blocked` is the error for requests that wait for markers to be written.
     pub(super) fn refuse_waiting(&mut self, no: No, unstored: TxnError, blocked: TxnError) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         self.replies.extend(entry.held.drain(..).map(|(_, ask, _)| (ask, Err(unstored))));

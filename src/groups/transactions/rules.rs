@@ -1,6 +1,7 @@
-//! The state transitions of one transactional id (KIP-98, KIP-360, KIP-588, KIP-890). Pure.
+//! The state transitions of one transactional id (KIP-98, KIP-360, KIP-588, KIP-890). This module does no I/O and reads
+//! no clock.
 //!
-//! [`TxnError::Concurrent`] means that the request must be retried once the markers are written.
+//! [`TxnError::Concurrent`] means that the request must be retried once the commit or abort markers are written.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::record::APPEND_BYTES_MAX;
 /// fenced by an epoch bump.
 const EPOCH_MAX: ProducerEpoch = ProducerEpoch(i16::MAX as u16);
 
-/// The context that the state transitions of a transactional id need.
+/// The context needed to change the state of a transactional id.
 pub struct Rules<'a> {
     pub wall_ms: i64,
     pub image: &'a Image,
@@ -39,7 +40,8 @@ fn check(txn: Option<&mut Transaction>, producer: Producer) -> Result<&mut Trans
 }
 
 impl Rules<'_> {
-    /// Applies a producer's request. A successful `Add` or `Verify` returns `stamp` in its reply.
+    /// Applies a producer's request. The reply to a successful `Add` or `Verify` carries `stamp`, which lets a
+    /// partition's leader tell whether the reply is newer than the producer's last commit or abort marker.
     pub fn apply(&mut self, txn: &mut Option<Transaction>, step: &TxnStep, stamp: Stamp) -> TxnResult {
         let verified = |()| TxnReply::Verified(stamp);
         match *step {
@@ -184,8 +186,8 @@ impl Rules<'_> {
         (txn.state, txn.updated_ms) = (state, self.wall_ms);
     }
 
-    /// Bumps the producer epoch to fence the current producer. `previous` is the old id and epoch of a producer that is
-    /// allowed to recover. That producer can get the new epoch through InitProducerId.
+    /// Bumps the producer epoch to fence the current producer. If `previous` is set, a producer with that old id and
+    /// epoch can still get the new epoch through InitProducerId.
     fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);
         if epoch == EPOCH_MAX {

@@ -1,8 +1,8 @@
-//! The records of `__transaction_state`. Pure.
+//! The records of `__transaction_state`. This module does no I/O.
 //!
 //! Key and value are version 0 of Kafka's `TransactionLogKey` and `TransactionLogValue`, so that tools can read the
 //! topic. The value has three extra trailing fields: the previous producer id, the previous epoch and the next producer
-//! id. Each is -1 if absent. Kafka's tools ignore them.
+//! id. Each is -1 if absent. Kafka's tools ignore these three fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

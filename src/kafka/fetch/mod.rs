@@ -1,5 +1,6 @@
-//! Fetch: reads from the shards that own the partitions. The response is sent when there are enough bytes, when a
-//! partition has an error, or when the client's maximum wait is over. Record bytes are sent without being copied.
+//! A Fetch request reads from the shards that own the partitions. The response is sent when there are enough bytes,
+//! when a partition has an error, or when the client's maximum wait is over. Record bytes are sent without being
+//! copied.
 //!
 //! A client that sends its rack can fetch from followers (KIP-392). Other clients read from leaders only.
 //! - A leader in another rack redirects the client to an in-sync follower in the client's rack. The leader must know
@@ -54,8 +55,8 @@ pub(super) struct Fetch {
     timer_set: bool,
     /// Index of the first partition that has not been read yet.
     next: usize,
-    /// Number of bytes still available to new reads. Buffered records and the reservations of in-flight reads are
-    /// already deducted from the response's size limit.
+    /// Number of bytes still available to new reads. This is the response's size limit, minus the buffered records and
+    /// the bytes reserved for in-flight reads.
     budget: usize,
     /// Number of record bytes that are held for the response.
     held: usize,
@@ -199,9 +200,9 @@ impl Fetch {
         self.partitions.push(partition);
     }
 
-    /// Applies the client's rack to `partitions[first..]` (KIP-392). Without a rack, a partition fails if this node is
-    /// only its follower. With a rack, each partition that this node leads gets its candidates for the preferred read
-    /// replica.
+    /// Decides which replicas may serve `partitions[first..]`, based on the client's rack (KIP-392). If the client sent
+    /// no rack, the partitions that this node follows get an error. If it sent one, each partition that this node leads
+    /// gets a list of candidates for the preferred read replica.
     ///
     /// This is a separate pass because a request encodes the rack after the partitions.
     fn choose_replicas(&mut self, first: usize, this: NodeId, image: &Image, rack: &str) {

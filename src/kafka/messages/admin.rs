@@ -70,7 +70,7 @@ messages! {
     }
 
     struct DeletableTopicResult {
-        /// The name of the topic, which can be null from version 6 on.
+        /// The topic's name. From version 6 on, this field can be null.
         name: Option<String> = Some(String::new());
         topic_id: TopicId [6..];
         error_code: i16;

@@ -1,4 +1,4 @@
-//! DescribeQuorum (key 55), UpdateFeatures (57) and UnregisterBroker (64).
+//! Defines the messages of DescribeQuorum (API key 55), UpdateFeatures (57) and UnregisterBroker (64).
 
 use super::*;
 use crate::wire::Uuid;

@@ -1,4 +1,5 @@
-//! FindCoordinator (key 10): which broker coordinates a consumer group or a transaction.
+//! Defines the messages of FindCoordinator (API key 10), which asks for the broker that coordinates a consumer group or
+//! a transaction.
 
 use super::*;
 

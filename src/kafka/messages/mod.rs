@@ -34,7 +34,7 @@ pub(crate) mod tests;
 pub mod topic_partitions;
 pub mod transactions;
 
-/// A field's default value: from the table if given there, otherwise the type's default.
+/// Expands to a field's default value: the `= default` in its declaration, or else the default of its type.
 macro_rules! default_of {
     () => {
         Default::default()

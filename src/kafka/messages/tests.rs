@@ -32,7 +32,8 @@ impl Random {
     }
 }
 
-/// A type that can make random values. Fields that a version does not have get their defaults.
+/// A type whose values can be generated at random for a given message version. Fields that do not exist in that version
+/// get their defaults.
 pub trait Arbitrary {
     fn arbitrary(random: &mut Random, v: Version) -> Self;
 }

@@ -20,8 +20,8 @@ use crate::wire::{DecodeError, Reader};
 /// The cost of one request under the `request_percentage` quota: 0.005% of a second, or 50 microseconds. The cost is
 /// fixed because shards work in batches and do not time individual requests.
 const REQUEST_PERCENT: f64 = 0.005;
-/// Maximum throttle time for the request and connection quotas. The limit must stay below client timeouts, because
-/// responses do not tell clients about this delay.
+/// Maximum throttle time for the request and connection quotas. Responses do not tell clients about these two kinds of
+/// throttling, so this time must stay below client timeouts.
 const UNANNOUNCED_MAX: Duration = Duration::from_secs(1);
 
 /// The sender of a request.
@@ -48,8 +48,8 @@ pub(crate) struct Meter {
     client_id: String,
     /// The connection's allowance for each kind of quota, indexed by [`Quota`]. `None` means unlimited.
     allowances: [Option<Allowance>; QUOTAS.len()],
-    /// Whether the last Fetch was throttled. If so, the next Fetch is always served. This keeps other clients that
-    /// share the quota from starving this connection.
+    /// Whether the last Fetch was throttled. If so, the next Fetch is served even if the quota is still exceeded.
+    /// Without this rule, other clients that share the quota could keep it exceeded and starve this connection.
     has_waited: bool,
 }
 
@@ -131,8 +131,8 @@ impl Meter {
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))
     }
 
-    /// Whether to accept a new connection. It is accepted if the client's IP address is within its connection rate
-    /// quota, or will be after a short pause.
+    /// Returns `true` if a new connection may be accepted. The client's IP address must be within its connection rate
+    /// quota, or exceed it so little that a short pause makes up for it.
     pub fn admits(&self, config: &KafkaConfig, now: Instant) -> bool {
         self.charge(config, now, Quota::Connections, 0.0) < UNANNOUNCED_MAX
     }

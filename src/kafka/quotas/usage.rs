@@ -3,7 +3,7 @@
 //! All shards share this table of atomics, because a client's connections may be on different shards. Only requests
 //! that have a quota touch the table.
 //!
-//! Clients that share a quota are charged to one account, by the generic cell rate algorithm (GCRA). Usage is a debt
+//! Clients that share a quota share one account. Accounts use the generic cell rate algorithm (GCRA): usage is a debt
 //! that is paid off at the quota's rate. An account stores only the time at which its debt reaches zero. After that
 //! time, another account can reuse its table slot.
 
@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-/// Number of hash buckets. If a bucket has more than [`WAYS`] active accounts, the extra accounts share a slot.
+/// Number of hash buckets. A bucket has [`WAYS`] slots, each for one account. If all are in use, further accounts are
+/// charged to the first slot.
 const BUCKETS: usize = 8192;
 const WAYS: usize = 8;
 /// The burst allowance. An idle client saves up unused quota for at most this long, and can then spend it without being

@@ -1,4 +1,5 @@
-//! The authorization checks that API handlers call. Pure. When ACLs are disabled, a check only reads one flag.
+//! The authorization checks that API handlers call. This module is pure. When ACLs are disabled, a check only reads one
+//! flag.
 
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ impl Kafka {
         &self.clients.of(conn).user
     }
 
-    /// Returns the sender of a request, or `None` if no ACLs apply to it.
+    /// Returns the identity of the client that sent a request, or `None` if no ACLs apply to that client.
     #[inline]
     pub(crate) fn subject(&self, header: &Header) -> Option<&Arc<Subject>> {
         if self.config.security.acls { self.clients.of(header.conn).subject.as_ref() } else { None }
@@ -103,9 +104,9 @@ impl Kafka {
         self.authorize(image, header, operation, Resource::Topic(name))
     }
 
-    /// Authorizes `operation` on a topic after its lookup. If the operation is allowed, returns the lookup result
-    /// `found` unchanged. Otherwise returns an authorization error, which does not reveal whether a topic with that
-    /// name exists.
+    /// Checks that the sender may do `operation` on the topic `key`. `found` is the result of looking up that topic,
+    /// and is returned unchanged if the operation is allowed. Otherwise the result is an authorization error, which
+    /// does not reveal whether a topic with that name exists.
     #[inline]
     pub(crate) fn authorize_found<'i>(
         &self,

@@ -1,4 +1,4 @@
-//! DescribeAcls, CreateAcls and DeleteAcls. Pure.
+//! Handles DescribeAcls, CreateAcls and DeleteAcls requests. This module does no I/O.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Submits changes of users or ACLs to the control core, and builds the responses from its replies. Pure.
+//! Submits user and ACL changes to the control core, and builds the responses from its replies. This module does no
+//! I/O.
 
 use highwater_shards::front::Cx;
 
@@ -9,7 +10,7 @@ use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::security::SecurityChange;
 use highwater_metadata::security::acl::Acl;
 
-/// A request that waits for the control core, with its partial response.
+/// A request that waits for the control core's reply. It holds the part of the response that is already known.
 #[derive(Debug)]
 pub(crate) enum Waiting {
     CreateAcls(Asking<AclCreationResult>),

@@ -1,4 +1,5 @@
-//! Tracks the user of each connection on one shard. Also counts and logs logins and refusals. Pure.
+//! Tracks the user of each connection on one shard. It also counts logins, and logs failed logins and denied requests.
+//! Apart from logging, this module does no I/O and reads no clock.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! The server's side of one SASL exchange, for every mechanism. Pure, and independent of Kafka's framing.
+//! The server's side of one SASL exchange, for every mechanism. This module is pure and does not depend on Kafka's
+//! framing.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ pub(super) enum Next {
     Check(LoginCheck),
     /// The client has logged in. `last` is the server's final message.
     Accept { user: String, last: String, valid_for: Option<Duration> },
-    /// Send the client this reason for its rejection. Most clients then stop retrying.
+    /// Reject the login, and send the client this reason. Most clients then stop retrying.
     Reject(String),
     /// Close the connection without an answer, so that the client tries again. The reason is logged.
     Drop(String),
@@ -157,8 +158,8 @@ fn is_outdated(server: &ScramServer, security: &Security) -> bool {
     security.credential(&server.client.user, server.scram) != Some(&server.credential)
 }
 
-/// Drops the connection because the password changed during the login. The client already has the old salt, so only a
-/// new exchange can verify its password.
+/// Drops the connection because the password changed during the login. The client's proof depends on the old salt,
+/// which it has already received. Only a new exchange can verify the new password.
 fn password_changed() -> Next {
     Next::Drop("the password was changed during the login".to_owned())
 }

@@ -1,5 +1,5 @@
 //! Authorizes requests to the group coordinator, and filters the coordinator's replies down to what the client may see.
-//! Pure.
+//! This module is pure.
 
 use super::{Operation, Resource};
 use crate::request::{Header, Kafka};
@@ -66,8 +66,8 @@ pub(crate) fn permitted(
     allowed
 }
 
-/// Yields `results`, which has one entry per [`permitted`] group, and then yields authorization errors forever. When
-/// this is zipped with the reordered groups, each denied group gets an error.
+/// Yields `results`, one for each allowed group, and then yields authorization errors forever. [`permitted`] moves the
+/// denied groups to the end of the group list, so zipping that list with this iterator gives each of them an error.
 pub(crate) fn then_denied<T>(
     results: Vec<Result<T, GroupError>>,
 ) -> impl Iterator<Item = Result<T, GroupError>> {

@@ -1,8 +1,8 @@
 //! Authenticates one connection, either by its TLS certificate or by SaslHandshake and SaslAuthenticate (KIP-152). A
 //! SASL client re-authenticates before its login expires (KIP-368).
 //!
-//! This module is pure. An unauthenticated client is limited to a few small requests and one login attempt, within a
-//! deadline.
+//! This module does no I/O. An unauthenticated client is limited to a few small requests and one login attempt, within
+//! a deadline.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -39,7 +39,7 @@ const FOREVER: Instant = Instant::from_nanos(u64::MAX);
 #[derive(Debug)]
 pub(crate) struct Login {
     peer: SocketAddr,
-    /// When the login expires. After that, only the requests needed to log in are accepted.
+    /// The time at which the login expires. After that, only the requests needed to log in are accepted.
     authenticated_until: Instant,
     /// The mechanism of the first successful login.
     mechanism: Option<Mechanism>,

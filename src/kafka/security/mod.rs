@@ -1,4 +1,5 @@
-//! Client authentication and authorization. Pure. Runs on the shard core that has the client's connection.
+//! Client authentication and authorization. This module is pure and runs on the shard core that has the client's
+//! connection.
 //!
 //! - `login`: the login state of a connection, driven by SaslHandshake and SaslAuthenticate
 //! - `exchange`, [`scram`]: the messages of the SASL mechanisms

@@ -1,5 +1,5 @@
-//! The authorization rule of every API. The rules form an exhaustive `match`, so adding an API without a rule is a
-//! compile error. This module is pure.
+//! Each API has its own authorization rule here. The rules form an exhaustive `match`, so adding an API without a rule
+//! is a compile error. This module does no I/O.
 //!
 //! `tests/rights.rs` checks each rule, and `README.md` lists them.
 

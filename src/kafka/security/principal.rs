@@ -1,14 +1,14 @@
 //! Maps the subject of a client certificate to a user, by rules in the syntax of Kafka's
-//! `ssl.principal.mapping.rules` (KIP-371). Pure.
+//! `ssl.principal.mapping.rules` (KIP-371). This module is pure.
 
 use std::fmt;
 use std::str::FromStr;
 
 use regex::bytes::{Captures, Regex, RegexBuilder};
 
-/// Rules such as `RULE:^CN=([^,]+),.*$/$1/L,DEFAULT`. The user name comes from the first rule whose pattern
-/// matches the whole subject. A trailing `L` converts the name to lower case, and `U` to upper case. `DEFAULT`
-/// uses the subject unchanged.
+/// A list of rules that map a certificate's subject to a user name, such as `RULE:^CN=([^,]+),.*$/$1/L,DEFAULT`.
+/// The name comes from the first rule whose pattern matches the whole subject. A trailing `L` converts the name to
+/// lower case, and `U` to upper case. `DEFAULT` uses the subject unchanged.
 #[derive(Clone, Debug)]
 pub struct MappingRules {
     text: String,
@@ -68,7 +68,7 @@ fn split_at_slash(text: &str) -> Option<(&str, &str)> {
     })
 }
 
-/// Parses the rule at the beginning of `text`, and returns it with the rest.
+/// Parses the rule at the beginning of `text`. Returns the rule and the text that follows it.
 fn rule(text: &str) -> Option<(Rule, &str)> {
     if let Some(rest) = text.strip_prefix("DEFAULT") {
         return Some((Rule::Default, rest));

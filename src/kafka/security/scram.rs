@@ -1,4 +1,5 @@
-//! Both sides of SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, RFC 7677), without channel binding. Pure.
+//! Implements the client and the server side of SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, RFC 7677), without channel
+//! binding. This module does no I/O.
 //!
 //! Names and passwords are compared as UTF-8 bytes without SASLprep, as in Kafka's Java client.
 

@@ -1,4 +1,4 @@
-//! DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554). Pure.
+//! This module handles DescribeUserScramCredentials and AlterUserScramCredentials (KIP-554). It does no I/O.
 
 use std::collections::BTreeMap;
 

@@ -12,8 +12,8 @@ use crate::messages::cluster::{AlterConfigsResource, IncrementalAlterConfigsRequ
 use crate::messages::tests::Random;
 use highwater_metadata::request::{Refusal, Why};
 
-/// Returns a request that changes the settings of one resource. If the resource type has no settings, the session
-/// refuses the request without involving the control core.
+/// Returns a request that changes the settings of one resource. Pass a `resource_type` that cannot be configured to get
+/// a request that is refused without involving the control core.
 fn alteration(resource_type: i8, name: &str) -> IncrementalAlterConfigsRequest {
     let resource =
         AlterConfigsResource { resource_type, resource_name: name.into(), ..AlterConfigsResource::default() };
@@ -144,8 +144,8 @@ fn a_reply_after_the_end_of_the_connection_does_nothing() {
     assert!(client.sent.is_empty());
 }
 
-/// Sends changes, records and other requests on one connection.
-/// Shards and the control core answer them in random order.
+/// One connection sends a mix of metadata changes, Produce requests and other requests. The shards and the control core
+/// finish them in random order, but the client must get the responses in request order.
 #[test]
 fn all_is_answered_in_order_whatever_comes_when() {
     for seed in 0..300 {

@@ -1,4 +1,4 @@
-//! Tests of how a node that has lost contact with the controller sends clients away.
+//! Tests of a node that has lost contact with the controller. It closes connections, so that clients try another node.
 
 use super::*;
 use crate::cut_off::{BURST, GRACE};

@@ -1,4 +1,4 @@
-//! Golden bytes: frames as clients send them, and the answers byte for byte.
+//! These tests send raw frames, as clients do, and compare each answer with the expected bytes.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! Simulates the shards and the control core behind a session. Replies from different shards arrive in random order.
+//! Simulates the shards and the control core that serve one client's Kafka session. Replies from different shards
+//! arrive in random order.
 //!
 //! The tests check that every fetch is answered once and within its limits. They also check that no fetch leaves a
 //! watch behind. A watch is a subscription to a partition's new records.

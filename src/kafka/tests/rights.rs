@@ -358,8 +358,8 @@ fn one<T: Default>() -> [T; 1] {
     [T::default()]
 }
 
-/// Calls `check` twice: for the cluster's settings and for a topic's settings. The arguments are the config resource
-/// type, the resource name, and the resource that ACLs must cover.
+/// Calls `check` twice: for the cluster's settings and for a topic's settings. `check` receives the config resource's
+/// type, its name, and the ACL resource on which the client needs rights.
 fn of_settings(check: impl Fn(i8, &str, Resource<'static>) -> ApiKey) -> ApiKey {
     check(4, "", CLUSTER);
     check(2, "events", EVENTS)

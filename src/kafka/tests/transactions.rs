@@ -1,4 +1,4 @@
-//! Requests of transactional producers, `read_committed` consumers and tools.
+//! Tests of the requests that transactional producers, `read_committed` consumers and tools send.
 
 use highwater_metadata::groups::request::{Committed, GroupReply, GroupRequest};
 use highwater_metadata::transactions::{TxnError, TxnReply, TxnRequest, TxnResult, TxnStep};
@@ -14,7 +14,7 @@ use crate::messages::offsets::InitProducerIdRequest;
 use crate::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use crate::messages::transactions::*;
 
-/// Returns the reply of a control core that refuses everything.
+/// Returns an error reply that fits `request`, as if the control core had refused it.
 pub fn refused(request: &TxnRequest) -> TxnResult {
     match request {
         TxnRequest::Mark(_, all) => Ok(TxnReply::Marked(vec![Err(TxnError::InvalidState); all.len()])),

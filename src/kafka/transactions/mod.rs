@@ -26,7 +26,7 @@ use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
 /// The first version of EndTxn and TxnOffsetCommit that uses transaction protocol version 2 (KIP-890). From this
-/// version on, EndTxn bumps the producer epoch. TxnOffsetCommit implicitly adds the group's `__consumer_offsets`
+/// version on, EndTxn bumps the producer epoch, and TxnOffsetCommit implicitly adds the group's `__consumer_offsets`
 /// partition to the transaction.
 const BUMPS_EPOCH_FROM: i16 = 5;
 
@@ -50,8 +50,8 @@ pub(super) enum Response {
     End,
 }
 
-/// The plan for a producer's request: `(unfinished response, next step)`. The next step is either a request for the
-/// control core (`Ok`) or an immediate error for the client (`Err`).
+/// The plan for a producer's request. The first element is the unfinished response. The second is either a request to
+/// send to the control core (`Ok`) or an error to return to the client at once (`Err`).
 type Planned = (Response, Result<Request, ErrorCode>);
 
 /// The client that sent a request, for authorization.
@@ -285,7 +285,7 @@ pub(super) fn for_version(header: &Header, code: ErrorCode) -> ErrorCode {
     }
 }
 
-/// Counts an error, and returns its wire code for this version of the request.
+/// Adds an error to the statistics, and returns its wire code for this version of the request.
 fn wire_code(kafka: &mut Kafka, header: &Header, code: impl Into<ErrorCode>) -> i16 {
     kafka.error_code(header, for_version(header, code.into()))
 }

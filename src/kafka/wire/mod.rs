@@ -62,10 +62,12 @@ pub enum DecodeKind {
     /// A string is longer than the protocol allows.
     #[error("a string has more than 32,767 bytes")]
     LongString,
-    /// A topic name is too long. The limit bounds memory use, because the name is copied for each partition.
+    /// A topic name is too long. Handling a request copies the name once for each partition listed, so long names would
+    /// use too much memory.
     #[error("a topic name has more than 249 bytes")]
     LongTopicName,
-    /// A request repeats a name so often that its response could be huge.
+    /// A request lists the same group, partition or transactional id too often. Answering every repeat could make the
+    /// response huge.
     #[error("the same group or partition is named more than {REPEATS_MAX} times")]
     Repeats,
     /// A varint has more than 32 bits.
@@ -321,8 +323,8 @@ impl Writer {
         writer
     }
 
-    /// Ends a frame that [`Self::frame`] began. `beside` is the number
-    /// of bytes that belong to the frame but are sent separately.
+    /// Ends a frame that [`Self::frame`] began, and fills in its length. The length includes `beside` extra bytes that
+    /// the caller sends from other buffers, such as the records of a Fetch response.
     pub fn finish_frame(mut self, beside: usize) -> Bytes {
         let len = i32::try_from(self.out.len() - 4 + beside).expect("an answer is bounded far below 2 GiB");
         self.out[..4].copy_from_slice(&len.to_be_bytes());
@@ -394,8 +396,8 @@ impl Writer {
         }
     }
 
-    /// Writes a string or null. Non-flexible versions have a 16-bit length, so they truncate a string to 32,767 bytes,
-    /// at a character boundary. Only an error message can be that long.
+    /// Writes a string or null. In non-flexible versions the length field has 16 bits, so a string of more than 32,767
+    /// bytes is truncated at a character boundary. Only an error message can be that long.
     pub fn str(&mut self, value: Option<&str>, v: Version) {
         if v.flexible {
             self.long_len(value.map(str::len), v);

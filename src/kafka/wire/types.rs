@@ -88,7 +88,7 @@ impl Wire for bool {
     }
 }
 
-/// A UUID other than a topic's id; 0 stands for none.
+/// A UUID field that is not a topic id. The value 0 means that there is no UUID.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Uuid(pub u128);
 

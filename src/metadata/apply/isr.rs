@@ -12,7 +12,7 @@ use crate::image::{Image, PartitionState};
 use crate::request::{Refusal, Why};
 
 impl Image {
-    /// Returns one result per partition, in the order of the command.
+    /// Applies the proposed ISR changes. Returns one result per partition, in the order in which `alter` lists them.
     pub(super) fn alter_isr(&mut self, alter: &AlterIsr, delta: &mut Delta) -> Vec<Result<(), Refusal>> {
         let mut results = Vec::new();
         for of in &alter.topics {

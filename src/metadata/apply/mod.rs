@@ -289,8 +289,8 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the topic's full replica assignment: the part that node `by` uploaded in earlier `Stage` commands,
-    /// followed by `rest`. The uploaded part is removed from the image, even on error.
+    /// Returns the topic's full replica assignment. The node `by` uploaded the first part in earlier `Stage` commands,
+    /// and `rest` is the remainder. The uploaded part is removed from the image, even on error.
     fn take_staged_sets(
         &mut self,
         by: NodeId,

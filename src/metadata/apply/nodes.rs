@@ -74,9 +74,9 @@ impl Image {
 
     /// Removes a restarted node from every ISR and revokes its leaderships.
     ///
-    /// An unclean stop may lose unflushed records. The node then also leaves the eligible leader replicas (ELR) of
-    /// topics that acknowledge before flushing (`highwater.durability=replicated`). Other topics flush before they
-    /// acknowledge, so the node stays in their ELR (rule R27 in `shards/README.md`).
+    /// If the node did not stop cleanly, it may have lost unflushed records. So it is also removed from the eligible
+    /// leader replicas (ELR) of topics that acknowledge before flushing (`highwater.durability=replicated`). Other
+    /// topics flush before they acknowledge, so the node stays in their ELR (rule R27 in `shards/README.md`).
     fn drop_life(&mut self, node: NodeId, is_clean: bool, delta: &mut Delta) {
         self.change_partitions(delta, |state, settings| {
             let lost = !is_clean && settings.durability == Durability::Replicated;

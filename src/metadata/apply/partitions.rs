@@ -1,5 +1,5 @@
-//! Updates partition states after node changes, setting changes and election requests. [`settle`] computes the new
-//! states.
+//! Updates the states of partitions when a node or a setting changes, or when an election is requested. [`settle`]
+//! computes the new states.
 //!
 //! One command can change every partition of the cluster. This is cheap: a scan of all partitions takes a few ms in the
 //! largest cluster, and the log stores only the command, not the resulting states.
@@ -77,9 +77,9 @@ impl Image {
 
     /// Updates the topic's partitions after a change of its settings. `before` holds the old settings.
     ///
-    /// - Changing `min.insync.replicas` clears the eligible leader replicas (ELR; rule R28 in `shards/README.md`).
-    /// - A partition with an empty ISR keeps its ELR, however. Nothing has been acknowledged since the ISR became
-    ///   empty, so the ELR members still have every acknowledged record. They are the only safe leaders.
+    /// - Changing `min.insync.replicas` clears each partition's eligible leader replicas (ELR), unless its ISR is empty
+    ///   (rule R28 in `shards/README.md`). Nothing is acknowledged while the ISR is empty, so the replicas in the ELR
+    ///   still have every acknowledged record. They are then the only safe leaders.
     /// - If unclean elections become allowed, partitions without a leader elect one immediately.
     pub(super) fn on_settings_changed(&mut self, topic: TopicId, before: Settings, delta: &mut Delta) {
         let now = self.settings_of(self.topic_by_id(topic).expect("its settings changed"));

@@ -81,11 +81,8 @@ impl Image {
     }
 }
 
-/// Returns the replicas with the most complete logs. This is the first non-empty set among:
-///
-/// 1. the ISR
-/// 2. the eligible leader replicas (ELR)
-/// 3. the last leader
+/// Returns the replicas with the most complete logs. These are the members of the ISR. If the ISR is empty, they are
+/// the eligible leader replicas (ELR). If the ELR is empty too, the result is the last leader, if any.
 ///
 /// The ISR and the ELR have every acknowledged record. Elections use the same order (rule R25 in `shards/README.md`).
 fn who_is_complete(state: &PartitionState) -> &[NodeId] {

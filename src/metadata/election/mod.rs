@@ -188,8 +188,8 @@ fn find_eligible(old: &PartitionState, new: &mut PartitionState, lost: Option<No
 
 enum Choice {
     Clean(NodeId),
-    /// The partition's most recent leader, chosen because the ISR and the ELR are both empty. It may have lost
-    /// acknowledged records.
+    /// The ISR and the ELR are both empty, so the partition's most recent leader is elected again. That node may have
+    /// lost acknowledged records.
     Last(NodeId),
     Unclean(NodeId),
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use self::consumer::{ConsumerGroup, ConsumerUpdate};
 
-/// Maximum length of a [`StoredGroup`] in the metadata log, in bytes. One entry of the log must hold it.
+/// Maximum length of a [`StoredGroup`] in the metadata log, in bytes. A group must fit in one log entry.
 pub const GROUP_BYTES_MAX: usize = 900 * 1024;
 /// The protocol type of Kafka's consumers.
 pub const CONSUMER: &str = "consumer";

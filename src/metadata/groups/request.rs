@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::consumer::{Assignor, ConsumerMember, Partitions};
 use crate::security::authorizer::Subject;
 
-/// A request about groups. Each variant is answered by the [`GroupReply`] of the same name.
+/// A request about groups. The reply is the [`GroupReply`] variant of the same name, except for `FetchStableOffsets`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GroupRequest {
     /// JoinGroup: a classic member joins its group, or rejoins for a rebalance.
@@ -20,7 +20,7 @@ pub enum GroupRequest {
     Heartbeat(Caller),
     /// ConsumerGroupHeartbeat: a consumer-protocol member joins, reconciles its assignment or leaves (KIP-848).
     ConsumerHeartbeat(Box<ConsumerHeartbeat>),
-    /// LeaveGroup: removes members, at their own or an admin client's request.
+    /// LeaveGroup: removes members from a group. The sender is the leaving member or an admin client.
     Leave {
         /// The group's name (`group.id`).
         group: String,
@@ -31,8 +31,8 @@ pub enum GroupRequest {
     CommitOffsets(CommitOffsets),
     /// OffsetFetch: reads a group's committed offsets.
     FetchOffsets(FetchOffsets),
-    /// OffsetFetch with `require_stable` (KIP-447). The reply is [`GroupReply::UnstableOffsets`] if a transaction may still
-    /// change an offset of the group, and [`GroupReply::FetchOffsets`] otherwise.
+    /// OffsetFetch with `require_stable` (KIP-447). The reply is [`GroupReply::UnstableOffsets`] if an open transaction
+    /// has a pending offset for the group. Otherwise the reply is [`GroupReply::FetchOffsets`].
     FetchStableOffsets(FetchOffsets),
     /// OffsetDelete: deletes committed offsets of topics that the group is not subscribed to.
     DeleteOffsets {
@@ -53,7 +53,7 @@ pub enum GroupRequest {
         /// Ids of the groups to describe.
         groups: Vec<String>,
     },
-    /// DeleteGroups: deletes empty groups with their committed offsets.
+    /// DeleteGroups: deletes empty groups. Their committed offsets are deleted too.
     Delete {
         /// Ids of the groups to delete.
         groups: Vec<String>,
@@ -61,7 +61,7 @@ pub enum GroupRequest {
 }
 
 impl GroupRequest {
-    /// Returns a reply that fails the request and each of its items with `error`.
+    /// Returns a reply that fails this request with `error`. If the request lists groups, each group gets the error.
     pub fn refused(&self, error: GroupError) -> GroupReply {
         match self {
             Self::Join(join) => GroupReply::Join(Err(JoinRefused { error, member: join.member.clone() })),
@@ -226,10 +226,10 @@ pub struct ListFilter {
     pub types: Vec<String>,
 }
 
-/// The coordinator's reply to a [`GroupRequest`], in the variant of the same name.
+/// The coordinator's reply to a [`GroupRequest`]. Each variant except `UnstableOffsets` is named after its request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GroupReply {
-    /// The generation that the member joined, or why it could not join.
+    /// The result of the join: details of the group's generation, or the reason for the refusal.
     Join(Result<Box<Joined>, JoinRefused>),
     /// The member's assignment, sent once it is available.
     Sync(Result<Synced, GroupError>),
@@ -259,8 +259,8 @@ pub enum GroupReply {
 }
 
 impl GroupReply {
-    /// Turns a reply about group membership into a failure with `error`. The coordinator calls this when it fails to
-    /// store the group change that the reply would confirm.
+    /// Replaces a `Join`, `Sync`, `ConsumerHeartbeat` or `Leave` reply with one that reports `error`. A failed `Join`
+    /// and all other replies stay unchanged. The coordinator calls this when it cannot store a change to the group.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),
@@ -332,7 +332,7 @@ pub struct Synced {
     pub protocol_type: String,
     /// The assignment protocol that the coordinator selected, such as `range`.
     pub protocol: String,
-    /// The member's assignment, encoded as the group's protocol type defines.
+    /// The member's assignment. Its encoding depends on the group's protocol type.
     pub assignment: Bytes,
 }
 
@@ -386,7 +386,7 @@ pub struct DescribedConsumers {
     pub state: &'static str,
     /// The group epoch, which grows when members, subscriptions or the subscribed topics' partitions change.
     pub epoch: i32,
-    /// The group epoch for which the target assignment was computed: at most `epoch`.
+    /// The group epoch for which the target assignment was computed. This value never exceeds `epoch`.
     pub target_epoch: i32,
     /// The assignor that most members request; `Uniform` on a tie.
     pub assignor: Assignor,
@@ -451,14 +451,14 @@ pub enum GroupError {
     /// The sender tries to join with a `group.instance.id` that another member still holds.
     #[error("another member uses this instance id and has not left")]
     UnreleasedInstance,
-    /// An OffsetCommit or OffsetFetch request has the wrong member epoch. A commit may use an older epoch, but only for
-    /// partitions that the member has held since that epoch.
+    /// The member epoch in an OffsetCommit or OffsetFetch request is not the member's current epoch. As an exception, a
+    /// commit with an older epoch is accepted if the member has held all partitions in the commit since that epoch.
     #[error("the member was not assigned the partition in this epoch")]
     StaleEpoch,
     /// The subscription pattern is not a valid regular expression.
     #[error("the subscription's pattern is not a valid regular expression")]
     InvalidPattern,
-    /// A consumer-protocol member sent an OffsetCommit older than version 9, which has no member epoch.
+    /// A consumer-protocol member sent an OffsetCommit older than version 9. Those versions carry no member epoch.
     #[error("this version of the request cannot name the epoch of a member")]
     UnsupportedVersion,
     /// The ACLs of the group do not allow the request.

@@ -133,7 +133,8 @@ impl Board {
     }
 
     /// Classifies the node's load (its replica count) against a tolerance band around the mean. Returns 0 if the load
-    /// is below the band, 1 if it is within the band, and 2 plus the load if it is above.
+    /// is below the band, and 1 if it is within the band. Above the band it returns `2 + load`, so that overloaded
+    /// nodes sort by load.
     ///
     /// - The upper bound is 110 % of the final mean, that is, the mean after all `total` replicas are placed.
     /// - The lower bound is 90 % of the current mean, minus one replica. The final mean would be useless here, because
@@ -172,13 +173,14 @@ impl Board {
         if room < wanted { Err(PlacementError::NoRoom { wanted, room }) } else { Ok(()) }
     }
 
-    /// Returns the nodes or racks that the next partition must use so that all `left` remaining partitions still fit.
+    /// Returns the nodes or racks that the next partition must use so that the rest still fit. `left` is the number of
+    /// partitions still to place, including the next one.
     ///
     /// A node takes at most one replica per partition, so at most `left` of its free slots are usable. The partitions
     /// fit if all nodes together have at least `left * factor` usable slots. Any slots beyond that are slack.
     ///
-    /// Skipping a node that has room for all `left` partitions wastes a usable slot, because only `left - 1` partitions
-    /// remain to fill its slots. So the next partition may skip only as many such nodes as there are slack slots.
+    /// Suppose that a node has `left` usable slots, and the next partition skips it. Only `left - 1` partitions remain,
+    /// so one slot is wasted. The next partition may therefore skip only as many such nodes as there are slack slots.
     ///
     /// The same reasoning applies to racks.
     pub(super) fn must_take(&self, left: usize, factor: usize) -> MustTake {
@@ -205,8 +207,8 @@ impl Board {
 
 /// Finds the "large" nodes or racks, which have room for a replica of each of the `left` remaining partitions.
 ///
-/// Returns a flag per entry of `room` that is true if the entry is large, and the minimum number of large entries that
-/// the next partition must use. Returns `None` if the partitions do not fit.
+/// Returns `(flags, count)`. `flags[i]` says whether `room[i]` is large. The next partition must use at least `count`
+/// large nodes or racks. Returns `None` if the partitions do not fit.
 fn large(room: &[u64], left: u64, factor: u64) -> Option<(Vec<bool>, usize)> {
     let usable: u64 = room.iter().map(|room| (*room).min(left)).sum();
     let slack = usable.checked_sub(left * factor)?;
@@ -230,8 +232,8 @@ impl MustTake {
     /// Returns a filter that accepts the nodes allowed to take a partition's next replica. `set` holds the nodes chosen
     /// so far, and `left` is the number of replicas that still need a node.
     ///
-    /// The partition must put `count` replicas on the nodes or racks marked in `of`. The filter accepts any node until
-    /// all remaining replicas are needed to reach that count. From then on, it accepts only the marked nodes or racks.
+    /// `self.of` marks some nodes or racks, and at least `self.count` replicas must go there. If the later replicas can
+    /// still reach that count without this one, the filter accepts any node. Otherwise it accepts only marked ones.
     pub(super) fn narrows<'a>(
         &'a self,
         board: &'a Board,

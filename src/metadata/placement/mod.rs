@@ -1,5 +1,5 @@
-//! Assigns partition replicas to nodes. Places new partitions by a configurable strategy, and plans the fewest replica
-//! moves when nodes join, leave or die.
+//! This module assigns partition replicas to nodes. It places new partitions by a configurable strategy. It also plans
+//! the fewest replica moves when nodes join, leave or die.
 //!
 //! This module runs on the control core, and is pure and deterministic: the same nodes, load and request give the same
 //! answer. The module does not depend on the metadata image, so it can be used on its own:
@@ -105,7 +105,8 @@ impl Default for Placement {
     }
 }
 
-/// A node that can receive replicas: it has the replica capability, and is not fenced, shutting down or drained.
+/// A node that can receive replicas. Such a node is configured to hold replicas, and is not fenced, shutting down or
+/// drained.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NodeView {
     /// The node's id, which must be unique in the list of nodes.
@@ -349,7 +350,7 @@ impl Placement {
 
     /// Moves replicas off the permanently lost nodes in `gone`. Returns the new replica list for each of `partitions`.
     ///
-    /// A new replica comes last in the leader preference order. A replica that no other node can take stays in place.
+    /// A new replica comes last in the leader preference order. If no other node can take a replica, it stays in place.
     /// `load` counts all replicas that the nodes hold, not only those of `partitions`.
     pub fn refill(
         &self,
@@ -382,7 +383,7 @@ impl Placement {
 
 /// The order that breaks ties between nodes that are equally good for a partition.
 enum Order {
-    /// Assigns leaders round-robin. As in Kafka, the offset between a leader and its followers grows by one after each
+    /// Assigns leaders round-robin. As in Kafka, the followers shift one place further along the node list after each
     /// pass over the nodes. This keeps a leader from always having the same followers.
     Rounds {
         nodes: Vec<usize>,

@@ -1,7 +1,8 @@
 //! A plan that moves replicas between nodes. It can be previewed, and then executed in steps.
 //!
-//! This module holds plain data for the control core. Within one plan, no node both gains and loses replicas. So if the
-//! final state respects every node's capacity, each intermediate step does too.
+//! This module holds plain data for the control core. Within one plan, a node's replica count only rises or only falls:
+//! no node both gains and loses replicas. A node that is within its capacity before and after the plan is therefore
+//! within it at every step.
 
 use std::fmt;
 
@@ -52,7 +53,8 @@ pub struct PartitionChange {
     pub partition: PartitionId,
     /// The replicas before the plan starts.
     pub before: Vec<NodeId>,
-    /// The replicas once the plan is complete. The list is shorter than `before` if a replica fits on no node.
+    /// The replicas once the plan is complete. This list is shorter than `before` if a replica is dropped because no
+    /// node has room for it.
     pub after: Vec<NodeId>,
 }
 

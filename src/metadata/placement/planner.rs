@@ -1,4 +1,4 @@
-//! Plans the fewest replica reassignments when nodes join, leave or are replaced.
+//! The planner finds the fewest replica reassignments when nodes join, leave or are replaced.
 //!
 //! This module runs on the control core and is pure. To keep the number of moves low, a plan adjusts the current
 //! assignment instead of computing a new one from scratch.
@@ -149,8 +149,8 @@ impl<'a> Work<'a> {
         })
     }
 
-    /// Moves all replicas off the removed nodes in `ids`. If `with` is given, that node is the first choice for each
-    /// replica. Returns the number of replicas that no other node can take.
+    /// Moves all replicas off the nodes in `ids`, which are leaving or dead. The replacement node (`with`), if any, is
+    /// the first choice for each replica. Returns the number of replicas that no other node can take.
     fn clear(&mut self, ids: &[NodeId], with: Option<usize>) -> Result<u64, PlacementError> {
         if let Some(id) = ids.iter().find(|id| self.board.index(**id).is_some()) {
             return Err(PlacementError::StillThere(*id));
@@ -379,8 +379,8 @@ struct Offers {
     /// Candidate replicas as `(rack cost, strategy rank, partition)`. Lower is better, and the best candidate is sorted
     /// last, for `pop`.
     ///
-    /// The rack cost is the change in how many of the partition's other replicas share a rack with the moved replica. A
-    /// negative cost means that the move improves rack diversity.
+    /// To get the rack cost, count the partition's other replicas in the new rack, and subtract those in the old rack.
+    /// A negative cost means that the move improves rack diversity.
     first: Vec<(i64, i64, usize)>,
     /// Partitions set aside because the joining node already has its fair share of their topic. They are used once
     /// `first` is empty.

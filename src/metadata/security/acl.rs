@@ -146,7 +146,7 @@ pub struct Acl {
     /// The resource name, or a prefix of resource names. The literal name [`WILDCARD`] matches every resource of the
     /// type.
     pub name: String,
-    /// Whether `name` is a prefix.
+    /// How `name` is matched: as a literal name or as a prefix.
     pub pattern: Pattern,
     /// The client's IP address, or [`WILDCARD`]. Anything else matches no client.
     pub host: String,

@@ -29,8 +29,8 @@ impl fmt::Debug for LoginCheck {
 /// The result of a [`LoginCheck`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The reply to `CatchUp`. Every change to users that was acknowledged before that request is now visible to the
-    /// shard.
+    /// `CatchUp` has finished. The requesting shard now sees all changes to users that were acknowledged before the
+    /// request.
     CaughtUp,
     /// The password or token is valid.
     Accepted {

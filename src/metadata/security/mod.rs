@@ -1,5 +1,5 @@
 //! Users and access control lists (ACLs), as the cluster stores them. The control core changes them, and every shard
-//! reads them from its metadata image. This module is pure.
+//! reads them from its metadata image. This module does no I/O.
 //!
 //! - [`users`]: SCRAM credentials
 //! - [`acl`]: one ACL, and the filters that select ACLs
@@ -94,8 +94,8 @@ pub enum SecurityChange {
         name: String,
         /// The user's credentials.
         user: User,
-        /// The set that is passed to `lacks_first_user`. If the new user is a superuser, the set holds all configured
-        /// superusers. Otherwise it is empty.
+        /// The new user is created only if none of these users has a password. If the new user is a superuser, the set
+        /// holds all configured superusers. Otherwise it is empty, and the cluster must have no users at all.
         superusers: BTreeSet<String>,
     },
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 /// A node of the trie. Keys without a value have `V::default()`.
 #[derive(Clone, Default)]
 pub(super) struct Trie<V> {
-    /// The key bytes on the edge from the parent to this node, except the first. The first byte is stored in the
-    /// parent's `children`.
+    /// The key bytes on the edge from the parent to this node, without the edge's first byte. That byte selects this
+    /// node among the parent's `children`.
     label: Vec<u8>,
     value: V,
     /// The key byte that selects `children[0]`.

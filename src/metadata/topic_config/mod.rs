@@ -221,9 +221,9 @@ pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
     setting(name)?.check(value)
 }
 
-/// Returns the minimum cluster feature level for changing the setting. Below that level, some node may run an older
-/// release that does not know the setting. Such a node would reject the change in the metadata log while the others
-/// apply it, so their metadata would diverge.
+/// Returns the feature level that the cluster must reach before the setting can be changed. Below that level, some node
+/// may run an older release that does not know the setting. Such a node would reject the change in the metadata log
+/// while the others apply it, so their metadata would diverge.
 pub fn feature_level(name: &str) -> FeatureLevel {
     match name {
         TIMESTAMP_AHEAD_MS | TIMESTAMP_BEHIND_MS => FeatureLevel::TIMESTAMP_BOUNDS,
@@ -235,7 +235,8 @@ pub fn feature_level(name: &str) -> FeatureLevel {
     }
 }
 
-/// Like [`feature_level`], but also considers `value`: for some settings, older releases accept only the default.
+/// Works like [`feature_level`], but also considers `value`. For some settings, older releases accept only the default,
+/// so any other value needs a higher level.
 pub fn feature_level_of_value(name: &str, value: Option<&str>) -> FeatureLevel {
     let is_new = matches!(name, COMPRESSION | TIMESTAMP_TYPE | TIMESTAMP_BEHIND_MS)
         && value.is_some_and(|value| setting(name).is_ok_and(|setting| setting.default != value));
@@ -334,7 +335,7 @@ pub struct Settings {
     pub isr_min: usize,
     /// Whether a replica that may lack acknowledged records can be elected (`unclean.leader.election.enable`).
     pub unclean: bool,
-    /// Whether an acknowledgement waits for an fsync or only for replication (`highwater.durability`).
+    /// What an acknowledgement waits for: an fsync, or only replication (`highwater.durability`).
     pub durability: Durability,
 }
 

@@ -78,15 +78,15 @@ pub enum Refusal {
     OtherCluster = 1,
     /// The acceptor is not the node that the dialer meant to reach.
     WrongNode = 2,
-    /// One node presents a disk id that differs from its disk id in the other node's metadata.
+    /// A node's disk id differs from the one that its peer's metadata records for it.
     OtherDisk = 3,
     /// The two nodes have the same node id but different disks.
     SameNodeId = 4,
     /// The acceptor has reached a limit on inbound connections or waiting streams.
     TooManyConnections = 5,
-    /// The peer is not a cluster member that may use this kind of connection. Kafka connections and shard-to-shard
-    /// streams are allowed only between two different nodes of the same cluster. For a stream, each node's metadata
-    /// must also list the other node's current incarnation.
+    /// The peer may not use this kind of connection. Kafka connections and shard-to-shard streams are allowed only
+    /// between two different nodes of the same cluster. For a stream, both nodes also check that their metadata lists
+    /// the peer's current incarnation.
     NotRegistered = 6,
     /// The connection is for a stream to a shard that the acceptor does not have.
     NoSuchShard = 7,
@@ -156,8 +156,8 @@ pub struct Judged {
 }
 
 impl Judged {
-    /// Handles the dialer's last message, at the acceptor's end. The message says whether the dialer refuses the
-    /// connection. If the acceptor has already refused the connection, [`Self::refusal`] keeps the acceptor's reason.
+    /// The acceptor calls this with the dialer's last message, which says whether the dialer refuses the connection. If
+    /// the acceptor has already refused the connection, [`Self::refusal`] keeps the acceptor's reason.
     pub fn opened(&mut self, open: &[u8; OPEN_LEN]) -> Result<(), HandshakeError> {
         let (code, tag) = open.split_at(CODE_LEN);
         self.keys.receive.verify(code, tag).map_err(|_| HandshakeError::WrongSecret)?;
@@ -262,7 +262,7 @@ fn judge(
     None
 }
 
-/// The handshake at the end that opened the connection.
+/// The handshake state of the node that opened the connection.
 pub struct Dialer {
     me: PeerIdentity,
     to: Option<NodeId>,
@@ -274,8 +274,8 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Begins the handshake. `to` is the node that this end means to
-    /// reach, if it is known. `nonce` is fresh entropy, used once.
+    /// Begins the handshake. `to` is the node that the dialer wants to reach, if known. `nonce` is fresh entropy, used
+    /// once.
     pub fn new(me: PeerIdentity, to: Option<NodeId>, purpose: Purpose, nonce: &[u8; NONCE_LEN]) -> Self {
         let mine = hello::encode(&me, Role::Dialer, to, purpose, nonce);
         Self { me, to, purpose, mine, its: [0; HELLO_LEN], proof: [0; PROOF_LEN], peer: None }
@@ -349,14 +349,14 @@ impl Dialer {
     }
 }
 
-/// The handshake at the end that accepted the connection.
+/// The handshake state of the node that accepted the connection.
 pub struct Acceptor {
     mine: [u8; HELLO_LEN],
     its: [u8; HELLO_LEN],
 }
 
 impl Acceptor {
-    /// Begins the handshake with the dialer's hello. `nonce` is fresh entropy, used once.
+    /// Checks the dialer's hello (`its`) and prepares the reply. `nonce` is fresh entropy, used once.
     pub fn new(
         me: &PeerIdentity,
         its: &[u8; HELLO_LEN],

@@ -82,8 +82,8 @@ const PROOF_OVER_QUIC: &Label = b"highwater quic: dialer  ";
 
 /// The secret that all nodes of a cluster share. It is wiped when it is dropped, and can be neither copied nor printed.
 pub struct Secret {
-    /// The HMAC state, keyed with the secret. The state is wiped on drop, and is boxed so that moves leave no copy in
-    /// memory.
+    /// The HMAC state, keyed with the secret. The state is wiped on drop. It is boxed so that moving a `Secret` leaves
+    /// no copy of the state in memory.
     keyed: Box<Hmac<Sha256>>,
 }
 
@@ -123,7 +123,7 @@ impl Secret {
         (*self.keyed).clone().chain_update(label)
     }
 
-    /// Starts a MAC over `label` and both hellos.
+    /// Starts a MAC over `label` and the hello messages of the dialer and the acceptor.
     fn over(&self, label: &Label, dialer: &[u8; HELLO_LEN], acceptor: &[u8; HELLO_LEN]) -> Hmac<Sha256> {
         self.mac(label).chain_update(dialer).chain_update(acceptor)
     }

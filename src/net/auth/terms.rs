@@ -1,6 +1,6 @@
 //! The terms that two nodes agree on for the traffic after their handshake: encryption, TLS credential and QUIC port.
 //!
-//! This module is pure. Both ends compute the terms from the two hello messages. The handshake authenticates those
+//! This module does no I/O. Both ends compute the terms from the two hello messages. The handshake authenticates those
 //! messages, so an attacker without the cluster secret cannot downgrade the terms.
 
 use hmac::Mac as _;

@@ -17,8 +17,8 @@ pub(super) struct Channel {
     pub stream: Box<dyn Duplex>,
     pub keys: Keys,
     pub transport: Transport,
-    /// The only call kinds to accept, if this is a QUIC stream that began as 0-RTT data. `None` for all other streams,
-    /// which accept any kind.
+    /// The kinds of RPC call that are allowed on a QUIC stream that began as 0-RTT data. This is `None` for all other
+    /// streams, which allow every kind.
     pub early_kinds: Option<&'static [u16]>,
 }
 

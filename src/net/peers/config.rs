@@ -11,8 +11,8 @@ use crate::auth::{Encryption, Secret};
 pub struct Limits {
     /// Maximum number of calls in flight per class and peer.
     pub calls_max: usize,
-    /// Maximum number of bytes that wait to be sent to one peer, for
-    /// each [`Class`]. An empty queue accepts a body of any length.
+    /// Maximum number of bytes queued for one peer, per [`Class`]. If the queue is empty, it accepts one message even
+    /// if that message exceeds the limit.
     pub queued_bytes_max: [usize; 3],
     /// Maximum number of received calls that wait in this node's queue.
     pub incoming_max: usize,
@@ -54,8 +54,8 @@ pub struct Config {
     pub limits: Limits,
     /// Time limit for name resolution, connection and handshake together.
     pub connect_timeout: Duration,
-    /// Time limit for opening a stream between shards. Only a limited number of streams to one node are opened at a
-    /// time, and the wait for a turn counts toward this limit.
+    /// Time limit for opening a stream between shards. It includes the wait for a turn, since only so many streams to
+    /// one node are opened at a time.
     pub stream_timeout: Duration,
     /// Time limit for an incoming connection to authenticate itself.
     pub handshake_timeout: Duration,
@@ -113,8 +113,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns the key of the connection that carries calls of `class`. The key is the most urgent class on that
-    /// connection. For example, with two connections per peer, `Append` maps to `Urgent`.
+    /// Returns which connection carries calls of `class`. A connection is identified by the most urgent class that it
+    /// carries. For example, with two connections per peer, `Append` maps to `Urgent`.
     pub(super) fn lane(&self, class: Class) -> Class {
         match (class, self.connections_per_peer) {
             (Class::Bulk, 2..) | (Class::Append, 3..) => class,

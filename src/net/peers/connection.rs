@@ -1,7 +1,7 @@
 //! One authenticated connection over any byte stream. Its reader reassembles frames into messages, and its writer sends
 //! the content of the outbox. The client end and the server end each supply their own [`Handler`].
 //!
-//! Runs on the control core's thread, and lets other tasks run after each large read or write.
+//! This module runs on the control core's thread. It lets other tasks run after each large read or write.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -38,7 +38,7 @@ impl Pipe {
 
 /// Handles the messages that the other end of a connection sends.
 pub(super) trait Handler {
-    /// Whether to buffer the body that begins with this frame. If not, the body is discarded.
+    /// Decides whether to buffer a message's body or discard it. `header` comes from the message's first frame.
     fn wanted(&mut self, header: &Header) -> bool;
     fn on_message(&mut self, message: Message) -> Result<(), FrameError>;
     /// Whether the connection has been unused for long enough to be closed.

@@ -34,8 +34,8 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Finds the cluster secret that the dialer used. Calls `under` with each secret in turn to check the dialer's
-    /// proof, and returns the first successful result.
+    /// Finds the cluster secret that the dialer used. The closure `under` checks the dialer's proof against one secret.
+    /// Tries each secret in turn, and returns the first successful result.
     pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
         for (index, secret) in self.secrets.iter().enumerate() {
             if let Ok((mut judged, verdict)) = under(secret) {
@@ -46,8 +46,9 @@ impl Credentials {
         Err(HandshakeError::WrongSecret)
     }
 
-    /// Returns what a TLS session needs to use `credential`: this node's key, and the way to verify the peer. `secret`
-    /// is an index into `secrets`. Returns `None` if `credential` asks for a certificate and this node has none.
+    /// Returns this node's key and the rule for verifying the peer, for a TLS session that uses `credential`. The index
+    /// `secret` selects the cluster secret for a derived key. Returns `None` if `credential` requires a certificate and
+    /// this node has none.
     #[cfg(feature = "tls")]
     pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
         Some(match credential {

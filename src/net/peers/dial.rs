@@ -1,6 +1,6 @@
 //! Opens connections to other nodes, and reports the cause when an attempt fails.
 //!
-//! Runs on the control core's thread.
+//! This code runs on the control core's thread.
 
 use std::net::SocketAddr;
 

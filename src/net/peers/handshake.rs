@@ -12,7 +12,8 @@ use crate::auth::{
     PeerIdentity, Purpose, Secret, VERDICT_LEN,
 };
 
-/// The dialer's inputs to a handshake: the cluster secret, the local identity, and the expected identities of peers.
+/// The dialer's inputs to a handshake. `me` is the dialer's identity, and `knows` looks up what its metadata records
+/// about another node.
 pub(super) struct Own<'a> {
     pub secret: &'a Secret,
     pub me: PeerIdentity,
@@ -53,8 +54,8 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     Ok(Box::new(judged))
 }
 
-/// Runs the acceptor's end of the handshake. `hear` handles the dialer's hello, and `judge` verifies the dialer's
-/// proof. [`Judged::refusal`] says whether the connection was accepted.
+/// Runs the acceptor's end of the handshake. Calls `hear` to handle the dialer's hello message, and then `judge` to
+/// verify the dialer's proof. In the result, [`Judged::refusal`] says whether the connection was accepted.
 ///
 /// This function's future must stay small, because there is one for every unauthenticated connection. Each local value
 /// is therefore dropped right after its use.

@@ -1,7 +1,7 @@
 //! Connections on which one node sends Kafka requests to another. They use the same port and handshake as all other
 //! connections between nodes. The handshake authenticates both nodes, so no Kafka client credentials are needed.
 //!
-//! Runs on the control core's thread, and keeps no state for a connection after its handshake.
+//! This module runs on the control core's thread. It keeps no state for a connection after the handshake.
 
 use std::fmt::Debug;
 use std::io::{self, Read, Write};
@@ -34,7 +34,8 @@ pub trait Blocking: Read + Write + Send + Debug {}
 impl<S: Read + Write + Send + Debug> Blocking for S {}
 
 impl KafkaStream {
-    /// Turns the dialer's end into a blocking stream, on which each read and write waits for at most `timeout`.
+    /// Converts this connection into a blocking stream. Each read and write waits for at most `timeout`. Call this only
+    /// on the node that opened the connection.
     pub fn into_blocking(self, timeout: Duration) -> io::Result<Box<dyn Blocking>> {
         let socket = socket2::Socket::from(self.socket);
         socket.set_nonblocking(false)?;

@@ -1,8 +1,8 @@
 //! The link to one peer: its calls in flight, its connection if any, and its reconnect backoff.
 //!
-//! Runs on the control core's thread. A connection is opened when there is something to send. A call completes when its
-//! response arrives, its deadline passes or the connection ends. A call to a peer that is known to be unreachable fails
-//! without delay.
+//! This code runs on the control core's thread. A connection is opened when there is something to send. A call
+//! completes when its response arrives, its deadline passes or the connection ends. A call to a peer that is known to
+//! be unreachable fails without delay.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -194,7 +194,8 @@ impl Link {
     }
 }
 
-/// A guard that cancels a call on drop, when the caller stops waiting for the response.
+/// A guard that is dropped when the caller stops waiting for the response. It then cancels the call, if the call is
+/// still pending.
 struct GivenUp<'a> {
     link: &'a Link,
     class: Class,
@@ -250,9 +251,9 @@ impl Handler for Caller<'_> {
 /// between half of the bound and the full bound, so that nodes do not all reconnect at the same moment.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
-    /// Upper bound of the pause after the first failure.
+    /// Upper bound of the pause before reconnecting, after the first failure.
     pub first: Duration,
-    /// Upper bound of the pause after any number of failures.
+    /// Upper bound of the pause before reconnecting, however many attempts have failed.
     pub max: Duration,
 }
 

@@ -1,10 +1,10 @@
-//! Manages this node's connections to its peers. Holds the peers' addresses, a [`Link`] for each outbound RPC
-//! connection, and the listener for inbound connections.
+//! This module manages this node's connections to its peers. It holds the peers' addresses, a [`Link`] for each
+//! outbound RPC connection, and the listener for inbound connections.
 //!
 //! This code runs on the control core's thread, inside a `LocalSet`; nothing in here is `Send`.
 //!
-//! An RPC connection carries calls only from the node that opened it. By default, a node opens two to each peer: one
-//! for urgent and append calls, and one for bulk calls. This keeps snapshots, which are bulk calls, from delaying
+//! An RPC connection carries calls only from the node that opened it. By default, a node opens two connections to each
+//! peer: one for urgent and append calls, and one for bulk calls. Snapshots are bulk calls, so they do not delay
 //! heartbeats. [`Options`] can change the number of connections. With QUIC, there is one connection, with a separate
 //! QUIC stream for each priority class.
 //!
@@ -83,8 +83,8 @@ struct Inner {
     addresses: RefCell<BTreeMap<NodeId, Endpoint>>,
     /// Each node's disk id in the committed metadata.
     disks: RefCell<BTreeMap<NodeId, DiskId>>,
-    /// The outbound RPC links, keyed by peer and priority class. Several classes may share one link. For example, if
-    /// `Urgent` and `Append` calls share a link, it is stored once, under the more urgent class.
+    /// The outbound RPC links, keyed by peer and priority class. A link that several classes share is stored once,
+    /// under the most urgent of them. For example, a link for `Urgent` and `Append` calls is stored under `Urgent`.
     links: RefCell<BTreeMap<(NodeId, Class), Kept>>,
     inbound: RefCell<Inbound>,
     streams: RefCell<Streams>,

@@ -26,8 +26,8 @@ use crate::auth::{Judged, Purpose, Refusal};
 use crate::stats::add;
 use highwater_metadata::image::{Endpoint, Incarnation};
 
-/// Maximum number of accepted streams that wait to be handed to their
-/// shards. Further ones are refused, and the other node tries again.
+/// Maximum number of accepted streams that wait to be handed to their shards. Further streams are refused, and the
+/// nodes that opened them try again.
 pub const ACCEPTED_MAX: usize = 256;
 /// Maximum number of concurrent attempts to open a stream to one node. Further attempts wait, and the wait counts
 /// toward their timeout.
@@ -36,7 +36,7 @@ const DIALS_PER_NODE_MAX: usize = 32;
 /// The registration of a node in the cluster's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Registration {
-    /// The registered incarnation; streams with any other incarnation of the node are refused.
+    /// The node's start counter at the time it registered. Streams to and from any other run of the node are refused.
     pub incarnation: Incarnation,
     /// The epoch of the registration, comparable to Kafka's broker epoch.
     pub epoch: RegistrationEpoch,
@@ -49,8 +49,8 @@ pub struct Stream {
     pub socket: OwnedFd,
     /// The node at the other end.
     pub node: NodeId,
-    /// The other node's registration epoch, according to this node's metadata. It belongs to the incarnation that took
-    /// part in the handshake.
+    /// The epoch of the other node's registration in this node's metadata. That registration is for the same run of the
+    /// other node (its incarnation) that took part in the handshake.
     pub epoch: RegistrationEpoch,
     /// The shard of this node that gets the socket.
     pub local_shard: ShardId,
@@ -71,7 +71,7 @@ pub(super) struct Streams {
     dials: BTreeMap<NodeId, Rc<Semaphore>>,
 }
 
-/// The channel for inbound streams, and the number of local shards.
+/// Holds the number of local shards and the channel that delivers their inbound streams.
 struct Taker {
     shards: u16,
     accepted: mpsc::Sender<Stream>,

@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | `format` | () | the version of this layout |
 //! | `marks` | `disk`, `vote`, `committed`, `purged` | an envelope |
-//! | `marks` | `round` | the journal's current round, whose changes are not in the tables, u64 little endian |
+//! | `marks` | `round` | the journal's current round (u64, little endian); its changes are not in the tables yet |
 //! | `entries` | index | an envelope with the term and the payload |
 //!
 //! In the journal, a change is `[what u8][index u64][length u32]`, little endian, followed by `length` bytes, which
@@ -339,7 +339,8 @@ fn put_change(out: &mut Vec<u8>, what: What, index: u64, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Removes the first change from `changes` and returns it. Returns `None` if it is incomplete or of an unknown kind.
+/// Removes and returns the first change in `changes`. Returns `None` if that change is incomplete or of an unknown
+/// kind.
 fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(What, u64, &'a [u8])> {
     let (head, rest) = changes.split_at_checked(CHANGE_HEAD)?;
     let index = u64::from_le_bytes(*head[1..].first_chunk()?);
@@ -349,7 +350,8 @@ fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(What, u64, &'a [u8])> {
     Some((What::of(head[0])?, index, bytes))
 }
 
-/// Applies the changes to the tables. Also stores `round`, the number of the next pass through the journal file.
+/// Applies the changes to the tables. The journal then starts a new pass through its file. `round` is the number of
+/// that pass, and is stored in the same transaction.
 fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), Failure> {
     let txn = begin_write(database)?;
     {

@@ -1,15 +1,17 @@
-//! The journal of the Raft log: a small write-ahead file for the database. It makes each batch durable with one write.
+//! The journal is a small write-ahead file in front of the database that stores the Raft log. It makes each batch of
+//! changes durable by writing one record.
 //!
 //! This driver code runs on the log's thread. A record is durable when its write has returned. One pass through the
 //! file is called a round. When the file is full, the round's changes are applied to the database in one transaction.
 //! That transaction also stores the number of the next round, so its commit ends the old round. Opening the journal
 //! returns the changes of the current round.
 //!
-//! Records use the framing of [`crate::store::record`], with the log's disk id as `owner` and the changes as the body.
+//! Records use the framing of [`crate::store::record`]. The `owner` field holds the log's disk id, and the body holds
+//! the changes.
 //!
 //! Recovery stops at the first unreadable record, and assumes that a power failure tore it. But records are numbered,
-//! and each is durable before the next is written. If a higher-numbered record follows, the unreadable record was
-//! therefore not torn but damaged later, and opening the journal fails.
+//! and each is durable before the next is written. So if a higher-numbered record follows, the unreadable record was
+//! once complete and has been damaged since. Opening the journal then fails.
 //!
 //! That check cannot detect damage to the last record, so a separate *mark file* stores how far the journal is known to
 //! be durable. Its layout is `[magic u32][crc u32][disk u128][round u64][number u64]`, where `number` is the next
@@ -42,7 +44,7 @@ pub(super) struct Journal {
     /// Offset of the next record in the file.
     at: usize,
     record: Block,
-    /// The changes journaled in the current pass through the file, followed by the pending changes.
+    /// The changes journaled in the current pass through the file, followed by those that are not written yet.
     changes: Vec<u8>,
     /// Length of the prefix of `changes` that is already written to the journal, in bytes.
     recorded: usize,

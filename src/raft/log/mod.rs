@@ -80,7 +80,7 @@ impl OpenLog {
         self.marks.purged
     }
 
-    /// Returns the last entry that is in the log and is known to be committed.
+    /// Returns the id of the last entry known to be committed, but never an id beyond the end of the log.
     pub fn committed(&self) -> Option<LogId> {
         self.marks.committed.min(self.marks.last)
     }
@@ -90,8 +90,8 @@ impl OpenLog {
         self.marks.first..next(self.marks.last)
     }
 
-    /// Reads entries before the writer is started. Returns at most
-    /// [`READ_BYTES_MAX`] bytes of entries, but at least one entry.
+    /// Reads the entries in `range`, while the writer is not running yet. Returns at most [`READ_BYTES_MAX`] bytes of
+    /// entries, but at least one entry.
     pub fn read(&self, range: Range<u64>) -> Result<Vec<LogEntry>, StoreError> {
         self.db.read(range, READ_BYTES_MAX).expect("only its thread takes the database away")
     }
@@ -145,7 +145,8 @@ struct State {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
-    /// Index of the first entry, or the next index to append if the log is empty. `purged < first <= last + 1`.
+    /// Index of the first entry, or the next index to append if the log is empty. Comparing log indexes,
+    /// `purged < first <= last + 1` always holds.
     first: u64,
     /// The last entry, or the last purged one if the log is empty. `purged <= last`.
     last: Option<LogId>,
@@ -346,12 +347,12 @@ impl RaftLogReader<TypeConfig> for LogReader {
 
 impl LogStore {
     /// Reserves a slot in the log thread's queue. The caller can then update the in-memory state and enqueue the write
-    /// with no `await` between the two.
+    /// without an `await`, so it cannot be cancelled between the two.
     async fn place(&self) -> io::Result<mpsc::Permit<'_, Write>> {
         self.queue.reserve().await.map_err(|_| io::Error::other("the thread of the metadata log has ended"))
     }
 
-    /// Increments the number of pending writes that have a waiter. Despite its name, this function does not block.
+    /// Records that a caller waits for one more write to become durable. This function only counts; it does not block.
     fn wait(&self) {
         self.reader.0.progress.waiting.fetch_add(1, Ordering::Release);
     }

@@ -22,7 +22,7 @@ use crate::store::crash_disk::CrashDisk;
 use crate::store::folder::Directory;
 
 const DISK: DiskId = DiskId(7);
-/// Size of the journal. It is small, so that the journal often fills up and is applied to the database.
+/// Size of the journal. It is small, so that it fills up often. Each time it does, its changes move to the database.
 const JOURNAL_BYTES: u64 = 20 * 1024;
 
 /// One simulated disk for each of the log's three files.
@@ -52,8 +52,10 @@ impl Disks {
     /// Simulates a power failure while the log's thread may still be writing. The disks crash one by one, and a crashed
     /// disk silently drops writes, so the order matters:
     ///
-    /// - The mark file crashes first. Otherwise it could mark a record as durable although the journal dropped it.
-    /// - The database crashes last. Otherwise it could drop changes that the journal then overwrites.
+    /// - The mark file, which stores how far the journal is durable, crashes first. Otherwise it could vouch for a
+    ///   record that the journal has dropped.
+    /// - The database crashes last. Otherwise changes could be lost twice: the database would drop them, and the
+    ///   journal would overwrite its own copy.
     fn crash(&self, random: &mut Xoshiro256PlusPlus) -> Self {
         let (mark, journal) = (self.mark.crash(random), self.journal.crash(random));
         Self { database: self.database.crash(random), journal, mark }
@@ -185,7 +187,7 @@ struct Promised {
 }
 
 /// Runs random operations on the log, and crashes at a randomly chosen write of the log thread. After the restart,
-/// nothing that was acknowledged is missing or different, and the vote never goes back.
+/// nothing that was acknowledged is missing or different. The stored vote is no older than the last one saved.
 #[test]
 fn a_crash_at_any_write_loses_nothing_that_was_flushed() {
     let mut lost_unflushed = 0;

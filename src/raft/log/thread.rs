@@ -1,6 +1,6 @@
 //! The writer of the Raft log: takes all queued writes, makes them durable with one flush, and reports the result.
 //!
-//! It has a thread of its own, except in the simulator. Votes and entries go through one queue, so that no entry is
+//! The writer has its own thread, except in the simulator. Votes and entries go through one queue, so that no entry is
 //! durable before the vote that it relies on. Commit index updates and purges are deferred, because no caller waits for
 //! them. They are flushed with the next vote, append or other write that a caller does wait for.
 //!

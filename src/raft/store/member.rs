@@ -34,12 +34,13 @@ use crate::raft::{
 use crate::store::StoreError;
 use crate::store::folder::{Directory, Folder as _};
 
-/// Capacity of a member's proposal queue, and of its queue for other operations. An operation fails if its queue is
-/// full.
+/// The capacity of each of a member's two queues: one for proposals, and one for other operations. An operation fails
+/// if the queue that it needs is full.
 const WAITING_MAX: usize = 65_536;
 /// How long a new member may take to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
-/// The cluster id that all Raft stores use. It keeps stores and Highwater nodes apart even if they share a secret.
+/// The cluster id that all Raft stores use. It keeps a store's members from connecting to the nodes of a Highwater
+/// cluster, even if both use the same secret.
 const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
 /// Schema of the `member` file, which stores the member's id and its last incarnation.
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
@@ -58,8 +59,8 @@ pub(super) enum Order {
     Stop,
 }
 
-/// The state that a member publishes to its handles on a watch channel. The channel closes once the member has stopped
-/// and unlocked its folder.
+/// The state that a member publishes on a watch channel, for the store's handles to read. The channel closes once the
+/// member has stopped and has unlocked its folder.
 pub(super) struct Progress {
     pub version: u64,
     pub failure: Option<Error>,
@@ -339,8 +340,8 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
     }
 }
 
-/// Responds to a member list request during bootstrap. Reads Raft's state directly, because Raft's metrics briefly list
-/// no members after a start.
+/// Sends the list of members to a peer that asks for it during bootstrap. The list comes directly from Raft's state,
+/// because Raft's metrics show no members for a moment after Raft starts.
 async fn tell_members(raft: Raft, call: Incoming) {
     let members = raft.0.group.with_raft_state(|state| {
         let nodes = state.membership_state.effective().nodes();

@@ -1,5 +1,5 @@
-//! A store's state machine, which runs on the member's thread. It is held as a trait object, so that the Raft driver is
-//! not monomorphized for each state machine type.
+//! Holds the state machine of a Raft `Store`. The state machine runs on the thread of the local Raft member. It is held
+//! as a trait object, so that the Raft driver is not monomorphized for each state machine type.
 
 use std::any::Any;
 
@@ -11,7 +11,7 @@ use crate::handle::Result;
 use crate::metadata::envelope::{self, Schema};
 use crate::raft::owner::{Replica, State};
 
-/// A log entry of a store: a list of encoded commands. An entry that only serves reads has none.
+/// The format of a Raft log entry: a list of encoded commands. The list is empty if the entry only serves reads.
 pub(super) const COMMANDS: Schema = Schema { name: "commands of a Raft store", kind: 22, schema: 1 };
 /// Maximum size of an encoded state in bytes.
 const STATE_BYTES_MAX: usize = 1 << 31;
@@ -48,12 +48,12 @@ impl<M: StateMachine> Erased for M {
 
 pub(super) struct Versioned {
     pub machine: Box<dyn Erased>,
-    /// The revision at which a command was last applied or a snapshot was last restored.
+    /// The log position of the last applied command or restored snapshot, whichever came later.
     pub version: u64,
 }
 
 impl Versioned {
-    /// Applies an entry. If this member proposed it, `waiting` has a callback for each of its commands.
+    /// Applies a log entry. If this member proposed the entry, `waiting` has one callback per command in the entry.
     pub fn apply(&mut self, revision: Revision, entry: &[u8], waiting: Vec<Done>) -> Result<(), String> {
         let commands: Vec<Bytes> = envelope::open(COMMANDS, entry).map_err(|error| error.to_string())?;
         let mut waiting = waiting.into_iter();

@@ -96,11 +96,11 @@ pub(super) struct HubState {
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// How many of every 1000 calls are lost. Answers are lost at the same rate.
     pub lost: u32,
-    /// How many of every 1000 answers to proposals are lost.
+    /// How many of every 1000 answers to proposals are lost, in addition to the losses that `lost` causes.
     pub lost_answers: u32,
     /// Whether the next answer to a snapshot chunk is lost.
     pub loses_chunk: bool,
-    /// The node that is cut off from all others as soon as a leadership transfer is requested.
+    /// The network cuts this node off from all others when any node sends the next leadership transfer request.
     pub lost_at_transfer: Option<NodeId>,
     pub delay_ms_max: u64,
     /// Arrival time of the latest message for each `(sender, receiver, priority class)`. It is used to deliver the
@@ -183,7 +183,7 @@ impl Network for Line {
     }
 }
 
-/// What a node's control loop has seen.
+/// The state that a test node has collected from its Raft events.
 #[derive(Default)]
 pub(super) struct Seen {
     pub image: Image,
@@ -196,7 +196,7 @@ pub(super) struct Seen {
 
 pub(super) struct Node {
     pub disk: MemoryDisk,
-    /// The database's write-ahead file. Faults injected into `disk` also affect this file and `journal`.
+    /// The database's write-ahead file. The fields `disk`, `records` and `journal` share their fault flags.
     pub records: MemoryDisk,
     pub journal: MemoryDisk,
     pub folder: PathBuf,
@@ -220,7 +220,7 @@ impl Node {
     }
 }
 
-/// The Raft folder of a test node. It has snapshots in the file system, and the log in memory.
+/// The Raft folder of a test node. It stores snapshots in real files, but keeps the log in memory.
 #[derive(Debug)]
 struct Mixed {
     /// Whether there is no space for snapshots.
@@ -514,7 +514,8 @@ impl World {
         self.commit(node, &take_one()).await;
     }
 
-    /// Waits until all running nodes have the same image, in which `taken` producer ids are reserved.
+    /// Waits until all running nodes have the same metadata image. The number of reserved producer ids in that image
+    /// must equal `taken`.
     pub async fn same(&self, taken: u64) {
         self.until("the nodes differ", |world| {
             world.running().iter().all(|node| world.seen(*node).image.producer_id_next == ProducerId(taken))

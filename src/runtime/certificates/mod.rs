@@ -1,8 +1,8 @@
 //! The certificates of the node's listeners, which are reloaded when the contents of their files change.
 //!
-//! The control core owns them, and a helper thread reads the files. Changes are detected by comparing contents, because
-//! file notifications miss replaced symlinks and mounts. If the new files are unusable, the old certificate stays in
-//! service.
+//! The control core owns the certificates, and a helper thread reads the files. Changes are detected by comparing
+//! contents, because file notifications miss replaced symlinks and mounts. If the new files are unusable, the old
+//! certificate stays in service.
 
 #[cfg(feature = "tls")]
 mod server;
@@ -95,11 +95,11 @@ enum Subject {
 struct Site {
     name: String,
     subject: Option<Subject>,
-    /// The positions of this listener's addresses in each shard's address list.
+    /// The indexes of this listener's addresses in the list of listen addresses. That list is the same on all shards.
     indexes: Vec<u8>,
     settings: Tls,
     loaded: Loaded,
-    /// The digest of the certificate files in use. A reload compares it to detect changes.
+    /// The digest of the certificate files in use. A reload detects changes by comparing it with the files on disk.
     digest: [u8; 32],
     /// Why the last reload failed.
     failure: Option<String>,
@@ -178,13 +178,13 @@ pub(crate) struct Certificates {
     sender: watch::Sender<Vec<Site>>,
     sites: watch::Receiver<Vec<Site>>,
     interval: Duration,
-    /// Maps the index of each listen address to the digest of the certificate files last passed to the shards.
+    /// The digest of the certificate files that the shards last received for each listen address, by address index.
     handed_out: BTreeMap<u8, [u8; 32]>,
 }
 
 impl Certificates {
-    /// Loads the certificates of all listeners. `protocols` is the number of protocols that the embedding program adds.
-    /// The listeners for these protocols use the `security.tls` certificate.
+    /// Loads the certificates of all listeners. A program that embeds this node can serve its own protocols, and
+    /// `protocols` is their number. The listeners for these protocols use the `security.tls` certificate.
     pub fn load(config: &Config, protocols: usize) -> Result<Self, String> {
         let (shared, all) = (&config.security.tls, listeners::of_sessions(config));
         let mut sites = Vec::new();
@@ -221,7 +221,7 @@ impl Certificates {
         move || sites.borrow().iter().find(|site| site.name == ADMIN).map(|site| Arc::clone(&site.loaded.tls))
     }
 
-    /// Starts the task that reloads the files. It ends with the runtime.
+    /// Starts the task that reloads the files periodically. The task stops when the Tokio runtime shuts down.
     pub fn start_reloading(&self) {
         let (sender, interval) = (self.sender.clone(), self.interval);
         tokio::spawn(async move {
@@ -243,7 +243,8 @@ impl Certificates {
         self.sites.changed().await.expect("this holds a sender");
     }
 
-    /// Returns the TLS settings not yet passed to the shards, each with its listen address index.
+    /// Returns the TLS settings that the shards have not received yet. Each comes with the index of the listen address
+    /// that it applies to.
     pub fn news(&mut self) -> Vec<(u8, Arc<ListenerTls>)> {
         let sites = self.sites.borrow();
         let all = sites.iter().flat_map(|site| site.indexes.iter().map(move |&index| (index, site)));

@@ -61,8 +61,8 @@ impl Cluster {
         Joining { member: self.member.clone(), voter: self.may_vote, cluster }
     }
 
-    /// Announces this node and its address to the cluster. This tells the cluster about a changed address. The response
-    /// tells this node whether it was removed from the cluster while it was away.
+    /// Announces this node to the cluster, in case the node's address has changed. The response says whether the node
+    /// was removed from the cluster while it was away.
     pub(super) fn announce(&self) {
         let (Some(peers), State::Running(running)) = (self.peers.clone(), &self.state) else { return };
         let (joining, raft, seeds) = (self.joining(), running.raft.clone(), self.seeds.clone());

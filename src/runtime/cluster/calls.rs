@@ -234,7 +234,7 @@ pub(super) fn raft_member(member: &Member) -> raft::Member {
     raft::Member { disk: member.disk, cluster_addr: show(&member.at) }
 }
 
-/// Returns the address of a member, or `None` if the member is standalone and has no address.
+/// Parses the address of a member. Returns `None` if it is not a `host:port`. A standalone node has no such address.
 pub(super) fn endpoint(cluster_addr: &str) -> Option<Endpoint> {
     HostPort::parse(cluster_addr).map(|at| Endpoint { host: at.host, port: at.port })
 }

@@ -38,8 +38,8 @@ impl Leases {
 }
 
 impl Cluster {
-    /// Returns the input that makes the control core renew its lease. Call this every [`super::LOOK_EVERY`]. A
-    /// standalone node needs no lease, because no other node can lead in its place.
+    /// Returns an `Input::RenewLease`, which tells the control core to renew this node's lease. Call this every
+    /// [`super::LOOK_EVERY`]. A standalone node needs no lease, because no other node can lead in its place.
     pub(super) fn renew_lease(&self) -> Option<Input> {
         let (State::Running(running), Some(_)) = (&self.state, &self.peers) else { return None };
         let (me, status) = (self.member.node, running.raft.status());
@@ -95,8 +95,8 @@ pub(super) fn on_asking(running: &mut Running, call: Incoming) -> Option<Input> 
     Some(Input::LeaseAsked { id, asking, standing })
 }
 
-/// Returns the time since this leader's last contact with a majority of the voters, and with the node `asking`. Returns
-/// `None` if either contact has not happened in this term.
+/// Returns two durations: how long ago this leader last heard from a majority of the voters, and how long ago it last
+/// heard from the node `asking`. Returns `None` if either has not happened in this term.
 fn standing(status: &Status, heard: &BTreeMap<NodeId, Duration>, asking: NodeId) -> Option<Standing> {
     let is_sole_voter = status.voters.iter().eq([&status.node]);
     let quorum_age = if is_sole_voter { Duration::ZERO } else { status.quorum_age? };

@@ -46,8 +46,8 @@ pub(super) struct Members {
     known: BTreeMap<NodeId, raft::Member>,
     /// This node's term as Raft leader, and when its leadership began. `None` if it is not the leader.
     leading: Option<(u64, Clock)>,
-    /// Incremented when this node gains or loses leadership. Results of membership changes from an
-    /// earlier generation are ignored.
+    /// A counter that is incremented when this node gains or loses leadership. The result of a membership change is
+    /// ignored if the change began in an earlier generation.
     generation: u64,
     is_changing: bool,
     /// The term in which this node transferred its leadership.
@@ -431,8 +431,8 @@ impl Members {
     }
 }
 
-/// A member's silence is logged once this many checks have found it silent. One check is not enough, because a member
-/// that has just joined may not have answered yet.
+/// Number of checks in a row that must find a member silent before a warning is logged. One check is not enough,
+/// because a member that has just joined may not have answered yet.
 const SILENT_LOOKS: u32 = 8;
 
 /// Counts the checks that found each member unresponsive, so that an outage and its end are each logged once.
@@ -470,12 +470,12 @@ impl Silences {
     }
 }
 
-/// Estimates how long a peer has been silent, for a peer that has not responded in this term. `leading` is the time
-/// since this node became the leader. For most peers, `led` equals `leading`, and so does the result.
+/// Estimates the length of a peer's silence, if the peer has not responded in this term. `leading` is the time since
+/// this node became the leader, and is the result for most peers.
 ///
-/// For the previous leader, `led` is the age of its last message, so its silence before this term counts too. That
-/// extra time is capped at `patience`. Without the cap, the previous leader would have no time to respond after a long
-/// leaderless period.
+/// `led` equals `leading`, unless the peer is the previous leader. Then `led` is the age of the peer's last message, so
+/// its silence before this term counts too. That extra time is capped at `patience`, the minimum election timeout.
+/// Without the cap, the previous leader would have no time to respond after a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

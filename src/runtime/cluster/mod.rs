@@ -105,7 +105,8 @@ pub(in crate::runtime) struct Cluster {
     waits_for: String,
     tell: mpsc::Sender<TaskResult>,
     told: mpsc::Receiver<TaskResult>,
-    /// Passes operator requests, such as reload, to the program that runs this node. `None` if it accepts none.
+    /// Passes operator requests, such as reload, to the program that runs this node. `None` if the program does not
+    /// accept such requests.
     program: Option<mpsc::Sender<Order>>,
     /// Counts the transaction calls in flight, keyed by `(target node, is_marker)`. Calls that write transaction
     /// markers have their own limit.
@@ -216,7 +217,7 @@ pub(in crate::runtime) enum TaskResult {
         shard: ShardId,
         stream: Option<Stream>,
     },
-    /// The cluster's response after this node announced itself and its address.
+    /// This node announced itself and its address to the cluster, and received this answer.
     Announced(JoinAnswer),
     /// One step of a Raft membership change has succeeded or failed.
     StepDone {
@@ -590,9 +591,9 @@ impl Cluster {
         running.members.look(&running.raft, self.peers.as_ref(), image)
     }
 
-    /// Handles a hint from gossip about another node. If that node is reported dead, the leader immediately checks
-    /// whether the node still responds. If the leader itself is reported dead, the other nodes try to take over from it
-    /// without waiting for their election timeout.
+    /// Handles a hint from gossip about another node. If that node is reported dead, the metadata leader immediately
+    /// checks whether the node still responds. If the dead node is the leader itself, the other nodes try to elect a
+    /// new leader without waiting for their election timeout.
     fn on_hint(&mut self, hint: Hint, image: &Image) -> Vec<Effect> {
         let is_gone = matches!(hint.sign, Sign::Died | Sign::Left);
         #[cfg(feature = "quic")]

@@ -15,7 +15,7 @@ use crate::net::{Class, Incoming, Network as _};
 pub(super) const CALL_ORDER: u16 = 0x0320;
 const ORDER_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// An operator request, such as reload or restart, for the program that runs a node.
+/// An operator request, such as reload or restart. The main thread of the node's process executes it.
 #[derive(Debug)]
 pub struct Order {
     /// The order, in the program's own format.

@@ -13,7 +13,7 @@ use crate::net::auth::{PeerIdentity, Secret};
 use crate::net::peers::{self, Options, Peers};
 use crate::runtime::NodeError;
 
-/// The only calls that may travel as QUIC 0-RTT data, which an attacker can replay. Never add
+/// Only these calls may travel as QUIC 0-RTT data. An attacker can replay such data, so this list must never include
 /// votes, appends, leases or proposals.
 #[cfg(feature = "quic")]
 const EARLY_CALLS: &[u16] = &[crate::control::forming::wire::CALL_WHO];
@@ -75,7 +75,8 @@ impl PeersSetup {
         Ok(Self { listener, secret: current, next, gossip, settings: cluster.clone() })
     }
 
-    /// Starts accepting peer connections. Returns their handle, the receiver of incoming calls, and the gossip setup.
+    /// Starts accepting peer connections. Returns the `Peers` that manages the connections, the receiver of incoming
+    /// calls, and the gossip setup.
     pub(super) fn start(
         self,
         me: PeerIdentity,

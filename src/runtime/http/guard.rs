@@ -1,6 +1,6 @@
 //! Access control for the admin port: TLS, and HTTP Basic authentication of superusers.
 //!
-//! Runs on the control core. Passwords are hashed on helper threads.
+//! This code runs on the control core. Passwords are hashed on helper threads.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,9 +27,9 @@ use crate::metadata::image::Image;
 const HANDSHAKE_RECORD: u8 = 22;
 /// A wrong password is refused after this delay, which slows guessing down.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
-/// The paths that, like the health checks, stay readable without a login on two kinds of restricted port:
-/// - A port with neither TLS nor a login. Other hosts may read nothing else, unless `admin.access` is `open`.
-/// - A loopback port that requires a login by default (see `Guard::is_loopback_login`).
+/// The paths that anyone may read without a login, like the health checks. The list applies in two cases:
+/// - `admin.access` is `auto`, and the port has neither TLS nor a login. All other paths are for local clients only.
+/// - The port listens on loopback and requires a login by default (see `Guard::is_loopback_login`).
 const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];
 
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -42,9 +42,8 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether the port listens on loopback and requires a login by default. With the default `admin.access`, a
-    /// loopback port requires a login if the node has ACLs, or has both SASL and a superuser. Such a port accepts
-    /// passwords without TLS.
+    /// Whether the port listens on loopback and still requires a login, with `admin.access` left at `auto`. That is the
+    /// case if the node has ACLs, or has both SASL and a superuser. Such a port accepts passwords without TLS.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,

@@ -1,6 +1,7 @@
-//! `GET /members` shows the members as this node's gossip sees them. The other routes change this node's gossip keys.
+//! The HTTP routes for gossip. `GET /members` lists the members that this node knows through gossip. The routes under
+//! `/members/keys` change this node's gossip keys.
 //!
-//! These routes run on the control core's thread. Like the routes in `cluster`, they accept changes only from this host
+//! These routes run on the control core's thread. Like the `/cluster` routes, they accept changes only from this host
 //! or from a superuser, and never from a browser. A node changes only its own keys. To rotate a key, follow these
 //! steps, and finish each step on every node before starting the next:
 //!

@@ -42,8 +42,8 @@ use operations::Operation;
 const CONNECTIONS_MAX: usize = 32;
 /// At the connection limit, a connection that has been idle for this long is closed, so that health probes get through.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(1);
-/// Size threshold for large responses, in bytes. After a larger response, the connection does not count as idle,
-/// because a slow client may still be reading.
+/// A connection does not count as idle after a response body of more than this many bytes, because a slow client may
+/// still be reading the response.
 const SENT_AT_ONCE_BYTES: u64 = 64 * 1024;
 /// Maximum size of a request's line and headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
@@ -52,7 +52,7 @@ const HEADERS_MAX: usize = 64;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for a connection's first byte and its TLS handshake.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum lifetime of a connection. It also ends connections whose clients read slowly or not at all.
+/// Maximum lifetime of a connection. This limit also applies if the client reads slowly or not at all.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(300);
 /// Delay after a failed accept, which mostly means that no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -105,8 +105,9 @@ pub(super) async fn serve(
     }
 }
 
-/// Answers the requests of one connection. The counter `steps` is incremented when a request starts and again when it
-/// ends, so it is odd while the connection is busy. `crowded_out` reads it to detect an idle connection.
+/// Answers the requests of one connection. The counter `steps` is odd from the start of a request until its response is
+/// ready. It stays odd if the response body exceeds `SENT_AT_ONCE_BYTES`. The function `crowded_out` reads the counter
+/// to detect an idle connection.
 async fn converse(
     socket: TcpStream,
     client: SocketAddr,

@@ -1,4 +1,5 @@
-//! The HTTP routes used by the operator's CLI commands. Access rules and error format are the same as in `cluster`.
+//! These HTTP routes serve the operator's CLI commands. They have the same access rules and error format as the routes
+//! in the `cluster` module.
 //!
 //! | route | body | effect |
 //! |---|---|---|
@@ -6,7 +7,7 @@
 //! | `/cluster/drain`, `/cluster/undrain` | `{"node": 3}` | marks the node as drained, or clears the mark |
 //! | `/partitions/reassign` | `[{"topic": "t", "partition": 0, "replicas": [1]}]` | starts moves; `null` cancels |
 //! | `/partitions/elect`, `/partitions/elect-unclean` | `[{"topic": "t", "partition": 0}]` | elects leaders |
-//! | `/nodes/order` | `{"node": 3, "order": "reload"}` | passes the order to that node's program |
+//! | `/nodes/order` | `{"node": 3, "order": "reload"}` | passes a command to the program that runs that node |
 //! | `/metadata/backup` | `{}` | answers `{"base64": ...}` with a snapshot of the metadata |
 //! | `/metadata/restore` | `{"base64": ...}` | recreates missing metadata from the snapshot |
 

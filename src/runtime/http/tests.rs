@@ -7,8 +7,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::*;
 use crate::control::ControlStats;
 
-/// Starts the server for a node that answers every request for a snapshot with
-/// `snapshot`. `None` stands for a node that is stopping and gives no answer.
+/// Starts the HTTP server with a fake node behind it. The node always reports `snapshot` as its state. With `None`, the
+/// node gives no answer, as if it were stopping.
 async fn listen(snapshot: Option<Snapshot>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

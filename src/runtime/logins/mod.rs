@@ -38,7 +38,8 @@ use crate::metadata::security::users::{ITERATIONS, Scram, User};
 /// Maximum number of login checks in progress. Further clients are disconnected and have to retry.
 const CHECKS_MAX: usize = 1024;
 /// Minimum time between two read barriers. A barrier commits a no-op metadata entry to bring this node's list of users
-/// up to date. A wrong password triggers a barrier, so the interval also slows down a client that keeps retrying.
+/// up to date. A wrong password triggers a barrier, in case the password has just changed. So the interval also slows
+/// down a client that keeps retrying.
 const CATCH_UP_GAP: Duration = Duration::from_millis(250);
 /// Delay before retrying the proposal that creates the initial user.
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
@@ -58,8 +59,8 @@ pub(super) struct LoginSetup {
 impl LoginSetup {
     /// Reads the initial user's file and the OAuth key file, if configured.
     ///
-    /// The node's stored metadata may be stale, so it cannot show whether the initial user is still needed. The node
-    /// therefore proposes that user at every start. The proposal has no effect if the user is not needed.
+    /// The node later proposes to create the initial user. It does so at every start, because its stored metadata may
+    /// be too stale to show whether that user is needed. The proposal has no effect if the user is not needed.
     pub fn read(config: &Config, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
         let clients = &config.security.clients;
         let file = clients.first_user_file.as_deref();
@@ -102,7 +103,8 @@ pub(super) struct Logins {
 }
 
 impl Logins {
-    /// Sets up login checking. If an initial user or an OAuth issuer is configured, starts its background work.
+    /// Sets up login checking. Starts background tasks that create the initial user and periodically load the OAuth
+    /// issuer's keys, each only if configured.
     pub fn start(setup: LoginSetup, images: watch::Receiver<Arc<Image>>) -> Self {
         let checker = Rc::new(Checker {
             is_alone: setup.is_alone,

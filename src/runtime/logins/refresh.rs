@@ -25,8 +25,9 @@ impl Refresh {
         Self { gap, waiters: Semaphore::new(WAITERS_MAX), last: Mutex::default() }
     }
 
-    /// Runs `update` and returns its result. If another caller starts an update while this call is waiting, this call
-    /// returns that update's result instead. The result never comes from an update that began before this call.
+    /// Waits for its turn, runs `update` and returns the result. If another caller starts an update during the wait,
+    /// this call skips `update` and shares that caller's result. The result never comes from an update that began
+    /// before this call.
     pub async fn run(&self, update: impl Future<Output = Result<(), String>>) -> Result<(), String> {
         let _place =
             self.waiters.try_acquire().map_err(|_| format!("{WAITERS_MAX} logins wait for it already"))?;

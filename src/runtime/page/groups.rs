@@ -27,7 +27,8 @@ impl Page {
         off_core(move || json!({ "groups": all.rows(), "missing": all.missing }).to_string()).await
     }
 
-    /// Returns a group with one page of its partitions, the largest lag first, or `None` if no node reports the group.
+    /// Renders a group as JSON, or returns `None` if no node reports the group. The JSON lists one page of the group's
+    /// partitions, largest lag first. `skip` is the number of partitions before that page.
     pub async fn group(&self, name: &str, skip: usize) -> Option<String> {
         let one = self.gather(Some(name.to_owned())).await;
         off_core(move || one.detail(skip)).await

@@ -41,9 +41,9 @@ use crate::net::{CallError, Class, Incoming, Network as _};
 
 /// How long the overview waits for a node. It is short, so that the page soon names a node that has stopped answering.
 const OVERVIEW_TIME_MAX: Duration = Duration::from_secs(1);
-/// How long other views wait for a node.
+/// How long the admin page waits for a node's answer in every view except the overview.
 const QUERY_TIME_MAX: Duration = Duration::from_secs(3);
-/// Capacity of the queue of calls to other nodes. Views wait while it is full.
+/// The capacity of the queue of calls to other nodes. While it is full, new queries wait for room.
 const CALLS_MAX: usize = 64;
 /// Number of rows on one page of a list of partitions.
 const ROWS_MAX: usize = 100;

@@ -1,4 +1,4 @@
-//! Describes each of a cluster's problems in plain text, with the commands that fix it. This code is pure.
+//! Describes each of a cluster's problems in plain text, with the commands that fix it. This code does no I/O.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -10,9 +10,9 @@ use super::topics::Health;
 use crate::config::{AdminAccess, Config};
 use crate::metadata::image::{Image, PartitionState, Topic};
 
-/// An in-sync follower that has lagged for this long is slow.
+/// An in-sync follower is reported as slow once its lag reaches this many microseconds.
 const SLOW_US: u64 = 1_000_000;
-/// A core that is busy for this fraction of the time is saturated.
+/// A core is reported as saturated if it is busy for at least this fraction of the time.
 const SATURATED: f32 = 0.9;
 /// A warning is shown when the free fraction of a disk is below this value. Below `DISK_CRITICAL`, the problem is shown
 /// as critical.
@@ -118,7 +118,7 @@ pub struct Facts<'a> {
     pub image: &'a Image,
     pub nodes: &'a [Node],
     pub has_controller: bool,
-    /// Why this node is not ready.
+    /// The reason why this node is not ready, if there is one.
     pub waits_for: Option<&'a str>,
     pub addresses: &'a Addresses,
 }

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::net::body::Schema;
 use crate::runtime::cluster::CALL_QUERY;
 
-/// The schema of queries and answers. Bump it when any of their types changes. The page shows no statistics for a node
-/// with a different schema.
+/// The schema of queries and answers. Increase its `schema` number when any query or answer type changes. The admin
+/// page shows no statistics for a node with a different number.
 pub const SCHEMA: Schema = Schema { name: "page query", kind: CALL_QUERY, schema: 1 };
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -89,7 +89,7 @@ pub struct CoreDetail {
 pub struct ReplicaFigures {
     pub shard: ShardId,
     pub state: Replica,
-    /// The log's growth in records per second. `bytes_in` is the same rate in bytes.
+    /// The log's growth in records per second. `bytes_in` is its growth in bytes per second.
     pub records_in: f32,
     pub bytes_in: f32,
 }
@@ -128,7 +128,8 @@ impl TopicFigures {
 pub struct GroupFigures {
     pub name: String,
     pub state: String,
-    /// The committed offsets, or `None` if they cannot be read now or the answer has reached its limit of offsets.
+    /// The group's committed offsets. `None` if they cannot be read now, or if earlier groups in the same answer have
+    /// used up the limit on offsets.
     pub offsets: Option<Vec<(PartitionId, u64)>>,
 }
 

@@ -97,7 +97,8 @@ impl Page {
         .await
     }
 
-    /// Returns a topic with its settings and one page of its partitions, or `None` if there is no such topic.
+    /// Returns JSON with a topic's summary, its settings and one page of its partitions. Returns `None` if there is no
+    /// such topic.
     pub async fn topic(&self, name: &str, skip: usize, only_unhealthy: bool) -> Option<String> {
         let image = self.local.image();
         let topic = Arc::clone(image.topic(name)?);

@@ -59,8 +59,8 @@ pub(in crate::runtime) use self::names::Names;
 pub(in crate::runtime) use self::socket::Port;
 pub use self::socket::bind;
 
-/// Maximum number of datagrams handled before timers run. The socket buffer holds fewer datagrams than this, so its
-/// whole backlog is handled first.
+/// Maximum number of datagrams handled before timers run. This is more than the socket buffer can hold, so every
+/// datagram that was already waiting is handled before the timers.
 const TURN_DATAGRAMS_MAX: usize = 8192;
 /// Maximum number of datagrams that are handled before the resulting outputs are sent.
 const BATCH_DATAGRAMS_MAX: usize = 64;

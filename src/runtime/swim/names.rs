@@ -1,7 +1,8 @@
 //! Resolves a list of host names on demand. Each request causes a fresh lookup, and only one lookup runs at a time.
 //! Lookups back off while a name fails to resolve.
 //!
-//! This code runs on the control core. The resolver of the operating system blocks, so it runs on another thread.
+//! This code runs on the control core. Only the calls to the operating system's resolver run on another thread, because
+//! they block.
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock")]
 

@@ -20,7 +20,7 @@ const RECEIVE_BYTES: usize = 1 << 20;
 /// A bound socket, which gossip may share with QUIC.
 pub(in crate::runtime) struct Port {
     pub udp: UdpSocket,
-    /// The socket wrapper that is shared with QUIC. If it is set, datagrams are received through it instead of `udp`.
+    /// This is set once QUIC shares the socket. Gossip then receives its datagrams from here, not from `udp`.
     #[cfg(feature = "quic")]
     shared: Option<Arc<SharedSocket>>,
 }

@@ -165,8 +165,8 @@ async fn a_wildcard_address_is_refused() {
     assert!(refused.err().unwrap().to_string().contains("cannot be told to others"));
 }
 
-/// A proxy that forwards datagrams to one member and keeps a copy of
-/// each. Members tell others the proxy's address instead of their own.
+/// A proxy that forwards datagrams to one member and keeps a copy of each. The member advertises the proxy's address as
+/// its own.
 struct Tap {
     socket: UdpSocket,
     /// The member that gets the datagrams.
@@ -174,8 +174,9 @@ struct Tap {
 }
 
 impl Tap {
-    /// Forwards all waiting datagrams, and copies them to `record`. Each datagram is sent from its sender's proxy, so
-    /// that it appears to come from the sender's advertised address. `by` maps member addresses to proxy sockets.
+    /// Forwards all waiting datagrams, and copies them to `record`. `by` maps each member's real address to the socket
+    /// of its proxy. A datagram from a member is forwarded through that socket, so it appears to come from the address
+    /// that the member advertises.
     fn carry(&self, by: &[(SocketAddr, &UdpSocket)], record: &mut Vec<(SocketAddr, Vec<u8>)>) {
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         while let Ok((len, from)) = self.socket.recv_from(&mut buffer) {

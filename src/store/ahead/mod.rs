@@ -187,8 +187,9 @@ impl<B: StorageBackend> Ahead<B> {
 /// Replays the last round (pass through the write-ahead file) into the database file.
 ///
 /// # Errors
-/// When a flushed record is unreadable. The first record of a round is too small to be torn: a power failure leaves
-/// either its old or its new version intact. An unreadable first record therefore counts as damage.
+/// When a flushed record is unreadable. Each round begins with an empty record, which overwrites that of the previous
+/// round. It is too small to be torn by a power failure, so one of the two must be intact. An unreadable first record
+/// therefore counts as damage.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

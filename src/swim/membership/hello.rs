@@ -1,5 +1,5 @@
-//! The challenge-response handshake. A newly started peer process (a "boot") echoes a challenge to prove that its
-//! datagrams are not replays. This module also sends join requests to the seeds.
+//! Runs the challenge-response handshake, and sends join requests to the seeds. A newly started peer process echoes a
+//! challenge to prove that its datagrams are not replays. The code calls each run of a process a "boot".
 //!
 //! This module runs on the control core and is pure. Like a SYN cookie, a challenge is computed from the sender's
 //! identity, a local secret and the time. So no state is kept for senders that never answer.
@@ -33,13 +33,14 @@ pub(crate) struct Hello {
     /// Nonces of the pending join requests, oldest first.
     asked: Vec<u128>,
     due: Option<Instant>,
-    /// Sequence number of the last datagram sent to an unknown peer process. New sessions continue from this number.
+    /// The sequence number of the last datagram sent to any peer process that has no session yet. A new session counts
+    /// on from here, so that its peer never sees a number twice.
     number: u64,
     nonces: u64,
     greeted: Vec<Greeted>,
     greetings: u64,
-    /// The last challenge response accepted from each peer process. The key is `(member id, boot id)`, and the value is
-    /// `(challenge period, sequence number)`. To rule out replays, a new response must have a higher sequence number.
+    /// Maps each peer process, `(member id, boot id)`, to the `(challenge period, sequence number)` of its last
+    /// accepted response to a challenge. To rule out replays, a new response must have a higher sequence number.
     proven: Map<(Id, u64), (u64, u64)>,
 }
 
@@ -224,7 +225,8 @@ impl Membership {
         Duration::from_nanos((nanos / 2 + below(&mut self.rng, nanos / 2 + 1)) as u64)
     }
 
-    /// Responds to a join request with a challenge. A join request names no receiver, so any member can accept it.
+    /// Responds to a join request with a challenge. Unlike other datagrams, a join request is not addressed to a
+    /// particular member id, so any member can answer it.
     pub(crate) fn on_join(
         &mut self,
         now: Instant,
@@ -323,8 +325,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Sends this member's record to a peer that has passed its challenge. If the member table still holds a record of
-    /// that peer under a different boot id, sends that record too.
+    /// Sends the local member's record to a peer that has passed the handshake. If the peer has restarted, the member
+    /// table may still hold the record from its earlier run. That record is then sent too.
     pub(crate) fn welcome(&mut self, peer: Peer) {
         auth::begin(&mut self.packet);
         Message::Records.write(&mut self.packet);
@@ -341,7 +343,7 @@ impl Membership {
     }
 
     /// Looks up a datagram's sender again, after the datagram's membership updates have been applied. The updates may
-    /// have added the sender to the member table, or recorded that it restarted.
+    /// have added the sender to the member table, or recorded a restart of the sender.
     pub(crate) fn settled(&self, peer: Peer, id: Id, boot: u64) -> Option<Peer> {
         match peer {
             Peer::Member(slot) => self.members.same(slot, id).then_some(peer),

@@ -1,4 +1,4 @@
-//! [`Membership`]: the state of one member, and the dispatch of its inputs.
+//! [`Membership`] holds the state of one member, and passes each input to its handler.
 //!
 //! This module runs on the control core and is pure.
 
@@ -84,7 +84,8 @@ pub struct Membership {
     pub(crate) picked: Vec<Slot>,
 }
 
-/// The other end of a datagram: a member, or a peer that has echoed a challenge but is not a member yet.
+/// The sender or receiver of a datagram. It is either a member, or a process that has passed the challenge-response
+/// handshake but is not a member yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Peer {
     Member(Slot),
@@ -216,7 +217,8 @@ impl Membership {
         self.foreign_key.take()
     }
 
-    /// Returns Lifeguard's local health, from 0 (healthy) to 8 (worst).
+    /// Returns the local health score, from 0 (healthy) to 8 (worst). As in the Lifeguard extension of SWIM, the score
+    /// grows with each sign that this member itself is slow.
     pub fn local_health(&self) -> u32 {
         self.health.value()
     }
@@ -261,7 +263,8 @@ impl Membership {
         self.on_body(now, peer, opened.body)
     }
 
-    /// Returns the datagram's sender, or `None` if the sending process is unknown. Rejects replays.
+    /// Returns the datagram's sender, and rejects replays. Returns `None` if the sender must first pass the handshake,
+    /// for example because it has restarted.
     fn session_of(&mut self, opened: &auth::Opened<'_>) -> Result<Option<Peer>, Reject> {
         let slot = self.members.find(opened.from).filter(|slot| {
             let member = self.members.get(*slot);

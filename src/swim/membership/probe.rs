@@ -167,9 +167,9 @@ impl Membership {
         ends_at
     }
 
-    /// Returns the next target of a regular probe. Skips a suspect when probing it could not shorten its suspicion
-    /// timeout: either this member has already accused it, or the suspicion is fully confirmed. A skipped suspect is
-    /// sent a notice of the suspicion instead.
+    /// Returns the next target of a regular probe. A suspect is skipped if one more failed probe would not shorten its
+    /// suspicion timeout. That is the case if this member has already raised or confirmed the suspicion, or if the
+    /// timeout is at its minimum. A skipped suspect is sent a notice of the suspicion instead.
     fn next_in_turn(&mut self) -> Option<Slot> {
         let limits = self.limits();
         for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {
@@ -240,7 +240,7 @@ impl Membership {
     }
 
     /// Returns the penalty that a failed probe adds to the local health score: 1, plus 1 for each relay that sent no
-    /// nack. The extension `fair_health` can reduce this.
+    /// nack. The penalty can be lower if the `fair_health` option is on.
     fn blame(&self, probe: &Probe) -> u32 {
         let suspicion = self.members.get(probe.slot).suspicion.as_ref();
         let shared = suspicion.is_some_and(|suspicion| suspicion.is_shared(self.id));

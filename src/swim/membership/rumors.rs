@@ -1,7 +1,7 @@
 //! Applies membership updates ("news") from other members, and gossips them on.
 //!
 //! This module runs on the control core and is pure. An accusation is a claim that a member is suspect, dead or has
-//! left. Its effect depends on the incarnation that it names, compared with the locally known one:
+//! left. It names an incarnation of that member. The local member compares this with the incarnation that it knows:
 //!
 //! - Same incarnation: the accusation is applied.
 //! - Older incarnation: the local member gossips the accused member's current state.
@@ -60,8 +60,8 @@ impl Allowance {
     }
 }
 
-/// The effects so far of the updates in one datagram. It counts the members added, and notes whether the local member
-/// was accused and whether the sender was asked for a record.
+/// Tracks what one datagram's updates have caused so far: how many new members they announced, whether they accused the
+/// local member, and whether the local member has asked the sender for a member's record.
 #[derive(Default)]
 struct Effects {
     new_members: usize,
@@ -179,7 +179,7 @@ impl Membership {
     }
 
     /// Queues an update about a member for gossip. `merge` is true if the update came from anti-entropy. Such an update
-    /// needs no gossip, so it is queued only if it replaces an older update about the same member.
+    /// normally needs no gossip. But if an older update about the member is still queued, the new one replaces it.
     fn pass_on(&mut self, now: Instant, slot: Slot, merge: bool) {
         if merge {
             // Older news of the member may be queued, and has to be replaced.
@@ -192,7 +192,7 @@ impl Membership {
         self.arm_gossip(now);
     }
 
-    /// Begins the session of a member that is new or has restarted.
+    /// Sets up the sequence numbers and handshake state for a member that is new or has restarted.
     fn begin_session(&mut self, slot: Slot) {
         let (id, boot) = (self.members.get(slot).id, self.members.get(slot).boot);
         let doubted = self.members.is_retired(boot);

@@ -20,8 +20,7 @@ const USUAL_INTERVALS: u32 = 2;
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// The time up to which silence has already been added to the suspicion deadlines. This keeps the same silence from
-    /// being counted twice.
+    /// Silence before this time has already extended the suspicion deadlines, and must not be counted again.
     waited: Instant,
 }
 
@@ -41,8 +40,8 @@ impl Silence {
         self.waited = self.waited + by;
     }
 
-    /// Returns the duration of silence since the last call, which the caller adds to the suspicion deadlines. Silence
-    /// starts to count after the grace period `usual`. One unbroken silence adds no more than `most` in total.
+    /// Returns how much silence has built up since the last call. The caller extends the suspicion deadlines by this
+    /// amount. A silence counts only after it has lasted for `usual`, and then for no longer than `most`.
     fn wait(&mut self, now: Instant, usual: Duration, most: Duration) -> Duration {
         let start = self.heard + usual;
         let from = self.waited.max(start);
@@ -56,8 +55,8 @@ impl Silence {
 }
 
 impl Membership {
-    /// Whether no datagram has arrived since `then`. Returns `false` once the silence has lasted so long that the other
-    /// members are presumed dead.
+    /// Returns `true` if no datagram has arrived since the time `then`. A very long silence is the exception: the other
+    /// members are presumed dead, and the result is `false`.
     pub(crate) fn is_silent_since(&self, then: Instant, now: Instant) -> bool {
         let heard = self.silence.heard;
         self.counts_silence() && heard < then && now < heard + self.usual_silence() + self.longest_silence()

@@ -7,8 +7,8 @@
 //! - The peer replies with pages that list its members in the buckets that differ.
 //! - The initiator requests the records that it lacks, and sends the records that the peer lacks.
 //!
-//! Anti-entropy does not spread deaths. Instead, a member that is listed as dead is notified directly, so that it can
-//! refute the claim if it is alive.
+//! Anti-entropy does not tell the peer which members are dead. If the peer lists a member that the local table marks as
+//! dead, that member is notified directly. It can then refute the claim if it is alive.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ use crate::wire::{self, BUCKETS, Message, Numbers, PAGE_ENTRY_BYTES, PAGE_FIXED_
 const PAGES_MAX: usize = 4;
 /// Maximum number of datagrams of member records sent in response to one `Page` or `Pull` message.
 const RECORD_DATAGRAMS_MAX: usize = 10;
-/// Minimum number of ping intervals between anti-entropy rounds while a few updates are queued for gossip. In that case
-/// gossip is likely to reconcile the tables sooner than anti-entropy would.
+/// Minimum number of ping intervals between anti-entropy rounds when the gossip queue is short but not empty. In that
+/// case gossip is likely to reconcile the tables sooner than anti-entropy would.
 const PATIENCE_INTERVALS: u32 = 10;
 const FEW_NEWS: usize = 16;
 

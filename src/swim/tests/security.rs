@@ -15,7 +15,8 @@ fn rejected(member: &Membership, reject: Reject) -> u64 {
     member.stats().rejected[reject as usize]
 }
 
-/// Returns a datagram from member `from` to member `to` with sequence number `number`, sealed with the right key.
+/// Builds a datagram from member `from` to member `to` by hand, so that a test can choose its sequence number and body.
+/// The datagram is authenticated with the cluster's real key.
 fn forged(net: &mut Net, from: usize, to: usize, number: u64, body: &[u8]) -> Vec<u8> {
     let (id, boot) = (net.node(to).id, net.node(to).boot);
     let mut bytes = Vec::new();
@@ -162,8 +163,7 @@ fn rule_3_checks_go_from_cheap_to_dear_and_at_most_one_mac_is_computed() {
     assert_eq!(&mac.finalize().into_bytes()[..16], tag);
 }
 
-/// Evaluates to `true` if the type implements the trait. Otherwise it evaluates to `false`, where a trait bound would
-/// fail to compile.
+/// Evaluates to whether the type implements the trait. Unlike a trait bound, this compiles even if the answer is no.
 macro_rules! has_trait {
     ($type:ty: $bound:path) => {{
         struct Ask<T: ?Sized>(std::marker::PhantomData<T>);

@@ -1,4 +1,4 @@
-//! Locates the batches of an adopted segment (a journal file that is reused as a segment). Pure.
+//! Locates the batches of an adopted segment (a journal file that is reused as a segment). This module does no I/O.
 //!
 //! Readers see the segment as a *view*: a virtual file in the ordinary segment format. A *layout* maps the view to the
 //! journal file. It lists *extents*: runs of consecutive journal chunks, each fetched with one disk read.
@@ -50,7 +50,7 @@ impl Layout {
         Self { header, extents: Vec::new() }
     }
 
-    /// Returns `(end offset, length of the virtual segment file)`.
+    /// Returns the segment's end offset, and the length of its view (the virtual file that readers see).
     pub(super) fn end(&self) -> (Offset, u64) {
         self.extents.last().map_or((self.header.name.base, FIRST_FRAME), |e| (e.offsets.end, e.in_view.end))
     }
@@ -88,7 +88,7 @@ impl Layout {
         }
     }
 
-    /// Returns the metadata that the segment had when its journal file was hard-linked.
+    /// Returns the metadata that the segment had at its adoption, when the journal file became this segment.
     pub fn segment(&self) -> SegmentMeta {
         let SegmentHeader { name, begun_ms } = self.header;
         let (end, bytes) = self.end();

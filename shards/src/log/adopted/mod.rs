@@ -1,4 +1,5 @@
-//! Adopted segments: full journal files that are hard-linked into a partition's folder as segments. Pure.
+//! An adopted segment is a full journal file that is hard-linked into a partition's folder as a segment. This module
+//! does no I/O.
 //!
 //! The journal is the write-ahead log that all partitions of a shard share. An adopted file keeps the journal's format,
 //! and may hold batches of other partitions.
@@ -23,8 +24,8 @@ use super::disk::{ADOPTED, FileNo};
 /// Returns the `generation` part of an adopted segment's file name. The value identifies the journal file behind the
 /// segment: it is a CRC of the three arguments, with the `ADOPTED` bit set.
 ///
-/// Every chunk in a journal file has the same three fields in its header. A reader can therefore recompute the value,
-/// and reject chunks that belong to another file.
+/// The header of every chunk in the file also holds `journal`, `incarnation` and `file`. A reader can therefore
+/// recompute the generation, and reject chunks that belong to another file.
 pub(super) fn generation(journal: u64, incarnation: u64, file: FileNo) -> u32 {
     let origin = [journal, incarnation, file.0].map(u64::to_be_bytes);
     ADOPTED | crc_fast::crc32_iscsi(origin.as_flattened())

@@ -1,4 +1,5 @@
-//! Extracts and fully verifies one partition's batches from a journal file that serves as a segment. Pure.
+//! Extracts and fully verifies one partition's batches from a journal file that the partition has adopted as a segment.
+//! This module does no I/O.
 
 use std::ops::Range;
 
@@ -36,7 +37,7 @@ impl ChunkScan {
     }
 
     /// Scans `window`, a piece of the file that starts at [`Self::position`]. Calls `found` for each batch that belongs
-    /// to the segment. The first argument of `found` is the byte range, in the file, of the chunk that holds the batch.
+    /// to the segment. The range passed to `found` says which bytes of the file hold the batch's whole chunk.
     pub fn scan(
         &mut self,
         mut window: Bytes,

@@ -1,5 +1,5 @@
-//! Presents adopted segments (hard-linked journal files) and their indexes as virtual files in the
-//! ordinary format. Pure.
+//! Presents adopted segments (hard-linked journal files) and their indexes as virtual files in the ordinary format. A
+//! *layout* maps byte ranges of the virtual segment file to the journal file. This module does no I/O.
 //!
 //! The journal file is read in *extents*, which are runs of consecutive chunks. One read request may need several disk
 //! reads. These run one after another, all under the request's `OpNo`. Cached extents never become stale, because
@@ -60,7 +60,7 @@ enum Awaited {
     Layout {
         len: u32,
     },
-    /// A read that is part of a scan of the segment. The scan rebuilds a missing or damaged layout.
+    /// The layout is missing or damaged, so the segment is being scanned to rebuild it. This is the scan's next read.
     Scan {
         scan: ChunkScan,
         layout: Layout,
@@ -104,8 +104,8 @@ impl Views {
         }
     }
 
-    /// Starts `op`. Only reads of an adopted segment (a hard-linked journal file) or its index are translated; other
-    /// operations pass through unchanged.
+    /// Starts `op`. If it reads an adopted segment (a hard-linked journal file) or its index, it is served from the
+    /// virtual file. Any other operation passes through unchanged.
     pub fn begin(&mut self, op: DiskOp) -> Progress {
         let DiskOp::Read {
             op: number,

@@ -1,4 +1,4 @@
-//! The on-disk format of a checkpoint file. Pure.
+//! This module defines the on-disk format of a checkpoint file. It does no I/O.
 //!
 //! The file consists of a header, one record for each log in any order, and a trailer. Numbers of
 //! fixed length are big-endian.
@@ -358,8 +358,8 @@ impl Checkpoint {
     }
 }
 
-/// Returns the CRC stored at index `at` of `bytes`, or `None` if it is wrong. CRCs are chained: for the computation,
-/// the four bytes at `at` are replaced with `before`, the previous CRC in the file.
+/// Verifies the CRC in `bytes[at..at + 4]`. Returns the CRC, or `None` if it is wrong. CRCs are chained: each is
+/// computed with the file's previous CRC in its own place. `before` is that previous CRC.
 fn check(bytes: &[u8], at: usize, before: u32) -> Option<u32> {
     let digest_of = |parts: [&[u8]; 3]| {
         let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);

@@ -1,4 +1,4 @@
-//! A shard's checkpoint: the state of its segments, and the position where journal replay starts. Pure.
+//! A shard's checkpoint records the state of its segments, and where journal replay starts. This module does no I/O.
 //!
 //! `format.rs` defines the file format. [`Encoder`] writes a checkpoint one log at a time, and [`Checkpoint::parse`]
 //! reads it back.
@@ -35,11 +35,10 @@ pub struct Checkpoint {
 pub struct LogState {
     /// The partition that the log belongs to.
     pub partition: PartitionId,
-    /// The journal position up to which this log's entries have been applied to its segments, inclusive. The segments
-    /// reflect no later entry.
+    /// The segments reflect this log's journal entries up to and including this position, and no later entry.
     pub moved: Lsn,
-    /// The journal position at which `high_watermark`, `epochs`, `producers`, `superseded` and `ledger` were captured.
-    /// They reflect the log's entries up to and including this position. `moved <= noted`.
+    /// The fields `high_watermark`, `epochs`, `producers`, `superseded` and `ledger` reflect this log's journal entries
+    /// up to and including this position. It is never before `moved`.
     pub noted: Lsn,
     /// Log start offset; `start <= end`. It may lie inside the first segment.
     pub start: Offset,
@@ -78,7 +77,7 @@ pub struct ProducerState {
 pub struct Superseded {
     /// The producer whose state was replaced.
     pub id: ProducerId,
-    /// Base offset of the batch that replaced the state.
+    /// Base offset of the batch that changed the producer's state.
     pub by: Offset,
     /// The state to restore if the batch is truncated; `None` if the producer was unknown before the batch.
     pub before: Option<ProducerState>,

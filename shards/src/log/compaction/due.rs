@@ -1,4 +1,4 @@
-//! Decides whether a log is due for compaction, and which part of the log to compact. Pure.
+//! Decides whether a log is due for compaction, and which part of the log to compact. This module is pure.
 
 use super::super::segment::SegmentMeta;
 use crate::ids::Offset;
@@ -45,9 +45,9 @@ pub struct Due {
 /// The compactable part ends at the first segment that extends past `stable`, or that has a record younger than the
 /// minimum compaction lag. That segment is excluded.
 ///
-/// As in Kafka, a record with a future timestamp counts as young, and could block compaction forever. So if a segment's
-/// max timestamp is implausible, the caller first replaces it with the latest time at which the segment's last record
-/// can have arrived.
+/// As in Kafka, a record with a future timestamp counts as young, and could block compaction forever. The caller
+/// prevents this. If a segment's max timestamp is missing or too far in the future, the caller replaces it with an
+/// upper bound on the time of the segment's last write.
 pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
     if !config.compact {
         return None;

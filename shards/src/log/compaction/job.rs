@@ -1,4 +1,5 @@
-//! Runs a compaction job: two passes over the segments, with one disk operation at a time. Pure.
+//! Runs a compaction job: two passes over the segments, with one disk operation at a time. This module only requests
+//! the operations and does no I/O itself.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -53,7 +54,7 @@ pub struct Cleaning {
     is_cancelled: bool,
     scratch: Scratch,
     /// Whether an earlier batch was copied uncompacted because it could not be read or rewritten. Such a batch may hold
-    /// older values of any key.
+    /// an old value of any key, so the job must not remove any later tombstone that lies in the dirty range.
     is_behind_whole: bool,
     /// The remaining rate-limit budget, in bytes. It goes negative if a step overspends. The job then waits for more
     /// credit.
@@ -87,8 +88,7 @@ struct Source {
     window: Bytes,
     /// Position in the file at which `window` begins.
     window_at: u64,
-    /// Size of the largest frame so far that did not fit into the read buffer, in bytes. Later reads ask for at least
-    /// this much.
+    /// Minimum size of the next reads, in bytes. It grows when a frame does not fit into the read buffer.
     need: usize,
     /// End offset of the last batch that was read.
     end: Offset,

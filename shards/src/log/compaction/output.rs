@@ -1,4 +1,5 @@
-//! Writes a new segment: its frames, its index, and the syncs that make them durable in the right order. Pure.
+//! Writes a new segment: its frames, its index, and the syncs that make them durable in the right order. This module
+//! only queues the disk operations and does no I/O itself.
 
 use std::collections::VecDeque;
 

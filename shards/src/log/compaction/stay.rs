@@ -1,4 +1,4 @@
-//! Decides which records of a batch are kept, and makes the new batch. Pure.
+//! Decides which records of a batch compaction keeps, and builds the new batch. This module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::transaction::ledger::Ledger;
 #[derive(Debug)]
 pub(super) struct Rule {
     pub keys: KeyMap,
-    /// The part of the log that no earlier job has processed. Its keys are in `keys`.
+    /// The part of the log that no earlier job has processed. The map `keys` was built from the records in this range.
     pub dirty: std::ops::Range<Offset>,
     pub now_ms: i64,
     pub tombstone_ms: i64,
@@ -24,12 +24,12 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
-    /// Producers for which the second pass has kept transactional records, but has not yet reached the commit or abort
-    /// marker. That marker must be kept too.
+    /// The producers that still need a commit or abort marker in the output. The second pass has kept some of their
+    /// transactional records, so it must also keep the marker when it gets there.
     pub unmarked: BTreeSet<ProducerId>,
 }
 
-/// What the second pass does with a batch.
+/// What happens to a batch in compaction's second pass, which writes the new segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
     /// The batch is copied unchanged, because this job has nothing to remove from it or rewrite.

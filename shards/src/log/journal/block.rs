@@ -12,14 +12,14 @@ use crate::log::disk::SECTOR;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// Free space that the current block needs for a new chunk to start in it, in bytes. This minimum avoids undersized
-/// chunks. If the chunk's maximum length is smaller, that length is the minimum instead.
+/// Minimum free space for starting a new chunk in the current block, in bytes. This avoids undersized chunks. A chunk
+/// whose maximum length is below this value needs only that length to be free.
 const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of full blocks that are kept for reuse. Reuse avoids the page faults of a fresh allocation, which
 /// cost more than copying the batches into the block.
 const USED_MAX: usize = 1024;
-/// Target size of the reuse pool, in blocks. While the pool is larger, each switch to another block also frees one
-/// unreferenced block.
+/// Number of blocks above which the reuse pool shrinks. Above it, one unreferenced block is freed each time the current
+/// block is replaced.
 const FREE_MAX: usize = 32;
 /// Maximum number of blocks that a search of the reuse pool checks, oldest first. If only the oldest block were
 /// checked, a slow reader could prevent all reuse by holding that block.

@@ -128,8 +128,8 @@ pub(super) struct FileHeader {
     pub oldest: FileNo,
     /// Sequence number of the file's first chunk.
     pub first: u64,
-    /// The journal's incarnation when this header and the file's first chunk were written. The incarnation increases
-    /// with each restart.
+    /// The journal's incarnation, a number that increases with each restart. This is the value that it had when this
+    /// header and the file's first chunk were written.
     pub incarnation: u64,
 }
 

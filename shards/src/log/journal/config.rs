@@ -1,4 +1,4 @@
-//! The settings of a journal. Pure.
+//! The settings of a journal. This module does no I/O.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ pub struct JournalConfig {
     /// The shard that owns the journal.
     pub shard: ShardId,
     /// The id to use if a new journal is created. Recovery checks the id in each header to reject files of another
-    /// journal. The driver picks the id at random, so that a client cannot craft records that look like a chunk header.
+    /// journal. The driver picks the id at random. A client thus cannot guess it, and cannot craft records that
+    /// recovery would mistake for a chunk header.
     pub new_journal: u64,
     /// Size of a journal file in bytes, a multiple of [`SECTOR`].
     pub file_bytes: u64,

@@ -1,7 +1,7 @@
 //! The files of a running journal: which are needed, which can be reused, and which is created next.
 //!
-//! This module is pure and owned by the writer. File numbers only grow. At any time, at most one file is being created
-//! and one removed. A file goes through these states:
+//! This module is pure and owned by the writer. File numbers only grow. At most one file creation and one file removal
+//! are in progress at a time. A file goes through these states:
 //! - *ready*: chunks may be written to it.
 //! - *begun*: it holds a chunk.
 //! - *spare*: recovery no longer needs it. It will be recycled under a new number, or removed.
@@ -11,9 +11,9 @@
 //! come back as a spare under its old number. After a restart, this module no longer knows which files were adopted. As
 //! a safeguard, the disk driver refuses to recycle any file that has a second hard link.
 //!
-//! Each file header has a field `oldest`: the oldest file that was still needed when the header was written. If there
-//! is no checkpoint, recovery starts at that file, and reports data loss if the file is missing. A spare must therefore
-//! stay until a durable header has an `oldest` greater than the spare's number. Only then is the spare recycled or
+//! Each file header has a field `oldest`: the number of the oldest file that was still needed when the header was
+//! written. If there is no checkpoint, recovery starts at that file, and reports data loss if the file is missing. A
+//! spare must therefore stay until a durable header names a later file as `oldest`. Only then is the spare recycled or
 //! removed. If a removed file reappears after a crash, it becomes a spare again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -43,8 +43,8 @@ pub(super) struct Begun {
 
 #[derive(Debug)]
 pub(super) struct FoundFiles {
-    /// The files numbered `oldest` or higher, with their sizes in bytes. A file past the journal's end may not have the
-    /// configured size.
+    /// The files numbered `oldest` or higher, with their sizes in bytes. The size of a file past the journal's end can
+    /// differ from the configured size.
     pub ready: BTreeMap<FileNo, u64>,
     /// The files in `ready` that hold valid chunks, ordered by number.
     pub begun: Vec<Begun>,
@@ -78,9 +78,9 @@ pub(super) struct Files {
     /// The highest `oldest` in any durable file header. Recovery never starts at an earlier file, even without a
     /// checkpoint. Only spares with a lower number may be recycled or removed.
     free_below: FileNo,
-    /// File numbers that may already be taken by an unusable file on disk. These files must be created with
-    /// [`DiskOp::Prepare`], which replaces an existing file. Recycling a spare would not work, because its rename must
-    /// not overwrite a file.
+    /// File numbers that may already be taken by an unusable file on disk. A new file with such a number must be
+    /// created with [`DiskOp::Prepare`], which replaces an existing file. Recycling would not work: it renames a spare,
+    /// and that rename must not overwrite a file.
     misfits: BTreeSet<FileNo>,
     making: Option<Making>,
     removing: Option<(OpNo, FileNo)>,
@@ -169,8 +169,8 @@ impl Files {
         *self.ready.get_mut(&file).expect("a file is adopted before it is released") = UNUSABLE;
     }
 
-    /// Whether the journal file `file` can come back as a spare, now that the segment that was linked to it is deleted.
-    /// Its number must be unused, and there must be room for another spare.
+    /// Whether the former journal file `file` can come back as a spare after its segment was deleted. The file's number
+    /// must be unused, and there must be room for another spare.
     pub fn wants_back(&self, file: FileNo) -> bool {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
@@ -275,8 +275,9 @@ impl Files {
         None
     }
 
-    /// Chooses how to create `file`. Returns `None` while a released file is about to become recyclable, because
-    /// waiting for it is faster than zero-filling a new file.
+    /// Chooses how to create `file`. Returns `None` if the creation should wait, for one of two reasons:
+    /// - A spare is about to become recyclable. Recycling is faster than zero-filling a new file.
+    /// - No spare can be recycled, and the removal of surplus files has fallen behind.
     fn way_to_make(&self, file: FileNo) -> Option<Way> {
         if self.misfits.contains(&file) {
             return Some(Way::Prepare);
@@ -303,9 +304,9 @@ impl Files {
         misfit.or_else(|| self.free_spare(|_, _| is_too_many))
     }
 
-    /// Whether a spare can soon be recycled to create the file `wanted`. A spare becomes recyclable when a durable file
-    /// header marks it as obsolete, so this checks the headers that are still being written. It ignores files from
-    /// `wanted` on, because their headers cannot be written until `wanted` exists.
+    /// Whether a spare can soon be recycled to create the file `wanted`. A spare becomes recyclable once a durable file
+    /// header marks it as obsolete, so this method checks the headers that are still being written. Only the headers of
+    /// files before `wanted` count, because the others cannot be written until `wanted` exists.
     fn frees_soon(&self, wanted: FileNo) -> bool {
         let on_its_way = self.announced.iter().rev().find(|begun| begun.file < wanted);
         on_its_way

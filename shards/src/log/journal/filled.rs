@@ -1,4 +1,5 @@
-//! Tracks the chunk positions in each journal file, so that a full file can become a segment without being read. Pure.
+//! This module tracks the chunk positions in each journal file, so that a full file can become a segment without being
+//! read. The module does no I/O.
 
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
@@ -36,7 +37,8 @@ impl FilledFile {
 pub(super) struct Filling(VecDeque<FilledFile>);
 
 impl Filling {
-    /// Records the chunk `sequence`, which begins at `at` and ends at position `end`.
+    /// Records where the chunk with the number `sequence` lies. `at` is its file and start position, and `end` is its
+    /// end position in that file.
     pub fn on_sealed(&mut self, sequence: u64, at: LogPosition, end: u64) {
         if at.position == SECTOR as u64 {
             self.0.push_back(FilledFile { file: at.file, first: sequence, ends: Vec::new() });

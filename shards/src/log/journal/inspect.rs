@@ -1,4 +1,4 @@
-//! The parts of the journal format that inspection tools may read. Pure.
+//! This module exposes the parts of the journal format that inspection tools may read. It does no I/O.
 //!
 //! Chunks and entries are not exposed. To see them, a tool passes the files to a [`super::Journal`], which reports what
 //! recovery would find at startup.
@@ -17,8 +17,8 @@ pub struct JournalFile {
     pub shard: ShardId,
     /// The journal's id, chosen at random when the journal was created.
     pub journal: u64,
-    /// The file's number when the header was written. If it differs from the number in the file's name, the file was
-    /// recycled and not written to since, so all its content is stale.
+    /// The number that the file had when this header was written. If the file's name now has another number, the file
+    /// was recycled and has not been written to since. All its content is then stale.
     pub file: FileNo,
     /// The oldest file that was still needed when the header was written.
     pub oldest: FileNo,

@@ -1,4 +1,4 @@
-//! The arguments, results and events of a journal. Pure.
+//! The arguments, results and events of a journal. This module does no I/O.
 
 use bytes::Bytes;
 
@@ -158,13 +158,13 @@ pub enum CutReason {
     FileHeader,
     /// The bytes are not a valid chunk header. They may be a torn or damaged header, or old content of a recycled file.
     ChunkHeader,
-    /// The chunk's header names another journal, file or position, or its length is too large for the file or the
-    /// format.
+    /// The chunk's header names another journal, file or position. Or the chunk is longer than the rest of the file, or
+    /// than the format allows.
     Misplaced,
     /// The chunk's sequence number is not the previous chunk's plus one.
     Sequence,
-    /// The chunk has a lower incarnation than the preceding chunk, so an earlier run of the journal wrote it. It is
-    /// stale data that a previous recovery discarded.
+    /// The chunk is stale data that a previous recovery discarded. Its incarnation (a number that increases with each
+    /// restart) is lower than that of the preceding chunk.
     EarlierLife,
     /// An entry of the chunk is damaged.
     Entry,

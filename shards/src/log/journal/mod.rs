@@ -137,7 +137,7 @@ impl Journal {
     }
 
     /// Returns the time at which `handle_timeout` must be called.
-    /// This deadline may change whenever `poll_op` is drained.
+    /// Calls to `poll_op` may change this deadline.
     pub fn poll_timeout(&self) -> Option<Instant> {
         match (&self.phase, &self.writer) {
             (Phase::Running, Some(writer)) => writer.poll_timeout(),
@@ -145,8 +145,9 @@ impl Journal {
         }
     }
 
-    /// During recovery, returns the sequence up to which every chunk is known to be durable. A power failure before the
-    /// end of recovery may lose later chunks, even if they were replayed. Returns 0 once recovery has ended.
+    /// Returns a chunk sequence number during recovery: all chunks up to that number are known to be durable. A power
+    /// failure before the end of recovery may lose later chunks, even if they were replayed. Returns 0 once recovery
+    /// has ended.
     pub fn replayed_durably(&self) -> u64 {
         match &self.phase {
             Phase::Recovering(recovery) => recovery.confirmed(),
@@ -154,15 +155,15 @@ impl Journal {
         }
     }
 
-    /// Pauses or resumes recovery. While it is paused, it issues no disk operations, so that the caller can process the
+    /// Pauses or resumes recovery. A paused recovery issues no disk operations, so that the caller can process the
     /// entries replayed so far.
     pub fn pause_replay(&mut self, pause: bool) {
         self.is_replay_paused = pause;
     }
 
     /// Returns the next disk operation. Group commits are formed in this call. After each round of inputs, the caller
-    /// must drain `poll_event` first and this method second. Recovery issues no operation until the pending events are
-    /// drained, so the event queue stays bounded.
+    /// must call `poll_event` until it returns `None`, and then do the same with this method. Recovery issues no
+    /// operation while events are pending, so the event queue stays bounded.
     pub fn poll_op(&mut self, now: Instant) -> Option<DiskOp> {
         match &mut self.phase {
             Phase::Recovering(recovery) if self.events.is_empty() && !self.is_replay_paused => {
@@ -275,9 +276,9 @@ impl Journal {
         self.writer.as_ref().map_or_else(JournalStats::default, |writer| writer.stats())
     }
 
-    /// Whether the caller should apply backpressure. If so, it should not acknowledge [`Urgency::Lazy`] appends until
-    /// [`JournalEvent::BacklogCleared`] is reported. Backpressure is needed when too many bytes are unflushed, when the
-    /// disk is full, or when a write is waiting for a new journal file.
+    /// Whether backpressure is needed: too many bytes are unflushed, the disk is full, or a write is waiting for a new
+    /// journal file. If so, the caller should not acknowledge [`Urgency::Lazy`] appends until
+    /// [`JournalEvent::BacklogCleared`] is reported.
     pub fn over_backlog(&self) -> bool {
         match (&self.phase, &self.writer) {
             (Phase::Running, Some(writer)) => writer.over_backlog(),

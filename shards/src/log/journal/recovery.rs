@@ -1,7 +1,8 @@
 //! Journal recovery: finds where the log begins and ends in the journal files, and replays what lies between. In this
 //! module, *the log* is the journal's sequence of valid chunks, not a partition's log.
 //!
-//! This module is pure. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that is larger.
+//! This module does no I/O and reads no clock. Memory is bounded by one read of [`READ_BYTES`], or by one chunk if that
+//! is larger.
 //!
 //! Each chunk carries a sequence number and an *incarnation*, which identifies the run that wrote the chunk and grows
 //! with each restart. Recovery accepts chunks as long as they are complete, their sequences are consecutive and their
@@ -10,8 +11,8 @@
 //!
 //! Where the log begins depends on the checkpoint:
 //! - Without a checkpoint, the log begins at the first chunk of the oldest file that is still needed. Each file header
-//!   records in `oldest` which file that was at the time, and recovery takes the highest value. This file must exist:
-//!   no file is recycled or removed until a durable header names a later file as `oldest`.
+//!   has a field `oldest`, which names the oldest file needed when the header was written. Recovery takes the highest
+//!   value. That file must exist: no file is recycled or removed until a durable header names a later file as `oldest`.
 //! - With [`Resume::From`], the log begins at the first chunk of the file that the checkpoint references. This chunk
 //!   was durable when the checkpoint was made.
 //! - With [`Resume::Clean`], the log begins at the end position that the checkpoint recorded. If no later incarnation
@@ -21,9 +22,9 @@
 //!
 //! In a recycled file, stale chunks from the file's previous use remain after the new chunks. These *leftovers* are
 //! recognized by their old file number, since a recycled file always gets a new number. They are neither part of the
-//! log nor evidence of damage. If a leftover's header or zeros follow the log, its end is certain. Any other bytes may
-//! be the middle of a leftover, or a torn or damaged chunk. Recovery cannot tell which, so it reports them as torn or
-//! damaged.
+//! log nor evidence of damage. The end of the log is certain if the next bytes are zeros or a leftover's header. Any
+//! other bytes may be the middle of a leftover, or a torn or damaged chunk. Recovery cannot tell which, so it reports
+//! them as torn or damaged.
 //!
 //! A crash can also leave chunks after the end of the log that carry the file's current number. These old chunks stay
 //! on disk but must never be replayed. Three rules ensure this, whatever lies between the log's end and an old chunk
@@ -94,7 +95,8 @@ pub(super) struct Recovered {
     pub files: FoundFiles,
     /// Position at which the next chunk is written.
     pub end: LogPosition,
-    /// Whether the last non-empty chunk still lacks a later chunk whose header records it as durable.
+    /// Whether the last non-empty chunk is unconfirmed. A chunk is confirmed once a later chunk's header records it as
+    /// durable.
     pub unconfirmed: bool,
     /// Whether the new incarnation must write an empty chunk (the barrier) and make it durable before any other write.
     pub needs_barrier: bool,
@@ -170,7 +172,7 @@ enum State {
     /// Recovery reads the chunk at this place.
     Chunk(Place),
     /// Recovery has found the log's end and scans the bytes after it for evidence of damage and for the highest
-    /// incarnation. `Place` is the scan position.
+    /// incarnation. The first field is the position that the scan has reached.
     Behind(Place, End),
     Syncing(End),
 }
@@ -182,8 +184,8 @@ struct Place {
     position: u64,
 }
 
-/// The log's end position. `reason` says why the bytes there were rejected. It is `None` if they are zeros or stale
-/// content of a recycled file.
+/// The position at which the log ends. `reason` says why recovery did not accept the bytes at that position as a chunk.
+/// It is `None` if they are zeros or stale content of a recycled file.
 #[derive(Clone, Copy, Debug)]
 struct End {
     place: Place,
@@ -577,8 +579,8 @@ impl Recovery {
         self.entries = entries;
     }
 
-    /// Whether the chunk `header` was written together with the current file's header, as a file's first chunk must be.
-    /// After a torn write, either header may be left over from an earlier incarnation.
+    /// Whether this chunk header and the current file's header were written together, as they must be for a file's
+    /// first chunk. After a torn write, either header may be left over from an earlier incarnation.
     fn begins_file(&self, header: &ChunkHeader) -> bool {
         let file = self.entered.expect("a file is entered by its header");
         (file.first, file.incarnation) == (header.sequence, header.incarnation)
@@ -640,7 +642,8 @@ impl Recovery {
     }
 
     /// Handles a `place` that holds no valid chunk. The log may still continue in the next file, so recovery remembers
-    /// `place` in `tail` and tries that file. If it has no valid first chunk, the log ends at the remembered place.
+    /// `place` in `tail` and tries that file. If the next file does not begin with a valid chunk, the log ends at the
+    /// place in `tail`.
     fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
         let here = End { place, reason };
         if self.report.chunks == 0

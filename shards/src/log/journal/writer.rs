@@ -54,12 +54,12 @@ use crate::time::Instant;
 
 /// Once this many bytes of [`Urgency::Lazy`] entries are buffered, they are written without sync, ahead of their flush.
 const LAZY_WRITE_BYTES: usize = 256 * 1024;
-/// Approximate maximum number of full chunks per group commit. One group is written while the previous group is
-/// flushed. Flush time grows with the amount of data, so larger groups would stall producers longer without adding
-/// throughput.
+/// Approximate maximum number of full chunks per group commit. While one group is flushed, the chunks of the next can
+/// already be written. Flush time grows with the amount of data, so larger groups would stall producers longer without
+/// adding throughput.
 const GROUP_CHUNKS: usize = 8;
-/// Bytes reserved at the end of the last journal file while no new file can be created. Topic deletion and retention
-/// use the reserve, because they must write a journal entry before they can free disk space.
+/// When no new journal file can be created, this many bytes are reserved at the end of the last file. Topic deletion
+/// and retention use the reserve, because they must write a journal entry before they can free disk space.
 const KEPT_FOR_NOTES: u64 = 256 * 1024;
 /// Delay before retrying a write that failed because the disk was full.
 const ROOM_RETRY: Duration = Duration::from_secs(1);
@@ -71,8 +71,8 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// The position and chunk sequence at which this run began writing, or those of a later clean checkpoint.
-    /// `resume_from` falls back to them while no file that is still in use holds a durable chunk.
+    /// The position and chunk sequence at which this writer started. A later clean checkpoint replaces both.
+    /// `resume_from` returns this pair if none of the files in use holds a durable chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
     /// into the file. At position 0, the file's header has to be written first.
@@ -100,7 +100,8 @@ pub(super) struct Writer {
     over_backlog: bool,
     refused_as_full: bool,
     stop: Stop,
-    /// Whether the last non-empty chunk still lacks a later chunk whose header records it as durable.
+    /// Whether the last non-empty chunk is still unconfirmed. A chunk is confirmed when the header of a later chunk
+    /// records it as durable.
     unconfirmed: bool,
     /// Whether the barrier still has to be created. The barrier is the empty chunk that is written first after
     /// recovery.
@@ -371,8 +372,8 @@ impl Writer {
         GROUP_CHUNKS * self.config.chunk_bytes_max
     }
 
-    /// Adds up the sizes of `chunks`, oldest first, until the sum reaches `bytes`. Returns the sequence of the last
-    /// chunk added, or `u64::MAX` if the sum never reaches `bytes`.
+    /// Returns the sequence of the chunk at which the total size of `chunks`, counted from the oldest, reaches `bytes`.
+    /// Returns `u64::MAX` if the total stays below `bytes`.
     fn last_within(&self, bytes: usize) -> u64 {
         let mut sum = 0;
         let last = self.chunks.iter().find(|chunk| {
@@ -447,7 +448,7 @@ impl Writer {
     }
 
     /// Returns the next sync operation of the current group commit. The group's files are synced one at a time, oldest
-    /// first. Returns `None` while the group still has pending writes to the file that is next.
+    /// first. Returns `None` if the file whose turn it is still waits for some of the group's writes.
     fn next_sync(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
         let group = self.group?;
         if self.syncing.is_some() {

@@ -80,7 +80,8 @@ impl Indexes {
         }
     }
 
-    /// Whether the index of segment `name` is being loaded, and that load has the serial number `wanted`.
+    /// Whether the index of segment `name` is still being loaded by the load with the serial number `wanted`. The
+    /// number tells the current load from earlier, abandoned ones.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }

@@ -30,8 +30,8 @@ use crate::log::Slot;
 pub(super) const SEGMENTS_MAX: usize = 4;
 /// A segment up to this size is scanned from its start, and its index is not loaded.
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
-/// Minimum number of bytes to prefetch. If fewer bytes remain in the segment, they are not prefetched, since the
-/// segment may still grow.
+/// Minimum number of bytes to prefetch. A shorter tail of a segment is not worth a disk read yet, because the segment
+/// may still grow.
 const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 
 /// State shared by all jobs of a reader: disk read sizes, cached file data, indexes, cursors and counters.
@@ -179,7 +179,7 @@ impl Job {
         matches!(self.goal, Goal::Read { is_urgent: true, .. })
     }
 
-    /// Delivers the result of the disk read that the job waited for.
+    /// Gives the job the result of the disk read that it waited for.
     pub fn take(&mut self, place: Place, bytes: Bytes, is_short: bool) {
         self.held = Some(Held { place, bytes, is_short });
     }
@@ -334,9 +334,9 @@ impl Job {
         Some(self.hint.map_or(FIRST_FRAME, |entry| entry.position))
     }
 
-    /// Whether the scan has reached `below`, the job's end offset. The job must not look at later frames, because they
-    /// may be missing from the file. This happens during recovery, when the file is already truncated but the
-    /// truncation has not been replayed from the journal yet.
+    /// Whether the scan has reached the job's end offset (`below`). The job must not look at later frames, because they
+    /// may be missing during recovery: the file can already be truncated before that truncation is replayed from the
+    /// journal.
     fn is_through(&mut self) -> bool {
         let is_through = self.end_before.is_some_and(|end| end >= self.below);
         if is_through && self.batches.is_empty() {
@@ -515,8 +515,8 @@ impl Job {
         Next::Elsewhere
     }
 
-    /// Checks the suspect index entry in `doubted` against `frame`, which the restarted scan has found. If the entry
-    /// proves wrong, drops it and all later entries.
+    /// Decides whether the index entry in `doubted` is wrong, by comparing it with a `frame` from the restarted scan. A
+    /// wrong entry is dropped, along with all later entries.
     fn settle_doubt(&mut self, known: &mut Known, name: SegmentName, frame: &Frame, is_before: bool) {
         let Some(doubted) = self.doubted else { return };
         let is_right = frame.position == doubted.position && frame.base == doubted.offset;
@@ -562,8 +562,8 @@ impl Job {
     }
 }
 
-/// Returns the position of the first frame that is damaged or not wholly inside `window`. `position` is the file
-/// position of `window`, and `end` is the size of the segment.
+/// Finds the first frame that is damaged or not wholly inside `window`, and returns where it starts in the file. The
+/// buffer `window` holds the file's bytes from `position` on. `end` is the size of the segment.
 fn last_boundary(seed: Seed, window: &[u8], position: u64, end: u64) -> u64 {
     let mut scanner = Scanner::new(seed, Check::Headers, window, position, end);
     loop {

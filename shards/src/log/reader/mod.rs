@@ -53,8 +53,8 @@ pub struct ReaderConfig {
     /// Size in bytes of a *window*, the part of a file that a sequential
     /// reader fetches with one disk read. A larger batch is read as a whole.
     pub read_bytes: u32,
-    /// The window size that replaces `read_bytes` for non-urgent reads while the shard is writing. It should be smaller
-    /// than `read_bytes`, because a write may have to wait for one such disk read to finish.
+    /// While the shard is writing, non-urgent reads use this window size instead of `read_bytes`. It should be the
+    /// smaller of the two, because a write may have to wait for one such disk read to finish.
     pub read_bytes_beside_writes: u32,
     /// A non-urgent disk read of at least this many bytes is a *bulk read*, which yields to writes.
     pub bulk_bytes_min: u32,
@@ -139,11 +139,11 @@ pub struct ReadOutput {
     pub batches: Vec<Bytes>,
     /// The offset at which to continue reading. Normally this is the end offset of the last batch in `batches`.
     ///
-    /// If `batches` is empty, there is no batch to return before this offset. Compare it with the request's `from` and
-    /// `below` to learn why:
-    /// - If it equals `below`, nothing in the segments matches.
-    /// - If it equals `from`, the next batch ends after `below` or is larger than `bytes_max`.
-    /// - If it lies between them, the scan is incomplete. Retry the request from this offset.
+    /// If `batches` is empty, there is no batch to return before `next`. To learn why, compare `next` with the
+    /// request's `from` and `below`:
+    /// - `next == below`: the segments hold no batch that satisfies the request.
+    /// - `next == from`: the following batch ends after `below` or is larger than `bytes_max`.
+    /// - `from < next < below`: the scan is incomplete. Retry the request from `next`.
     pub next: Offset,
 }
 
@@ -228,7 +228,7 @@ pub struct Reader {
     known: Known,
     jobs: BTreeMap<JobId, Job>,
     last_job: u64,
-    /// Jobs that wait to be served.
+    /// The jobs that have not started yet. The logs take turns to start one.
     turns: Turns,
     /// Number of jobs that are being served; at most `reads_in_flight_max`.
     active: usize,
@@ -247,13 +247,13 @@ pub struct Reader {
     done: VecDeque<Done>,
 }
 
-/// A disk read. Its serial number distinguishes it from later reads at the same position.
+/// A disk read. The same position may be read again later, so `serial` tells such reads apart.
 #[derive(Clone, Copy, Debug)]
 struct Fetch {
     what: What,
     serial: u64,
     is_ahead: bool,
-    /// Whether the read yields to writes.
+    /// Whether this disk read is large and not urgent, and so yields to writes.
     is_bulk: bool,
 }
 
@@ -323,8 +323,8 @@ impl Reader {
         self.begin(Job::new(who, goal, read.from, read.below, read.segments));
     }
 
-    /// Extends the segment's cached index, if any, after a write. `part` is the written byte range, and `entries` are
-    /// its index entries. `max_timestamp_ms` is the segment's largest timestamp.
+    /// Extends the segment's cached index, if any, after batches were appended to the segment. `part` is their byte
+    /// range, and `entries` are their index entries. `max_timestamp_ms` is the segment's largest timestamp.
     pub fn note_moved(
         &mut self,
         name: SegmentName,
@@ -391,7 +391,7 @@ impl Reader {
         true
     }
 
-    /// Returns the next disk operation, if there is one. Calls `number` to allocate its `OpNo`.
+    /// Returns the next disk operation, if there is one. `number` is called to get the operation's `OpNo`.
     pub fn poll_op(&mut self, now: Instant, number: impl FnOnce() -> OpNo) -> Option<DiskOp> {
         self.size_reads(now);
         let (fetch, file, position, len) = self.next_fetch(now)?;
@@ -518,7 +518,7 @@ impl Reader {
         self.done.push_back(Done { ticket: job.ticket, result });
     }
 
-    /// Fails every job that matches the predicate `is` with [`ReadFault::Gone`]. This is used when files have changed.
+    /// Ends each job for which `is(job)` holds. Its result is [`ReadFault::Gone`]. Call this when files have changed.
     fn end_where(&mut self, is: impl Fn(&Job) -> bool) {
         let gone: Vec<JobId> = self.jobs.iter().filter(|(_, job)| is(job)).map(|(id, _)| *id).collect();
         for id in gone {
@@ -657,7 +657,7 @@ impl Reader {
         self.size_reads(now);
     }
 
-    /// Records the end of a disk operation other than a read.
+    /// Tells the reader that a disk operation other than a read has finished.
     pub fn on_written(&mut self, now: Instant) {
         self.pace.on_written(now);
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use crate::time::Instant;
 
-/// The shard still counts as writing for this long after a write. This is roughly the gap between two requests of a
+/// Bulk reads are still paced for this long after a write ends. This is roughly the gap between two requests of a
 /// synchronous producer.
 const WRITES_GO_ON: Duration = Duration::from_millis(5);
 /// The pause after a bulk read lasts this many times as long as the read took. It is longer still if the read was

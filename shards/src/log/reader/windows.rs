@@ -21,8 +21,7 @@ use crate::ids::PartitionId;
 const CHARGE_MIN: usize = 4096;
 /// One log may use at most 1 / `LOG_SHARE` of the cache budget.
 const LOG_SHARE: usize = 8;
-/// A prefetched window that has not been used yet is protected from eviction until the cache has had this many further
-/// accesses.
+/// An unused prefetched window is protected from eviction for this many cache accesses.
 const UNREAD_KEPT_USES: u64 = 1024;
 
 /// The file and the position at which a window begins.
@@ -61,8 +60,9 @@ struct Here {
     is_unread: bool,
 }
 
-/// A window's eviction key, as `(still needed by a reader, access counter at last use)`. The lowest key is evicted
-/// first, so consumed windows go before needed ones, and older before newer.
+/// A window's eviction key. The flag says whether a reader still needs the window. The number is the value of the
+/// cache's access counter when the window was last used. The lowest key is evicted first, so consumed windows go before
+/// needed ones, and older before newer.
 type Age = (bool, u64);
 
 /// The result of [`Windows::find`].
@@ -80,7 +80,7 @@ pub(super) enum Found {
 pub(super) struct Windows {
     all: BTreeMap<Place, Window>,
     by_age: BTreeMap<Age, Place>,
-    /// For each log, the bytes charged to the memory budget for its windows.
+    /// How many bytes of the memory budget each log's windows use.
     per_log: BTreeMap<PartitionId, usize>,
     uses: u64,
     bytes: usize,
@@ -131,8 +131,8 @@ impl Windows {
         }
     }
 
-    /// Whether a cached or pending window contains `position`, so that no prefetch is needed. `through` is the window
-    /// that the reader is currently using. It counts only if it starts exactly at `position`.
+    /// Whether a cached or pending window contains `position`, so that no prefetch is needed. The check ignores the
+    /// reader's current window (`through`), unless that window starts exactly at `position`.
     pub fn has(&self, (name, position): Place, through: Option<Place>) -> bool {
         let before = self.all.range((name, 0)..=(name, position)).next_back();
         before.is_some_and(|(place, window)| {
@@ -142,7 +142,7 @@ impl Windows {
     }
 
     /// Registers a pending disk read at `place`, with `job` as its first waiter. Replaces any existing window at
-    /// `place`, since the caller has found that window too short for the job.
+    /// `place`, since the caller has found that it lacks bytes that `job` needs.
     pub fn expect(&mut self, place: Place, serial: u64, len: u32, job: JobId) {
         self.remove(place);
         let coming = Coming { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
@@ -169,8 +169,8 @@ impl Windows {
         }
     }
 
-    /// Makes `job` wait for a window whose disk read is queued or in flight.
-    /// Returns the read's serial and length if it is not issued yet.
+    /// Makes `job` wait for a window whose disk read is queued or in flight. If the read is still queued, returns its
+    /// serial number and length.
     pub fn wait(&mut self, place: Place, job: JobId) -> Option<(u64, u32)> {
         let Some(Window::Coming(coming)) = self.all.get_mut(&place) else {
             unreachable!("a job waits for what is on its way")
@@ -216,7 +216,7 @@ impl Windows {
         }
     }
 
-    /// Drops the windows of one log. `within` is the range of its segments' names.
+    /// Drops the windows of one log. The range `within` covers the names of all segments of that log.
     pub fn forget_log(&mut self, within: Range<SegmentName>) {
         let range = (within.start, 0)..(within.end, 0);
         let places: Vec<Place> = self.all.range(range).map(|(place, _)| *place).collect();

@@ -86,7 +86,7 @@ pub struct SegmentHeader {
     pub begun_ms: i64,
 }
 
-/// Why bytes are not the header of a segment or an index.
+/// The reason why the header of a segment file or an index file was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BadHeader {

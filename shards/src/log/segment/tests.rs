@@ -297,7 +297,8 @@ fn a_reader_passes_over_records_that_are_not_in_its_window() {
     assert_eq!(scanner.position(), FIRST_FRAME);
 }
 
-/// Returns a segment with batches of random sizes, and its index. A compacted segment has gaps.
+/// Returns a segment with batches of random sizes, and its index. Half the time the segment is marked as compacted, and
+/// may then skip offsets between batches.
 fn random_file(random: &mut Random) -> (File, Index) {
     let generation = random.below(2) as u32;
     let mut file = File::new(SegmentName { generation, ..name() });

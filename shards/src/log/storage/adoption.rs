@@ -3,13 +3,13 @@
 //!
 //! A full file is *offered* to a group of logs if all of the following hold:
 //!
-//! - Each log's batches make up a large share of the file.
-//! - Together, their batches make up most of the file.
+//! - Each log's batches fill at least `1 / SHARES_MAX` of the file.
+//! - Together, their batches fill at least three quarters of the file.
 //! - The logs have the same retention settings.
 //!
-//! These logs become *hot*: they are expected to fill the next file too, so they keep new batches in memory until that
-//! file is full. A hot log stops waiting on shutdown, when memory or journal space runs low, or after [`WAIT_MAX`]. All
-//! other logs copy their batches to segments as usual.
+//! These logs become *hot*: they are expected to fill the next file too. A hot log keeps new batches in memory and
+//! waits until that file is full. It stops waiting on shutdown, when memory or journal space runs low, or after
+//! [`WAIT_MAX`]. All other logs copy their batches to segments as usual.
 //!
 //! An adopted file goes through the steps below. The journal first marks the file so that it is not recycled. In the
 //! last step the journal removes its own link, and only the segments' links remain.
@@ -53,8 +53,8 @@ pub(super) struct Adoptions {
     hot_until: Instant,
     /// Sequence number of the last chunk in the most recently filled journal file.
     full: u64,
-    /// One `(chunk sequence number, log, bytes)` entry per append, oldest first. A journal file's entries are removed
-    /// once that file is full. Consecutive appends to the same log in the same chunk share one entry.
+    /// The recent appends as `(chunk sequence number, log, bytes)`, oldest first. Consecutive appends to the same log
+    /// in the same chunk are merged into one entry. A journal file's entries are removed once that file is full.
     appended: VecDeque<(u64, Slot, u64)>,
     /// Logs whose segment writes are suspended until they can link a journal file as a segment.
     waiting: Vec<Slot>,
@@ -72,8 +72,8 @@ struct Offer {
 /// How a log's next batch gets from the journal into a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
-    /// The batch and the log's later batches are copied to a segment, up to and including the journal chunk with this
-    /// sequence number.
+    /// The batch is copied to a segment, along with the log's later batches. The field is the sequence number of the
+    /// last journal chunk to copy from.
     Copy(u64),
     /// The batch waits until its journal file is full, or until the high watermark advances.
     Wait,
@@ -89,8 +89,8 @@ impl Adoptions {
         }
     }
 
-    /// Returns the sequence number of the last chunk in the last full journal file. Returns `None` if no log is waiting
-    /// to hard-link the next file as a segment.
+    /// Returns the sequence number of the last chunk (journal write) in the newest full journal file. Returns `None` if
+    /// no log is waiting to hard-link the next file as a segment.
     pub fn waits_after(&self) -> Option<u64> {
         (!self.hot.is_empty()).then_some(self.full)
     }

@@ -20,10 +20,10 @@ pub struct StorageConfig {
     /// Settings of the journal, the write-ahead log that all partitions of the shard share.
     pub journal: JournalConfig,
     /// Memory budget for recent batches, in bytes, including their journal headers. While the budget is exceeded, the
-    /// oldest batches are evicted as soon as they are written to a segment.
+    /// oldest batches are evicted. A batch cannot be evicted until it has been written to a segment.
     pub tail_bytes_max: u64,
     /// Soft limit on the size of the batches not yet written to a segment, in bytes. Above this limit, the oldest
-    /// batches are written without delay. Producers are throttled above `soft + (max - soft) / 4`, where `max` is
+    /// batches are written without delay. Throttling of producers begins a quarter of the way from this limit to
     /// `unmoved_bytes_max`.
     pub unmoved_bytes_soft: u64,
     /// Limit on the size of the batches that are not yet written to a segment, in bytes. At
@@ -32,14 +32,14 @@ pub struct StorageConfig {
     /// Journal size that triggers a checkpoint, in bytes. Another checkpoint is due each time the journal has grown by
     /// a quarter of this size. `checkpoints.rs` has the other triggers.
     pub checkpoint_bytes: u64,
-    /// Maximum size of the journal in bytes, not counting files that a checkpoint has released. Above half of this
-    /// limit, producers are throttled. At the limit, appends are refused.
+    /// Maximum size of the journal in bytes. Old files that a checkpoint has made obsolete do not count. Above half of
+    /// this limit, producers are throttled. At the limit, appends are refused.
     pub journal_bytes_max: u64,
-    /// Write threshold for segments, in bytes. Once a log has this many bytes that are only in the journal, its flushed
-    /// batches are written to a segment. The threshold is capped at the log's segment size.
+    /// A log's batches are written to a segment once this many of its bytes are only in the journal. If the log's
+    /// segment size is smaller, that size applies instead. A batch is written only after it is durable in the journal.
     pub move_bytes: u64,
-    /// Maximum number of logs whose files are written concurrently. This maximum is used only during recovery, or while
-    /// segment writes lag far behind the journal. At other times the limit is lower.
+    /// Maximum number of logs whose files are written concurrently. The full limit applies only during recovery, or
+    /// while segment writes must catch up. At other times `WORKS_AT_EASE` applies, if it is lower.
     pub moves_in_flight_max: usize,
     /// Maximum number of concurrent syncs for a checkpoint; at least 1. The full limit applies only while the journal
     /// is filling up or the shard is stopping. At other times a lower limit may apply.
@@ -179,12 +179,12 @@ pub enum StorageEvent {
         header: BatchHeader,
         /// The batch's base offset.
         base: Offset,
-        /// Whether the state from the `Restored` event (leader epochs, producers and high watermark) already reflects
-        /// this batch.
+        /// Whether this batch is already reflected in the leader epochs, producers and high watermark that the
+        /// `Restored` event reported.
         is_noted: bool,
     },
-    /// The batch in the preceding [`Self::ReplayedBatch`] event is transactional, and must still be applied to the
-    /// log's restored transaction state.
+    /// The batch in the preceding [`Self::ReplayedBatch`] event is transactional. The log's restored transaction state
+    /// does not include it yet, so the caller must apply `entry` to that state.
     ReplayedTransactional {
         /// The log that the batch was added to.
         slot: Slot,
@@ -197,8 +197,8 @@ pub enum StorageEvent {
         slot: Slot,
         /// The change that was applied.
         note: Note,
-        /// Whether the state from the `Restored` event (leader epochs, producers and high watermark) already reflects
-        /// this change.
+        /// Whether this change is already reflected in the leader epochs, producers and high watermark that the
+        /// `Restored` event reported.
         is_noted: bool,
     },
     /// Recovery is complete: logs can be opened and appended to.
@@ -208,8 +208,8 @@ pub enum StorageEvent {
         /// The end of the last durable journal chunk.
         upto: Marker,
     },
-    /// The journal no longer needs backpressure: [`super::Storage::over_backlog`] is `false` again. The caller may now
-    /// send the delayed acknowledgements for [`crate::log::journal::Urgency::Lazy`] appends.
+    /// [`super::Storage::over_backlog`] is `false` again. While it was `true`, the caller held back the
+    /// acknowledgements for [`crate::log::journal::Urgency::Lazy`] appends. The caller may now send them.
     BacklogCleared,
     /// The disk has space again. This event is sent after the journal has refused appends with
     /// [`crate::log::journal::AppendRefused::Full`].

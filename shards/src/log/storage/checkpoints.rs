@@ -2,8 +2,8 @@
 //! that old journal files can be released. It has four phases:
 //!
 //! 1. *Moving*: journal entries are applied to the segments, up to a target position. Normally the target is the last
-//!    entry that was flushed when the checkpoint began. If logs are waiting to hard-link the current journal file as a
-//!    segment, the target is the end of the previous file.
+//!    entry that was flushed when the checkpoint began. However, a log can turn a whole journal file into a segment
+//!    with a hard link. If a log is waiting to do so with the current file, the target is the end of the previous file.
 //! 2. *Syncing*: for each log, the checkpoint takes a snapshot of the log's state, syncs its changed segments and its
 //!    folder, and then encodes the snapshot. Batches continue to be written to segments meanwhile.
 //! 3. *Flushing*: the journal is flushed up to the newest entry that the encoded checkpoint reflects.
@@ -26,20 +26,20 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// Weight of segments in the `LOGS_PER_TURN` budget: this many segments count as one extra log, because they take about
-/// as long to encode.
+/// This many segments take about as long to encode as one log, so they count as one extra log towards `LOGS_PER_TURN`.
 const SEGMENTS_AS_LOG: usize = 16;
-/// Segment count up to which a shard's checkpoints are considered cheap. A shard within this limit checkpoints twice as
-/// often while it is hard-linking journal files as segments.
+/// A shard's checkpoints count as cheap if it has at most this many segments. Such a shard checkpoints twice as often
+/// while it turns journal files into segments with hard links, because those segments need no sync.
 const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on a checkpoint's concurrent syncs while the journal has enough room. The limit is low so that journal writes
 /// do not queue behind the syncs. In a test with 10,000 files, a journal flush took 5 times as long with 32 concurrent
 /// syncs, but only 1.5 times as long with 2.
 const SYNCS_AT_EASE: usize = 2;
 /// Interval between checkpoints when the journal is larger than `checkpoint_bytes` but has almost stopped growing.
-/// Without this timer, the entries appended during the last checkpoint would stay in the journal.
+/// Normally, growth triggers the next checkpoint. Without this timer, an idle journal would keep the entries that were
+/// appended during the last checkpoint indefinitely.
 const REST_MAX: Duration = Duration::from_secs(5);
-/// Maximum time that files replaced by compaction wait before a checkpoint is forced. Such files can be removed only
+/// A checkpoint is forced at most this long after compaction replaces a file, because the old file can be removed only
 /// after a checkpoint.
 const DOOMED_MAX: Duration = Duration::from_secs(60);
 
@@ -138,8 +138,8 @@ impl Checkpoints {
         }
     }
 
-    /// Whether a checkpoint is syncing segments. In this phase, the checkpoint may have taken a snapshot of a log's
-    /// segments but not yet read the log's replication state.
+    /// Whether a checkpoint is syncing segments. In this phase, a checkpoint takes a snapshot of a log's segments first
+    /// and reads the log's replication state later. So it may record segments that are older than that state.
     pub fn is_syncing(&self) -> bool {
         matches!(self.state, State::Syncing(_))
     }
@@ -180,8 +180,8 @@ impl Checkpoints {
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Returns the files of replaced segments (the inputs of a compaction) that lie wholly outside the offsets
-    /// `start..end`, and stops tracking them. The caller must remove the files at once.
+    /// Returns the files of each segment that compaction has replaced and that has no offset in `start..end`. These
+    /// files are no longer tracked here, so the caller must remove them at once.
     ///
     /// Replaced files normally stay until no checkpoint references them. Early removal is safe here, because recovery
     /// would replay the truncation or new log start (a [`Note`](crate::log::Note)) that made the files obsolete. Early

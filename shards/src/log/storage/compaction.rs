@@ -30,8 +30,8 @@ use crate::time::Instant;
 /// Number of bytes that a compaction job may read, decompress and write in one time slice, before it yields the core.
 /// Any overrun is deducted from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// Divisor that gives the burst size of the compaction rate limit. The token bucket holds
-/// `per_second / BURST_PER_SECOND` bytes, but at least `SLICE_BYTES`.
+/// The token bucket that limits the compaction rate holds one second's worth of bytes divided by this number, but at
+/// least `SLICE_BYTES`. That is the largest possible burst.
 const BURST_PER_SECOND: u64 = 10;
 /// Delay before retrying a compaction that had to wait for the log's last stable offset to advance.
 const AGAIN_MS: i64 = 10_000;
@@ -192,8 +192,8 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Returns an offset below which the log holds no aborted records, because compaction has removed them. The same is
-    /// true of the segments in every checkpoint encoded after this call.
+    /// Returns an offset below which compaction has removed all aborted records from the log. A checkpoint that is
+    /// encoded after this call refers to no segment with aborted records below that offset.
     pub fn compacted_before(&self, slot: Slot) -> Offset {
         // A pending truncation may lower `cleaned`.
         let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());
@@ -459,8 +459,9 @@ impl Storage {
 
     /// Whether applying this journal entry ([`Note`]) removes or truncates segments.
     ///
-    /// A truncation always returns `true`, even if it changes no segment. After a truncation, a new segment may get the
-    /// same name as a file that compaction has replaced but that is not yet removed.
+    /// The result is always `true` for a truncation, even one that changes no segment. This makes the truncation wait
+    /// while files that compaction has replaced are being removed. Otherwise a segment created after the truncation
+    /// could get the same name as one of those files.
     pub(super) fn changes_segments(&self, slot: Slot, note: Note) -> bool {
         match note {
             Note::Started { start } => {
@@ -471,9 +472,9 @@ impl Storage {
         }
     }
 
-    /// Whether a change to the log's files must wait, either for a compaction or for in-flight removals of the files
-    /// that a compaction replaced. If so, this call cancels any running compaction of the log, and suspends the log's
-    /// file updates until the wait is over.
+    /// Whether a change to the log's files must wait. It must wait while the log is being compacted, and while files
+    /// that a compaction replaced are being removed. In either case, this call suspends the log's file updates until
+    /// the wait is over. It also cancels the log's compaction, if one is running.
     pub(super) fn waits_for_compaction(&mut self, slot: Slot) -> bool {
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;

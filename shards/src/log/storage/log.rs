@@ -50,9 +50,9 @@ pub(super) struct Log {
     pub segment_bytes: u64,
     /// Whether batches may be appended to the last segment.
     pub is_growing: bool,
-    /// When the latest write to the log's segments began. Until the first write after startup, this is when the log was
-    /// restored or first configured. If records have missing or implausible timestamps, retention assumes that they
-    /// arrived no later than this time.
+    /// The start time of the latest write to the log's segments. Until the first write after startup, it is the time at
+    /// which the log was restored or first configured. If records have missing or implausible timestamps, retention
+    /// assumes that they arrived no later than this time.
     pub grown: Option<Instant>,
     /// The index file of the active segment.
     pub index: IndexState,
@@ -62,15 +62,15 @@ pub(super) struct Log {
     pub unsynced_from: Option<Offset>,
     /// Whether the index file of the active segment was truncated and has not been synced since.
     pub index_unsynced: bool,
-    /// Whether files were created in the log's folder, or removed from it, since it was last synced.
+    /// Whether files were created in or removed from the log's folder since the folder was last synced.
     pub folder_unsynced: bool,
     pub tidy: Tidy,
     /// A pending file operation that removes what a failed write left behind. It runs before any other work on the log.
     pub leftover: Option<Box<Amendment>>,
     /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
     pub work: Option<Box<Work>>,
-    /// The journal position under which the log is stored in `Storage::waiting` or `Storage::busy`. It is what
-    /// [`Self::first_unmoved`] returned when the log was inserted.
+    /// The log's key in `Storage::waiting` or `Storage::busy`. It is what [`Self::first_unmoved`] returned when the log
+    /// was inserted.
     pub key: Option<Lsn>,
     /// Whether the log is in `Storage::ripe`, the queue of logs whose segments are updated next.
     pub is_ripe: bool,
@@ -81,8 +81,8 @@ pub(super) struct Log {
     /// Whether the log was dropped while the journal could not accept the [`Note::Dropped`] entry. Lookups skip such a
     /// log, and the entry is appended later.
     pub is_hidden: bool,
-    /// Number of truncations and deletions ([`Note`]) applied to the log's files. A checkpoint compares the count
-    /// before and after a sync, to tell whether a missing file may have been removed on purpose.
+    /// Number of truncations and deletions ([`Note`]) applied to the log's files. A checkpoint may find a file missing
+    /// when it syncs the log. If this count has changed in the meantime, the file may have been removed on purpose.
     pub changes: u32,
     /// Number of the last checkpoint that includes the log, or 0 if there is none.
     pub checkpointed: u64,
@@ -103,7 +103,8 @@ pub(super) struct TailBatch {
     pub bytes: Bytes,
 }
 
-/// A truncation, new log start or drop that is not applied to the segments yet.
+/// A journal entry that truncates the log, advances its start offset or deletes it. The entry is not applied to the
+/// segments yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingNote {
     pub lsn: Lsn,
@@ -112,7 +113,7 @@ pub(super) struct PendingNote {
 
 /// How far the journal has been applied to a log's segments.
 ///
-/// All entries up to `lsn` are applied. The only later entry that may also be applied is an advance of the log start
+/// All entries up to `lsn` are applied. A later entry can already have been applied only if it advances the log start
 /// offset; see [`Log::early_start`]. Recovery can safely apply such an entry a second time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moved {
@@ -122,7 +123,7 @@ pub(super) struct Moved {
     pub end: Offset,
 }
 
-/// Whether a log's folder is free of stray files, which belong to none of the log's segments.
+/// Whether a log's folder may have stray files. A stray file is one that belongs to none of the log's segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Tidy {
     /// The folder is unchanged since the previous process exited. If that was a clean shutdown, there are no stray
@@ -139,7 +140,7 @@ pub(super) enum Tidy {
 }
 
 impl Log {
-    /// Creates an empty log. `last` is a position in the journal that precedes all entries of the log.
+    /// Creates an empty log. All of its future journal entries must come after the position `last`.
     pub fn new(partition: PartitionId, last: Lsn) -> Self {
         Self {
             partition,
@@ -228,7 +229,7 @@ impl Log {
     /// Retention can then free space even on a full disk, since no batch has to be written first. The entry qualifies
     /// if:
     ///
-    /// - it is durable: its journal chunk is at or before `flushed`, and
+    /// - it is durable: the number of its journal chunk is at most `flushed`, and
     /// - it advances the log start offset, but not past the end of the segments (`moved.end`).
     pub fn early_start(&self, flushed: u64) -> Option<PendingNote> {
         let first = self.notes.front().filter(|first| first.lsn.chunk <= flushed)?;
@@ -236,7 +237,7 @@ impl Log {
     }
 
     /// Returns the base offset of the oldest batch in memory, or the log end offset if there is none. Reads use the
-    /// segments only below this offset, because from here on the files may still hold records that were truncated.
+    /// segments only below this offset. At or above it, the segment files may still hold records that were truncated.
     pub fn tail_base(&self) -> Offset {
         self.tail.front().map_or(self.end, |batch| batch.base)
     }
@@ -258,8 +259,8 @@ impl Log {
         self.tail.push_back(TailBatch { max_timestamp_ms: timestamp_ms.max(before), timestamp_ms, ..batch });
     }
 
-    /// Applies a truncation, new log start or drop to the log in memory. Returns the
-    /// size of the removed batches that were not yet written to a segment, in bytes.
+    /// Truncates the log in memory, advances its start offset or deletes it, as `note` says. Returns the size in bytes
+    /// of the removed batches that were not yet written to a segment.
     pub fn note(&mut self, lsn: Lsn, note: Note) -> u64 {
         assert!(lsn >= self.last, "entries of a log ascend");
         self.last = lsn;

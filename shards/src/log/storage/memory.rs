@@ -19,7 +19,7 @@ pub(super) struct Memory {
     end: u64,
     /// Sequence number of the journal chunk that holds the newest batch.
     chunk: u64,
-    /// Where the newest batch's chunk begins in the journal, counted in the same way as `end`.
+    /// Where `chunk` begins in the journal. Positions count the bytes appended since the shard started.
     chunk_at: u64,
 }
 

@@ -19,7 +19,8 @@
 //! A *note* is a journal entry that holds no batch. It truncates a log, advances the log start offset, or drops the
 //! log.
 //!
-//! The following orderings always hold (`a -> b` means that `a` happens before `b`):
+//! The following orderings always hold. `a -> b` means that `a` happens before `b`. The *replay point* is where
+//! recovery starts to read the journal. A log is *encoded* when its state is added to the new checkpoint.
 //!
 //! ```text
 //! checkpointed <= moved <= flushed <= appended      for each log, as positions in the journal
@@ -105,21 +106,21 @@ pub struct Storage {
     waiting: BTreeSet<(Lsn, Slot)>,
     /// Logs that have unapplied journal entries and a file update in progress, sorted like `waiting`.
     busy: BTreeSet<(Lsn, Slot)>,
-    /// Queue of logs whose files are due for an update, as `(journal chunk sequence number, log)`. A log's update may
-    /// begin once that chunk is durable.
+    /// Queue of logs that are due to have their journal entries applied to their segments. Each item is
+    /// `(journal chunk sequence number, log)`. Work on the log may begin once that chunk is durable.
     ripe: VecDeque<(u64, Slot)>,
     /// Logs whose folders must still be searched for leftover files.
     untidy: VecDeque<Slot>,
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
     /// checkpoint references.
     is_clean_start: bool,
-    /// Logs whose file updates are suspended, because the journal is still being replayed or has failed to create its
-    /// next file.
+    /// Logs for which work on the segment files is suspended. Either the journal is still being replayed, or it has
+    /// failed to create its next file.
     parked: Vec<Slot>,
     /// Partitions whose folder is being removed.
     removing: BTreeMap<PartitionId, Removing>,
-    /// Maps each dropped partition to the position of its last journal entry. Such a tombstone is kept as long as the
-    /// journal may hold entries of the dropped log.
+    /// Tombstones: for each dropped partition, the position of its last journal entry. A tombstone is kept as long as
+    /// the journal may hold entries of the dropped log.
     tombs: BTreeMap<PartitionId, Lsn>,
     /// Dropped logs whose [`Note::Dropped`] the journal has not accepted yet.
     undropped: VecDeque<Slot>,
@@ -132,12 +133,12 @@ pub struct Storage {
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
-    /// Queue of deleted segments that are hard links to journal files. Each file is either recycled or removed. Only
-    /// the head of the queue has a disk operation in flight.
+    /// Queue of segments to delete whose files are hard links to journal files. Each file is handed back to the journal
+    /// for reuse, or else removed. Only the head of the queue has a disk operation in flight.
     returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
-    /// Follow-up disk reads that `views` has requested. Reading a segment that is a hard-linked journal file may take
-    /// several disk reads.
+    /// Queue of follow-up disk reads for segments that are hard-linked journal files. The `views` field reads such
+    /// segments, and may need several disk reads for one request.
     view_reads: VecDeque<DiskOp>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
     expiries: BTreeSet<(i64, Slot)>,
@@ -163,7 +164,7 @@ enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stop {
     No,
-    /// The `Note::Dropped` entries that the journal refused earlier, for lack of space, are being appended.
+    /// The storage is appending the `Note::Dropped` entries for which the journal had no room earlier.
     Dropping,
     /// The journal is being flushed.
     Flushing,
@@ -449,10 +450,11 @@ impl Storage {
     }
 
     /// Drops the log and deletes its files. After this call `slot` is invalid, and the partition can be opened again as
-    /// an empty log. If the journal has no room for the [`Note::Dropped`], it is written later.
+    /// an empty log. If the journal has no room for the [`Note::Dropped`] entry, that entry is written later.
     ///
     /// # Errors
-    /// Fails only if the shard is stopping, failed, or not recovered. The log is unchanged in these cases.
+    /// Fails only if the shard is stopping, failed or not recovered, or if the log is unknown or already dropped.
+    /// The log is unchanged in these cases.
     pub fn drop_log(&mut self, now: Instant, slot: Slot) -> Result<(), AppendRefused> {
         if !self.is_running() || self.stop != Stop::No || self.live(slot).is_none() {
             return Err(AppendRefused::NotReady);
@@ -482,7 +484,8 @@ impl Storage {
         Ok(noted.marker)
     }
 
-    /// Applies a truncation, a new log start or a drop to the log in memory, after the journal has accepted the entry.
+    /// Updates the log's in-memory state after the journal has accepted `note`. The note truncates the log, advances
+    /// its start offset, or drops it.
     fn take_note(&mut self, slot: Slot, lsn: Lsn, note: Note) {
         let log = self.log_mut(slot).expect("the caller found it");
         let partition = log.partition;
@@ -607,7 +610,8 @@ impl Storage {
         matches!(self.phase, Phase::Recovering(_))
     }
 
-    /// Sets the wall-clock time at `now` to `wall_ms`, in ms since the epoch. Record ages are computed from this clock.
+    /// Sets the wall clock: at the monotonic time `now`, it reads `wall_ms` (ms since the epoch). The ages of records
+    /// are computed from this clock.
     pub fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
         self.now = now;
         self.config.wall_ms_at_zero = wall_ms.saturating_sub(whole_ms(now));
@@ -623,7 +627,8 @@ impl Storage {
         self.config.wall_ms_at_zero.saturating_add(whole_ms(at))
     }
 
-    /// Converts the wall-clock time `at_ms` to a monotonic deadline, capped at [`WALL_CLOCK_TRUSTED`] from now.
+    /// Converts the wall-clock time `at_ms` to a monotonic deadline. The deadline is at most [`WALL_CLOCK_TRUSTED`]
+    /// in the future.
     fn when_wall_reads(&self, at_ms: i64) -> Instant {
         let ms = u64::try_from(at_ms.saturating_sub(self.config.wall_ms_at_zero)).unwrap_or(0);
         (Instant::ZERO + Duration::from_millis(ms)).min(self.now + WALL_CLOCK_TRUSTED)

@@ -3,7 +3,7 @@
 //! Work on a log begins in one of these cases:
 //!
 //! - The log has accumulated enough flushed batches for a segment write.
-//! - A [`Note`] in the journal truncates the log, advances its start or drops it, and this entry is flushed.
+//! - The journal has flushed a [`Note`], which is an entry that truncates the log, advances its start or drops it.
 //! - All logs together have too many bytes that are not yet in segments. In this case, the log with the oldest
 //!   unapplied entry goes first.
 //! - A checkpoint is waiting for one of the log's entries to be applied.
@@ -25,14 +25,15 @@ use crate::log::{Lsn, Note, Slot};
 
 /// Number of bytes per disk read when scanning a segment to find where to truncate it.
 pub(super) const SEEK_BYTES: usize = 256 * 1024;
-/// Normal limit on the number of logs with file work in progress. It is low so that this work does not delay urgent
-/// operations on the disk or on this core. A higher limit applies during recovery and when segment writes must catch
-/// up.
+/// Normally, the files of at most this many logs are worked on at a time. The limit is low so that the work does not
+/// delay urgent operations on the disk or on this core. A higher limit applies during recovery and when segment writes
+/// must catch up.
 const WORKS_AT_EASE: usize = 4;
 
 impl Storage {
-    /// Updates the log's entry in the `waiting` and `busy` sets, which order logs by their oldest unapplied journal
-    /// entry. Call this when that journal entry changes, and when work on the log begins or ends.
+    /// Moves the log to its correct place in the `waiting` or `busy` set. Both sets order logs by their oldest
+    /// unapplied journal entry. Call this when the log's oldest unapplied entry changes, and when work on the log
+    /// begins or ends.
     pub(super) fn rekey(&mut self, slot: Slot) {
         let Some(log) = self.logs.get_mut(slot.0 as usize).and_then(|log| log.as_deref_mut()) else {
             return;
@@ -78,8 +79,8 @@ impl Storage {
         if self.is_behind() || self.is_recovering() { max } else { max.min(WORKS_AT_EASE) }
     }
 
-    /// Whether segment writes must speed up: they lag far behind the journal, memory use is too high, or shutdown
-    /// is waiting for them.
+    /// Whether segment writes must speed up. They must if the segments lag far behind the journal, if memory use is too
+    /// high, or if a shutdown is waiting for the writes.
     fn is_behind(&self) -> bool {
         let is_memory_short = self.unmoved_bytes > self.config.unmoved_bytes_soft
             || self.memory.bytes() > self.config.tail_bytes_max;
@@ -129,8 +130,8 @@ impl Storage {
         self.rekey(slot);
     }
 
-    /// Begins one piece of work on a log. Returns `true` if the work needed no disk operation and is already complete.
-    /// The caller may then begin the next piece.
+    /// Begins the next task on a log's files, such as a segment write or a truncation. Returns `true` if the task
+    /// needed no disk operation and is already complete. The caller may then begin another.
     fn begin_one(&mut self, slot: Slot, noted: &dyn Noted) -> bool {
         let flushed = self.flushed;
         let Some(log) = self.log(slot) else { return false };
@@ -204,9 +205,9 @@ impl Storage {
 
     /// Whether segment writes must pause to leave free disk space to the journal.
     ///
-    /// This is the case when the journal has failed to create its next file. It cannot recycle old files until it is
-    /// writing the new one, so it depends on other space being freed, for example by a topic deletion. If segment
-    /// writes used up that space, the journal would refuse appends forever.
+    /// They must pause when the journal has failed to create its next file. The journal can recycle its old files only
+    /// after it has moved on to a new one. So something else, such as a topic deletion, has to free space for the new
+    /// file. If segment writes used up that space, the journal would refuse appends forever.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
             && self.stop == Stop::No
@@ -289,9 +290,9 @@ impl Storage {
         self.amend(slot, &removed, VecDeque::new(), then)
     }
 
-    /// Deletes the segments in `removed` and performs the file operations in `todo`. After they have all completed,
-    /// updates the log's in-memory state as `then` specifies. Returns `true` if no file had to change and `then` was
-    /// applied at once.
+    /// Deletes the segments in `removed` and performs the file operations in `todo`. The argument `then` says how to
+    /// update the log's in-memory state once all of that has completed. Returns `true` if no file had to change, so
+    /// that the state was updated at once.
     pub(super) fn amend(
         &mut self,
         slot: Slot,

@@ -30,8 +30,8 @@ struct Pending {
 
 #[derive(Clone, Copy, Debug)]
 enum What {
-    /// A read of batches. The `Offset` is the log's first in-memory offset when the read began. Only offsets below it
-    /// are read from segments.
+    /// The caller asked for batches. Segments are read only below the `Offset`. It is the lower of the request's
+    /// `below` and the first offset that was in memory when the read began.
     Read(ReadRequest, Offset),
     Find(Find),
 }
@@ -43,12 +43,13 @@ struct Find {
     /// Batches that end at or before this offset are known not to match.
     from: Offset,
     below: Offset,
-    /// The log's first in-memory offset at the start of the search. Segments are searched only for lower offsets.
+    /// Segments are searched only below this offset. It is the lower of `below` and the first offset that was in memory
+    /// when the search began.
     searched: Offset,
 }
 
-/// Returns the segments that reads may use. If a truncation or a new log start is being applied to the files, returns
-/// the list that will result from it, so that reads never see removed batches.
+/// Returns the segments that reads may use. While batches are being removed from the start or end of the log's files,
+/// returns the segments as they will be afterwards. Reads thus never see removed batches.
 fn readable(log: &Log) -> &[SegmentMeta] {
     match log.work.as_deref() {
         Some(Work::Amend(Amend { then: Then::Noted { segments, .. }, .. })) => segments,
@@ -153,8 +154,8 @@ impl Storage {
         }
     }
 
-    /// Returns the largest timestamp of the batches that end at or before `below`, without reading from the disk. For a
-    /// segment that extends past `below`, the largest timestamp of the whole segment is used.
+    /// Returns the largest timestamp of the batches that end at or before `below`, without reading from the disk. The
+    /// result may be too high, because a segment that extends past `below` counts as a whole.
     pub fn largest_timestamp(&self, slot: Slot, below: Offset) -> Option<i64> {
         let log = self.live(slot)?;
         let tail_base = log.tail_base();

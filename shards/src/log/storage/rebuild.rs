@@ -1,13 +1,13 @@
 //! Rebuilds logs from their segments when there is no usable checkpoint.
 //!
-//! Every frame (a batch and its on-disk header) is read and checked. A segment ends before its first missing or damaged
-//! frame. A segment without a valid header was never finished and is skipped. This may leave offset gaps between
-//! segments. Recovery decides after the journal replay whether a gap counts as damage.
+//! Every frame (a batch and its on-disk header) is read and checked. If a frame is missing or damaged, the rebuild
+//! ignores the rest of that segment. A segment without a valid header was never finished and is skipped. Both cases may
+//! leave offset gaps between segments. Recovery decides after the journal replay whether a gap counts as damage.
 //!
 //! Two segments on disk may overlap:
 //!
-//! - If neither is compacted, the earlier segment is read only up to the base offset of the later one. Its remaining
-//!   data was never covered by a checkpoint and can be ignored.
+//! - If neither is compacted, the earlier segment is read only up to the base offset of the later one. The rest of the
+//!   earlier segment was never covered by a checkpoint and can be ignored.
 //! - Otherwise, the segment with the higher compaction generation is used.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -57,8 +57,8 @@ struct Rebuilding {
     /// Segments that are still to be read, with their sizes. They are ordered by base offset. For equal offsets, the
     /// highest compaction generation comes first.
     files: VecDeque<(SegmentName, u64)>,
-    /// Names of the marker files that record where a truncated segment ends. Only segments that are hard links to
-    /// journal files have markers, because those files cannot be physically truncated.
+    /// Names of the marker files that record where a truncated segment ends. A segment needs a marker only if it is a
+    /// hard link to a journal file, because such a segment cannot be physically truncated.
     end_marks: Vec<SegmentName>,
     segment: Option<Segment>,
     holes: Vec<Hole>,
@@ -71,8 +71,8 @@ struct Segment {
     file_bytes: u64,
     meta: SegmentMeta,
     order: Order,
-    /// Upper bound on this segment's end offset: the offset in its truncation marker file, or the base of the next
-    /// uncompacted segment.
+    /// Upper bound on this segment's end offset. It comes from a marker file (see `end_marks`) or, if this segment is
+    /// uncompacted, from the base offset of the next uncompacted segment. The lower offset applies.
     limit: Option<Offset>,
     need: usize,
 }
@@ -167,9 +167,8 @@ impl Rebuilding {
         known.batches.push(ProducedBatch { first: producer.base_sequence, last, base });
     }
 
-    /// Scans a part of the current segment. Returns the file and position of the next part to read, or `None` at the
-    /// segment's end. If this release does not support the file's format, the error holds the file's name and format
-    /// version.
+    /// Scans `window`, the bytes just read from the current segment. Returns the file and position to read next, or
+    /// `None` at the segment's end. Fails with the file's name and format version if that version is not supported.
     fn window(&mut self, window: &Bytes) -> Result<Option<(FileName, u64)>, (FileName, u32)> {
         let mut segment = self.segment.take().expect("a window belongs to a segment");
         let file = FileName::Segment(segment.name);

@@ -41,7 +41,8 @@ pub(super) struct Recovery {
     noted: Vec<Lsn>,
     /// Rebuilt logs for which at least one batch has been replayed from the journal.
     met: BTreeSet<Slot>,
-    /// Partitions that the checkpoint lists as dropped, but whose [`Note::Dropped`] the replay has not found yet.
+    /// Partitions that the checkpoint lists as dropped. A partition leaves this set when the replay finds its
+    /// [`Note::Dropped`] in the journal.
     told: BTreeSet<PartitionId>,
     /// Gaps in the logs, in ascending order for each log.
     holes: BTreeMap<Slot, Vec<Hole>>,
@@ -179,8 +180,9 @@ impl Storage {
         }
     }
 
-    /// Marks the recovery as a rebuild. A shard without a checkpoint is assumed to be new until this is called. Call it
-    /// on finding a segment, or a log whose first batch in the journal starts above offset 0.
+    /// Marks the recovery as a rebuild. A shard without a checkpoint counts as new until there is evidence of earlier
+    /// data, so call this when such evidence is found: a segment, or a log whose first batch in the journal starts
+    /// above offset 0.
     pub(super) fn is_rebuilt(&mut self) {
         self.recovery().expect("rebuilding is recovering").start = Start::Rebuilt;
     }
@@ -227,8 +229,8 @@ impl Storage {
         self.events.push_back(StorageEvent::Restored { slot, state: Box::new(state) });
     }
 
-    /// Returns the log that a journal entry applies to, and creates it if necessary. Returns
-    /// `None` if the segments already include the entry, or if the partition was dropped after it.
+    /// Returns the log that a journal entry applies to, and creates the log if necessary. Returns `None` if the
+    /// segments already include the entry, or if the entry was written before the partition was dropped.
     fn replayed_log(&mut self, partition: PartitionId, lsn: Lsn) -> Option<Slot> {
         if let Some(slot) = self.slot(partition) {
             let log = self.log(slot).expect("a log that is found by its partition is there");
@@ -289,7 +291,8 @@ impl Storage {
         }
     }
 
-    /// Makes a rebuilt log end no later than its first batch in the journal, by truncating the log if necessary.
+    /// Truncates a rebuilt log if its segments overlap the journal. The log then ends where its first batch in the
+    /// journal starts.
     ///
     /// Call this for every replayed batch, with the batch's base offset in `base`. Returns `true` for the first batch
     /// of a rebuilt log. For any other batch, does nothing and returns `false`.
@@ -343,7 +346,7 @@ impl Storage {
         self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted });
     }
 
-    /// Advances `flushed` past the replayed journal entries that are known to be durable.
+    /// Records in `self.flushed` how much of the replayed journal is known to be durable.
     ///
     /// An entry must be durable before it is written to a segment. Otherwise a power loss could leave a batch in a
     /// segment but not in the journal, and a later rebuild from the segments would wrongly treat the batch as durable.
@@ -400,15 +403,15 @@ impl Storage {
         self.events.push_back(StorageEvent::Recovered(Box::new(report)));
     }
 
-    /// Whether a dropped partition may have a folder left over from an earlier run. This is the case if the partition
-    /// has no new log and no folder removal is pending.
+    /// Whether a dropped partition may have a folder left over from an earlier run. This is the case unless its log has
+    /// been created again, or its folder is already being removed.
     fn is_ghost(&self, partition: &PartitionId) -> bool {
         self.slot(*partition).is_none() && !self.removing.contains_key(partition)
     }
 
-    /// Queues a [`Note::Dropped`] for a partition that was deleted before the restart. The journal may have been too
-    /// full to record the deletion then. The note is written before any other append. Once it is durable, the
-    /// partition's folder is removed.
+    /// Queues a [`Note::Dropped`] for a partition that was deleted before the restart. That note may be missing,
+    /// because the journal may have been full at the time of the deletion. The note is written before any other append.
+    /// Once it is durable, the partition's folder is removed.
     ///
     /// Without the note, a rebuild after losing the checkpoint would bring the deleted log back. If the partition had
     /// been recreated, the rebuild would also append the new log's entries to the deleted log.
@@ -442,8 +445,8 @@ impl Storage {
         self.flushed = self.flushed.max(sealed);
     }
 
-    /// Handles logs with gaps: reports an error for each, and returns the offsets to truncate them to. If the
-    /// configuration does not allow losing records, fails the shard and returns `None`.
+    /// Returns each log that has an offset gap, with the offset to truncate it to, and reports the damage as an error.
+    /// If the configuration does not allow losing records, stops the shard with a fatal error and returns `None`.
     fn judge(&mut self, holes: &BTreeMap<Slot, Vec<Hole>>) -> Option<Vec<(Slot, Offset)>> {
         let mut damaged = Vec::new();
         for (&slot, holes) in holes {

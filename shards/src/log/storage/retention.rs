@@ -17,8 +17,8 @@ use crate::time::Instant;
 /// Delay before retention is retried for a log whose expired segment could not be deleted.
 const AGAIN_MS: i64 = 10_000;
 
-/// Timestamps that are ahead of the clock by more than this are ignored. Otherwise a producer that sends
-/// microseconds instead of milliseconds would keep its segment, and all segments after it, forever.
+/// Timestamps that are ahead of the clock by more than this are ignored. A producer may send microseconds instead of
+/// milliseconds. Without this limit, the segment with its records would never expire, nor would any later segment.
 const AHEAD_MS_MAX: i64 = 60 * 60 * 1000;
 
 /// The current monotonic and wall-clock times. Both are needed, because the wall clock may be set while the node runs.
@@ -40,9 +40,9 @@ impl Clocks {
     }
 }
 
-/// Returns the timestamp from which the age of the segment at index `at` is measured, in ms since the Unix epoch.
-/// Normally this is the segment's largest record timestamp. If that is missing or implausible, an upper bound on the
-/// time of the segment's last write is used instead.
+/// Returns the time from which the age of `log.segments[at]` is counted, in ms since the Unix epoch. Normally this is
+/// the segment's largest record timestamp. If that is missing or implausible, an upper bound on the time of the
+/// segment's last write is used instead.
 fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     let timestamp_ms = log.segments[at].max_timestamp_ms;
     match log.segments.get(at + 1) {
@@ -52,8 +52,8 @@ fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
     }
 }
 
-/// Returns the new log start offset under the log's retention time and size limits. Segments that extend past `below`,
-/// the high watermark, are kept.
+/// Applies the log's retention time and size limits, and returns the resulting log start offset. `below` is the high
+/// watermark. Segments that extend past it are kept.
 fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
     let config = &log.config;
     let is_old = |at| {
@@ -180,7 +180,8 @@ impl Storage {
         true
     }
 
-    /// Schedules the log's batches to be written to a segment as soon as the last one is durable.
+    /// Schedules a write of the log's batches to a segment. The write is due once the newest batch is durable in the
+    /// journal.
     fn ripen(&mut self, slot: Slot) {
         let Some(log) = self.log_mut(slot) else { return };
         if let Some(last) = log.tail.back() {

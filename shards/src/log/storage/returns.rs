@@ -1,13 +1,13 @@
 //! Hands the files of deleted segments back to the journal for reuse. This applies only to segments that were created
-//! as hard links to journal files. Reuse pays because overwriting a file is faster than writing to newly allocated
-//! blocks.
+//! as hard links to journal files. Reusing a file saves time, because overwriting is faster than writing to newly
+//! allocated blocks.
 //!
 //! The file is simply removed in these cases:
 //!
 //! - Its header shows that a different journal created it.
 //! - The journal needs no spare file.
-//! - It has another hard link, because several segments share it. Segments are processed one at a time, so the last of
-//!   them sees a link count of 1 and can recycle the file.
+//! - It has another hard link, because several segments share it. These segments are deleted one at a time. When the
+//!   last one is deleted, the link count is 1 and the file can be recycled.
 
 use super::{Storage, UnderWay};
 use crate::log::Slot;

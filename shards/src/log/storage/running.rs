@@ -9,8 +9,9 @@ use crate::time::Instant;
 impl Storage {
     /// Returns the next disk operation.
     ///
-    /// After passing in a group of inputs, the caller must drain the events and then the operations, and repeat until
-    /// both are empty. The journal writes the entries from all these inputs together (group commit).
+    /// After passing in a group of inputs, the caller must take all pending events and then all pending operations. It
+    /// must repeat this until neither is left. The journal writes the entries from all these inputs together (group
+    /// commit).
     pub fn poll_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         let op = self.poll_real_op(now, noted);
         if let Some(op) = &op
@@ -21,8 +22,8 @@ impl Storage {
         op
     }
 
-    /// Returns the next physical disk operation. Operations pass through `self.views`, which handles segments that are
-    /// hard links to journal files: it turns a read of such a segment into reads of that file.
+    /// Returns the next operation to submit to the disk. Some segments are hard links to journal files. `self.views`
+    /// translates a read of such a segment into reads of the journal file.
     fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         while let Some(op) = self.poll_any_op(now, noted) {
             if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(UnderWay::Return(_))))
@@ -94,7 +95,7 @@ impl Storage {
         op
     }
 
-    /// Returns when to call [`Self::handle_timeout`]. The deadline may change whenever [`Self::poll_op`] is drained.
+    /// Returns when to call [`Self::handle_timeout`]. Calls to [`Self::poll_op`] may change this deadline.
     pub fn poll_timeout(&self) -> Option<Instant> {
         if self.is_over() {
             return None;

@@ -49,7 +49,7 @@ impl Storage {
         log.work.as_deref_mut().expect("an operation belongs to a piece of work")
     }
 
-    /// Ends the work that is in progress on the log, and returns it.
+    /// Takes the current `Work` out of the log and returns it. The log then has no work in progress.
     fn take_work(&mut self, slot: Slot) -> Work {
         self.works -= 1;
         let log = self.log_mut(slot).expect("a log with work is kept");
@@ -358,7 +358,7 @@ impl Storage {
     }
 
     /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, those records
-    /// may already be missing from the files, because the same `Note` may have been applied before the restart.
+    /// may already be missing from the files: the node may have applied that `Note` once already, before it restarted.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -381,7 +381,7 @@ impl Storage {
         self.rekey(slot);
     }
 
-    /// Resumes the work on all parked logs.
+    /// Resumes the work on all logs that `park` suspended.
     pub(super) fn unpark(&mut self) {
         for slot in std::mem::take(&mut self.parked) {
             self.resume_work(slot);
@@ -440,7 +440,7 @@ impl Storage {
         self.amend(slot, &removed, todo, then);
     }
 
-    /// Handles a replayed truncation when the segment file already ends before the truncation point.
+    /// Replays a truncation whose target offset lies beyond the end of the segment file.
     ///
     /// For example, the journal holds truncations ([`Note`]) to offset 100 and then to 50, and both were applied before
     /// the restart. When the first is replayed, the file already ends at 50. The segment then accepts no writes until
@@ -493,7 +493,8 @@ impl Storage {
         self.reconsider(slot);
     }
 
-    /// Updates the log's in-memory state as `then` specifies, after the file changes have completed.
+    /// Applies the update `then` to the log's in-memory state. Call this once the changes to the log's files are
+    /// complete.
     pub(super) fn amended(&mut self, slot: Slot, then: Then) {
         let is_clean = self.is_clean_start;
         if let Then::Noted { segments, .. } = &then {
@@ -559,7 +560,8 @@ impl Storage {
         }
     }
 
-    /// Invalidates data that the reader may have cached while files were being removed or truncated.
+    /// Tells the reader to discard its cached data for segments that were removed or truncated. The reader may have
+    /// cached that data while the files were changing.
     fn tell_reader(&mut self, slot: Slot, segments: &[SegmentMeta]) {
         let log = self.logs[slot.0 as usize].as_deref().expect("the caller found it");
         for old in &log.segments {
@@ -583,8 +585,8 @@ impl Storage {
         self.ask(UnderWay::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
     }
 
-    /// Removes a dropped log from memory after the attempt to delete its folder. If the deletion failed, a rebuild
-    /// without a checkpoint may find the log again.
+    /// Removes a deleted log from memory, whether or not its folder could be removed. If the folder remains, the log
+    /// may reappear when a later start has no usable checkpoint and rebuilds the logs from their segments.
     fn on_gone(&mut self, slot: Slot) {
         let _ = self.take_work(slot);
         if let Some(key) = self.log_mut(slot).and_then(|log| log.key.take()) {
@@ -598,9 +600,9 @@ impl Storage {
         self.folder_removed(log.partition);
     }
 
-    /// Takes the next step after a dropped log's folder has been removed. A partition that was deleted and recreated
-    /// repeatedly may have more dropped logs, and the next one is then removed. If none is left, resumes the work on
-    /// the partition's current log.
+    /// Resumes the next log that was waiting for the partition's folder to be removed. A partition that was deleted and
+    /// recreated repeatedly can have several old logs, which are removed one at a time. The partition's current log is
+    /// resumed after the last of them.
     pub(super) fn folder_removed(&mut self, partition: PartitionId) {
         let Some(removing) = self.removing.get_mut(&partition) else { return };
         removing.logs.pop_front();

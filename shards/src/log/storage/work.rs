@@ -88,8 +88,8 @@ pub(super) struct Amend {
 pub(super) enum Amendment {
     Remove(FileName),
     Cut(FileName, u64),
-    /// Removes a segment that is a hard-linked journal file. If this is the last link, the journal
-    /// may recycle the file.
+    /// Removes a segment that is a hard-linked journal file. Once no segment links to the file, it returns to the
+    /// journal, which may recycle it.
     Return(SegmentName),
     /// Creates an [`end_mark`], an empty file that records where a hard-linked journal file logically ends.
     MarkEnd(SegmentName),
@@ -100,9 +100,9 @@ pub(super) enum Amendment {
 
 /// Parses the name of an *end mark*, or returns `None` if `file` is not one. `bytes` is the file's size.
 ///
-/// A segment that is a hard-linked journal file cannot be physically truncated. Instead, an end mark tells a later
-/// rebuild where the segment ends. The mark is an empty index file, named after the segment's generation and new end
-/// offset.
+/// A segment that is a hard-linked journal file cannot be physically truncated. Instead, an end mark records where the
+/// segment ends, in case the log must be rebuilt without a checkpoint. The mark is an empty index file, named after the
+/// segment's generation and new end offset.
 ///
 /// Such a segment is truncated only when committed records are lost, as in an unclean election. The mark is kept until
 /// the folder is deleted, because a removed segment may reappear after a crash.
@@ -122,7 +122,7 @@ pub(super) enum Then {
     /// The partial data of a failed write has been removed.
     Cleared,
     IndexLoaded(GrowingIndex),
-    /// A truncation or a new log start is applied to the segments. The fields hold the resulting state.
+    /// The segment files now reflect a truncation or a new log start. The fields hold the log's new state.
     Noted {
         lsn: Lsn,
         segments: Vec<SegmentMeta>,
@@ -140,8 +140,8 @@ pub(super) enum Growth {
     /// The last segment was truncated, and this is its new index. Batches may be appended unless the segment was
     /// written by compaction.
     Cut(GrowingIndex),
-    /// No batch may be appended. A replayed truncation found that the segment file already ends before the truncation
-    /// point. A later journal entry will truncate or remove the file.
+    /// No batch may be appended. This happens during journal replay, if the segment file already ends before the
+    /// truncation point. A later journal entry will truncate or remove the file.
     Closed,
 }
 

@@ -1,4 +1,5 @@
-//! Pure functions that prepare the writes to a log's segments: batches with their frame headers, and index entries.
+//! This module prepares the writes to a log's segments: batches with their frame headers, and index entries. It does no
+//! I/O.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -30,7 +31,8 @@ pub(super) struct Puts {
 /// The state that decides which batches may be written, and when a new segment begins.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Sequence number of the last journal chunk whose batches may be written to the segment. That chunk is durable.
+    /// The sequence number of a durable journal chunk. Only batches up to and including this chunk may be written to
+    /// the segment.
     pub flushed: u64,
     /// The current time on the wall clock, in ms since the epoch.
     pub wall_ms: i64,
@@ -76,7 +78,7 @@ pub(super) fn close_index(log: &Log) -> Option<Put> {
 }
 
 /// Selects the next batches of a log to write to a segment, and prepares the writes. Returns `None` if no batch may be
-/// written yet. If there is an active segment, its index must be loaded.
+/// written yet. The caller must first load the index of the active segment, if the log has such a segment.
 pub(super) fn prepare_move(log: &Log, limits: Limits) -> Option<(Move, Puts)> {
     let note = log.notes.front().map(|note| note.lsn);
     let mut batches = log

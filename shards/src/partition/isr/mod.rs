@@ -1,5 +1,5 @@
 //! The in-sync replicas (ISR) of one partition, as its leader tracks them: each replica's progress, and when the ISR
-//! expands or shrinks. Pure.
+//! expands or shrinks. This module does no I/O and reads no clock.
 //!
 //! The leader tracks its own replica like a follower, so the high watermark advances in the same way with or without
 //! followers (rule R11).
@@ -44,7 +44,7 @@
 //!
 //! The leader can only propose an ISR change. The change takes effect when it is committed to the cluster's metadata.
 //! At most one proposal is pending (rule R6). It stays pending until any change to the partition is committed, or until
-//! the controller definitely refuses it (rule R10).
+//! the controller replies that the proposal will never be committed (rule R10).
 //!
 //! Meanwhile the high watermark waits for every member of the *maximal* ISR, which is the union of the committed ISR
 //! and the proposed ISR (KIP-497). So a joining replica counts as soon as the proposal is made, and a leaving replica
@@ -328,7 +328,7 @@ impl InSync {
         self.len() >= self.quorum(configured)
     }
 
-    /// Whether the ISR is large enough for the leader to acknowledge committed records to producers (rule R13).
+    /// Whether the ISR is large enough for the leader to report success to a waiting `acks=all` producer (rule R13).
     /// Replicas that are proposed for the ISR count too, because they already hold all committed records.
     pub fn has_maximal_quorum(&self, configured: u32) -> bool {
         self.replicas.iter().filter(|r| r.counts()).count() >= self.quorum(configured)
@@ -353,8 +353,9 @@ impl InSync {
         self.replicas.iter().all(|r| r.node == self.this || !r.counts() || r.log_start >= start)
     }
 
-    /// If the ISR should change, returns the new ISR and records it as the pending proposal. Replicas that have reached
-    /// the threshold `bar` are added (rule R7). Lagging followers are removed, but only if `lag_max` is given.
+    /// If the ISR should change, returns the new ISR and records it as the pending proposal. A replica is added once it
+    /// has reached the offsets that `bar` requires (rule R7). Lagging followers are removed, but only if `lag_max` is
+    /// given.
     pub fn propose_isr(
         &mut self,
         now: Instant,

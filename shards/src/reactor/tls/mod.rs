@@ -1,7 +1,8 @@
-//! The TLS settings that the control core gives to shards, and the interface between a driver and its TLS library.
+//! This module defines the TLS settings that the control core gives to shards. It also defines the interface between a
+//! driver (a shard's I/O loop) and the TLS library.
 //!
-//! The types also exist in builds without the feature `tls`, where they cannot be constructed. So drivers need no `cfg`
-//! attributes.
+//! The types exist even without the feature `tls`, so that drivers need no `cfg` attributes. In such a build, they
+//! cannot be constructed.
 
 #[cfg(feature = "tls")]
 mod session;

@@ -19,7 +19,7 @@ use super::{ListenerTls, Session};
 use crate::front::ClientCertificate;
 
 /// Returns the crypto provider for all TLS in a node: the `ring` crate, with the fastest ciphers first. The P-384 key
-/// exchange is disabled, because rustls would prefer it although it is six times slower than X25519.
+/// exchange is six times slower than X25519. It is disabled, because rustls would otherwise prefer it.
 pub fn provider() -> Arc<CryptoProvider> {
     let fastest = [
         cipher_suite::TLS13_AES_128_GCM_SHA256,

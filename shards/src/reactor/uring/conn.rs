@@ -108,7 +108,7 @@ pub(super) enum Recv {
     Records(Vec<u8>),
 }
 
-/// The buffers that a new receive may use.
+/// The buffers and settings with which `Conn::start_receive` starts a receive.
 pub(super) struct RecvWith<'a> {
     /// Whether multishot receives are available.
     pub multi: bool,
@@ -125,9 +125,9 @@ pub(super) struct Conn {
     pub recv: Recv,
     /// Whether the receive in flight was cancelled.
     pub cancelled: bool,
-    /// Whether the state machine lets this connection receive, see [`crate::shard::Output::Receive`].
+    /// Whether this connection may receive. The state machine sets this with [`crate::shard::Output::Receive`].
     pub receive_on: bool,
-    /// Whether the current or the previous frame is large. If so, the next frame is expected to be large too.
+    /// Whether large frames are expected. This is true if the last complete frame was large, or the incoming one is.
     pub bulky: bool,
     /// The bytes reserved for the incoming frame from the shard's memory budget ([`Intake`]).
     pub reserved: usize,
@@ -140,7 +140,7 @@ pub(super) struct Conn {
     pub dirty: bool,
     /// The last time at which bytes were received or sent.
     pub moved_at: Instant,
-    /// The permit that counts this connection against the process's limit on client connections. `None` for a peer.
+    /// The process limits its client connections, and each one holds a permit. A peer connection has `None`.
     pub _place: Option<Place>,
 }
 
@@ -164,7 +164,8 @@ impl Conn {
         }
     }
 
-    /// Cancels the multishot receive if the rest of a large frame can be received directly into the frame's body.
+    /// Cancels the multishot receive if at least `BULK` bytes of the incoming frame are missing. The next receive can
+    /// then bypass the shared receive buffers.
     pub fn make_way_for_bulk(&mut self, ring: &mut Ring) {
         if matches!(self.recv, Recv::Multi) && self.frames.missing() >= BULK {
             self.stop_receiving(ring);

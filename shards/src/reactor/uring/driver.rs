@@ -37,7 +37,7 @@ use crate::reactor::places::Places;
 use crate::shard::{ClientInput, FatalReason, Input, Machine, Output, PeerInput, WALL_CLOCK_EVERY};
 use crate::time::Instant;
 
-/// How long an exiting shard waits at most for its operations in flight to complete.
+/// The longest time that an exiting shard waits for its operations in flight to complete.
 const TEARDOWN_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of rounds per event loop iteration. In each round, the state machine receives the new events and its
@@ -128,8 +128,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported once the operations
-    /// have been cancelled. A failure is reported first.
+    /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported after the operations
+    /// are cancelled, and a failure before they are.
     ///
     /// Returns whether all operations have ended. If not, the kernel may
     /// still use this driver's memory, so the driver must not be dropped.
@@ -197,8 +197,7 @@ impl<M: Machine> Driver<M> {
         self.completions = completions;
     }
 
-    /// Passes all new events to the state machine. The outputs of the state machine are drained only
-    /// after the whole batch.
+    /// Passes all new events to the state machine. Its outputs are drained only after it has handled all these events.
     fn feed(&mut self, now: Instant) {
         for event in self.files.events.drain(..) {
             self.machine.handle(now, Input::Disk(event));

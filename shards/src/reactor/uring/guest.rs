@@ -34,8 +34,8 @@ pub(crate) struct Guest<M: Machine> {
 }
 
 impl<M: Machine> Guest<M> {
-    /// Runs a shard until it ends. The callback `rung` must wait for the shard's wake-up eventfd to become readable,
-    /// and then read the eventfd.
+    /// Runs a shard until it ends. The shard awaits `rung()` whenever it yields to the executor. That callback must
+    /// wait until the shard's wake-up eventfd is readable, and then read the eventfd.
     pub async fn run(start: Start<M>, rung: impl AsyncFn()) {
         let doorbell = Arc::clone(&start.mail.doorbell);
         let set_up = start.set_up(Sleep::InExecutor).and_then(|resources| {

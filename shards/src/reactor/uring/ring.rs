@@ -43,8 +43,8 @@ pub enum KernelUse {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Sleep {
     InRing,
-    /// The thread sleeps in an executor, outside `io_uring_enter`. The kernel must therefore post completions without
-    /// waiting for that call.
+    /// The thread sleeps in an executor. The kernel must therefore post completions without waiting for the thread to
+    /// call `io_uring_enter`.
     #[cfg(feature = "glommio")]
     InExecutor,
 }
@@ -67,8 +67,8 @@ pub(super) struct Tag {
     /// The table index of a connection, a listener or a file operation. For a wake-up, it is the target shard's id. The
     /// value fits in 24 bits.
     pub slot: u32,
-    /// The lower 32 bits of the slot's generation, which tells apart successive connections in the same `slot`. The
-    /// value is 0 if the operation does not belong to a connection.
+    /// The lower 32 bits of the slot's generation. Successive connections in the same `slot` have different
+    /// generations. The value is 0 if the operation does not belong to a connection.
     pub generation: u32,
 }
 
@@ -79,9 +79,9 @@ pub(super) enum Kind {
     Ignored = 1,
     /// Another core woke this core through io_uring.
     Woken = 2,
-    /// This core's eventfd was read.
+    /// A read of this core's eventfd. Other threads write to the eventfd to wake this core.
     Eventfd = 3,
-    /// This core tried to wake the shard with the number `slot`.
+    /// An attempt by this core to wake another shard. The tag's `slot` is the id of that shard.
     Wake = 4,
     Accept = 5,
     Recv = 6,
@@ -236,7 +236,7 @@ impl Ring {
         }
     }
 
-    /// Whether operations wait to be submitted.
+    /// Whether any queued operation has not been submitted yet.
     pub fn has_submissions(&mut self) -> bool {
         !self.backlog.is_empty() || !self.uring.submission().is_empty()
     }
@@ -283,8 +283,8 @@ impl Ring {
         }
     }
 
-    /// Whether the kernel has deferred completions. They are posted to the queue only when this thread enters the
-    /// kernel.
+    /// Whether the kernel holds completions that are not in the queue yet. It posts them only when this thread enters
+    /// the kernel.
     fn kernel_has_work(&mut self) -> bool {
         let queue = self.uring.submission();
         queue.taskrun() || queue.cq_overflow()

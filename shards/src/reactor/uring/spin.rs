@@ -31,9 +31,9 @@ pub enum Spin {
 }
 
 const BUDGET: Duration = Duration::from_micros(50);
-/// Lower bound on the number of short parks (credits) required before the core spins.
+/// The lowest value of `Spinner::price`.
 const PRICE_MIN: u16 = 4;
-/// Upper bound on the number of short parks (credits) required before the core spins.
+/// The highest value of `Spinner::price`.
 const PRICE_MAX: u16 = 1024;
 
 /// The thread counts as preempted if two consecutive clock readings are further apart than this.
@@ -47,9 +47,9 @@ pub(super) struct Spinner {
     spin: Spin,
     /// Whether the process has more cores than shards. If not, `Spin::Auto` never spins.
     spare_core: bool,
-    /// The credits earned by short parks, capped at `price`.
+    /// The core's credits, at most `price`. A park shorter than `BUDGET` adds one, and any other park removes one.
     credit: u16,
-    /// The number of credits that are needed for a spin.
+    /// With `Spin::Auto`, the core spins only while it has this many credits.
     price: u16,
     paused_until: Instant,
     pub spins: u64,

@@ -32,9 +32,9 @@ pub(super) struct Layer {
     /// The expiry of the client's certificate, in ms since 1970.
     pub expiry_ms: Option<i64>,
     pub plain: VecDeque<Bytes>,
-    /// The plaintext size of the records in the connection's send queue.
+    /// The number of plaintext bytes in the TLS records that are in the connection's send queue.
     pub sending: usize,
-    /// Whether the session keys have encrypted the maximum number of TLS records. If so, the client must reconnect.
+    /// Whether the session keys have reached their usage limit. If so, the client must reconnect.
     pub is_spent: bool,
 }
 

@@ -80,7 +80,8 @@ impl Replicas {
         self.arm_deletions();
     }
 
-    /// Answers overdue deletions with an error. Their records are still deleted once the disk has caught up.
+    /// Answers overdue deletions with a timeout error. This does not cancel them: they become durable once the disk has
+    /// caught up.
     pub(super) fn expire_deletions(&mut self) {
         let now = self.now;
         let (expired, waiting): (VecDeque<_>, _) =

@@ -48,8 +48,8 @@ pub enum Timer {
     Deletions,
     /// The leadership lease has expired.
     Lease,
-    /// The coordinator has not answered the transaction verification with this number. The verification must be retried
-    /// or failed.
+    /// A request to verify a transaction has had no answer from the coordinator, and must be retried or failed. The
+    /// field is the request's number.
     Verification(u64),
 }
 
@@ -74,11 +74,10 @@ pub struct Replicas {
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     excess: Excess,
-    /// The baseline for limiting decompression work per event loop iteration:
-    /// `(time of the iteration, excess at its start)`.
+    /// The time of the current event loop iteration, and the value that `excess` had when the iteration began.
     ///
-    /// `excess` counts decompressed bytes beyond what an ordinary compression ratio would yield. Once it is too far
-    /// above the baseline, appends that need decompression are refused until the next iteration.
+    /// `excess` counts decompressed bytes beyond what an ordinary compression ratio would yield. If `excess` grows too
+    /// much in one iteration, appends that need decompression are refused until the next iteration.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,

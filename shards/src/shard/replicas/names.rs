@@ -1,4 +1,4 @@
-//! The names of partitions in log messages.
+//! Formats partition names for diagnostic messages.
 
 use std::fmt;
 

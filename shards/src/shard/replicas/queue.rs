@@ -46,7 +46,8 @@ impl AppendQueue {
 }
 
 impl Replicas {
-    /// Returns `op` if it can run now. An append for which the log has no room is queued instead.
+    /// Returns `op` if it can run now. If an append must wait for room in the log, this method queues it and returns
+    /// `None`. If the queue is full, it refuses the append and also returns `None`.
     pub fn admit(&mut self, to: ReplyTo, id: PartitionId, op: Op) -> Option<Op> {
         let Op::Append { acks, deadline, records } = &op else { return Some(op) };
         if self.queue.appends.is_empty() && !self.storage.is_overloaded(records.len()) {

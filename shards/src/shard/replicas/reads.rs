@@ -25,8 +25,8 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
     pub is_committed: bool,
-    /// The offset below which the partition no longer tracks aborted transactions (`Ledger::forgotten`), as of the time
-    /// the read began.
+    /// The value of `Ledger::forgotten` when the read began. Below that offset, the partition no longer tracks aborted
+    /// transactions.
     ///
     /// Deletion or compaction may advance that offset past `from` while the read waits for the disk. The aborted
     /// records in the result can then no longer be identified, so a `read_committed` read is retried.
@@ -55,7 +55,8 @@ enum Then {
 }
 
 impl Reads {
-    /// Returns the ticket for the next read. The ticket is used up only if that read has to wait for the disk.
+    /// Returns the ticket (request id) for the next read. The ticket is used up only if that read has to wait for the
+    /// disk.
     pub fn next_ticket(&self) -> u64 {
         self.last_ticket + 1
     }
@@ -209,7 +210,7 @@ impl Replicas {
         self.search(to, slot, Search::first_at_or_after(timestamp_ms, high_watermark).before(below));
     }
 
-    /// Finds the first record before `below` with the largest timestamp.
+    /// Finds the record with the largest timestamp among those before the offset `below`. The first one wins a tie.
     pub(super) fn locate_largest(&mut self, to: ReplyTo, slot: Slot, below: Offset) {
         // Until the high watermark has reached the start of this leader epoch,
         // records above it may be committed and have a larger timestamp.

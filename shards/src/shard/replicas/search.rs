@@ -3,8 +3,8 @@
 //! The log offers only one kind of lookup: given a timestamp, it returns the first batch that has a record at or after
 //! that time.
 //! - Finding the first record at or after a timestamp takes one lookup.
-//! - To find the largest timestamp, the search first looks up the maximum that the log has recorded. If that batch is
-//!   deleted or not committed yet, the search falls back to a binary search over timestamps.
+//! - To find the largest timestamp, the search first looks up the maximum that the log has recorded. If the batch with
+//!   that timestamp is deleted or not committed yet, the search falls back to a binary search over timestamps.
 
 use bytes::Bytes;
 

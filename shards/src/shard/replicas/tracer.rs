@@ -23,8 +23,8 @@ pub struct Tracer {
     /// An append is traced only if it is written to the log during `from..until`.
     from: Instant,
     until: Instant,
-    /// `(reply address, arrival time)` of the most recently dequeued append. It lets a trace include the time that the
-    /// append spent waiting for journal space.
+    /// The reply address and arrival time of the last append that left the queue. Appends wait in that queue for
+    /// journal space, and this field lets a trace include the wait.
     dequeued: Option<(ReplyTo, Instant)>,
     running: Option<Running>,
     /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.
@@ -78,7 +78,7 @@ impl Tracer {
         self.running = Some(Running { slot, end, arrived, trace });
     }
 
-    /// Returns the running trace if the traced append belongs to `slot` and ends at or before `end`.
+    /// Returns the running trace if its append is for the replica in `slot` and ends at or before `end`.
     fn reached(&mut self, slot: Slot, end: Offset) -> Option<&mut Running> {
         self.running.as_mut().filter(|running| running.slot == slot && running.end <= end)
     }

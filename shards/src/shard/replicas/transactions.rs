@@ -140,8 +140,8 @@ impl Replicas {
         self.answer(to, Answer::Appended(Err(error)));
     }
 
-    /// Runs an [`Op::WriteTransactional`]. A duplicate transaction marker is not appended. Its answer still waits until
-    /// the high watermark reaches the current log end, because the original marker may not be committed yet.
+    /// Runs an [`Op::WriteTransactional`]. A duplicate transaction marker is not appended. Even then, the answer waits
+    /// until the high watermark reaches the current log end, because the original marker may not be committed yet.
     pub(super) fn write_transactional(
         &mut self,
         slot: Slot,

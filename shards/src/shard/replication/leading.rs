@@ -36,8 +36,8 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, Subscribe};
 use crate::time::Instant;
 
-/// The interval at which followers outside the ISR are sent records despite being over their in-flight limit. This
-/// prevents starvation.
+/// The interval between catch-up sends while a stream is over its limit on catch-up bytes in flight. These sends keep
+/// followers outside the ISR from starving.
 const CATCH_UP_TURN: Duration = Duration::from_millis(50);
 
 /// The leader's side of one stream: the remote shard's subscriptions and the flow-control state.
@@ -47,10 +47,10 @@ pub(super) struct Outflow {
     subs: Map<Handle, Sub>,
     /// The remaining flow-control credit, in record bytes. It goes negative if the last batch overdraws it.
     credit: i64,
-    /// The follower's initial credit grant, which caps `credit`.
+    /// The size of the first credit grant that the follower sent. `credit` never exceeds it.
     window: i64,
-    /// In-sync followers' subscriptions that have records to send. A subscription appears at most once
-    /// across `ready` and `behind`.
+    /// Subscriptions that have records to send to in-sync followers. A subscription appears at most once across `ready`
+    /// and `behind`.
     ready: VecDeque<Handle>,
     /// Subscriptions that have records to send to followers outside the ISR.
     behind: VecDeque<Handle>,
@@ -84,7 +84,7 @@ struct Sub {
 }
 
 impl Outflow {
-    /// Ends all subscriptions, and returns the slots of their partitions.
+    /// Ends all subscriptions, and returns the `Slot` that identifies each subscribed partition in this shard.
     pub fn leave(&mut self) -> Vec<Slot> {
         self.ready.clear();
         self.behind.clear();
@@ -127,7 +127,7 @@ impl Outflow {
     }
 
     /// Returns the earliest time at which the next follower outside the ISR may be served. Returns `None` if no such
-    /// follower is waiting, or if credit or an acknowledgement must arrive first.
+    /// follower is waiting. Also returns `None` if the leader must first receive more credit or an acknowledgement.
     fn catch_up_turn(&self, in_flight_max: usize) -> Option<Instant> {
         let front = self.behind.front()?;
         let urgency = self.subs.get(front).map_or_else(CatchUpUrgency::default, |sub| sub.urgency);
@@ -367,7 +367,7 @@ impl Replication {
     }
 
     /// Sends the pending high watermark and log start updates as separate messages. These updates normally piggyback on
-    /// records, but no records were sent in time.
+    /// records. A timer calls this in case no records have carried them within `watermark_delay`.
     pub fn tell_news(&mut self, replicas: &mut Replicas) {
         for conn in std::mem::take(&mut self.news) {
             let Self { streams, active, .. } = self;

@@ -1,8 +1,9 @@
 //! Replication streams between this shard and shards of other nodes.
 //!
 //! This shard is the follower on streams that it dialed (`following/`), and the leader on streams that peers dialed
-//! (`leading.rs`). Messages are collected while inputs are handled, and sent as one frame per stream when outputs are
-//! polled. They are sent before any disk operation is issued, so that replication overlaps the journal write.
+//! (`leading.rs`). The shard buffers outgoing messages while it handles inputs. When its outputs are polled, it sends
+//! them as one frame per stream. They are sent before any disk operation is issued, so that replication overlaps the
+//! journal write.
 //!
 //! [`ReplicationConfig`] limits a stream's unsent bytes, and the follower's flow-control credit limits the record bytes
 //! in flight. Beyond these limits, a slow follower costs no memory, because only its position in the log is kept. A new
@@ -39,8 +40,8 @@ use leading::{Outflow, Subscriber};
 /// Limits catch-up traffic: followers outside the ISR are sent records only while less than 1/`CATCH_UP_SHARE` of the
 /// stream's flow-control window is in use.
 ///
-/// The threshold is 1/2 instead for a follower with raised catch-up priority, and for the periodic sends that prevent
-/// starvation.
+/// The threshold rises to 1/2 in two cases: a follower has been given priority because its lag does not shrink, or the
+/// stream has sent no catch-up records for `CATCH_UP_TURN`. The second case prevents starvation.
 const CATCH_UP_SHARE: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -49,7 +50,7 @@ enum Timer {
     Link(NodeId, ShardId),
     /// Retries appending replicated records that the log could not accept.
     Stalled,
-    /// Sends the pending high watermark updates that could not piggyback on records in time.
+    /// Sends the high watermark updates that are still pending, because no records were sent that could carry them.
     News,
     /// Followers outside the ISR may be sent more records.
     CatchUp,
@@ -63,7 +64,7 @@ enum Timer {
 #[derive(Debug)]
 pub(super) struct Replication {
     config: ReplicationConfig,
-    /// Time of the last input.
+    /// The current time, as given to the shard with its latest input.
     pub now: Instant,
     nodes: BTreeMap<NodeId, NodeStatus>,
     streams: Map<ConnId, Stream>,
@@ -369,8 +370,8 @@ impl Replication {
         }
     }
 
-    /// Handles a change of the cluster's nodes. If a node has re-registered, the streams and progress of its earlier
-    /// incarnations are discarded.
+    /// Handles a change of the cluster's nodes. If a node has registered again, this shard discards the node's old
+    /// streams and its old progress as a follower.
     pub fn on_nodes(&mut self, replicas: &mut Replicas, nodes: &[PeerNode]) {
         let standing = |n: &PeerNode| (n.node, NodeStatus { epoch: n.epoch, eligible: n.eligible });
         self.nodes = nodes.iter().map(standing).collect();

@@ -59,7 +59,8 @@ impl Replication {
         }
     }
 
-    /// Refuses the requests and ends the subscriptions that only a leader can serve.
+    /// Ends this replica's work as leader: fails pending produce requests, wakes pending fetch requests, and ends the
+    /// followers' subscriptions.
     fn end_role(&mut self, replicas: &mut Replicas, slot: Slot) {
         replicas.refuse_waiters(slot);
         replicas.wake_watchers(slot);

@@ -8,7 +8,8 @@ fn quorum(isr_min: u32) -> PartitionConfig {
     PartitionConfig { isr_min, ..PartitionConfig::default() }
 }
 
-/// Returns a cluster in which A leads, B is in the ISR, and C was never connected. No records are kept in memory.
+/// Returns a cluster in which node A leads, B is in the ISR, and C was never connected. A has appended `records`
+/// records. The nodes keep no records in memory.
 fn without_c(records: u32, replication: ReplicationConfig) -> Cluster {
     let mut cluster = Cluster::with(replication, 0);
     cluster.cut_off(C);

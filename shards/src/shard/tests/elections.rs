@@ -147,8 +147,8 @@ fn r21_an_answer_that_logs_part_moves_neither_the_high_watermark_nor_progress() 
     cluster.assert_same(0, 2);
 }
 
-/// Returns a cluster in which all nodes share one record, and a second record is still in flight from leader A to B and
-/// C. An extra partition keeps the streams open, whatever happens to the partition under test.
+/// Returns a cluster in which every node has the first record. A second record is still in flight from leader A to B
+/// and C. An extra partition keeps the replication streams open, whatever happens to the partition under test.
 fn with_a_late_record() -> Cluster {
     let mut cluster = led_by_a();
     cluster.assign(1, A, 1, &[A, B, C], quorum(2));
@@ -197,8 +197,8 @@ fn r22_records_that_come_late_from_the_same_leader_are_dropped() {
     );
 }
 
-/// Injects a forged batch into the subscription of `node`, as if its leader had sent it. Returns
-/// whether the node appended the batch.
+/// Sends a forged batch to the follower `node`, as if the batch came from its leader. Returns whether the follower
+/// appended the batch.
 fn forge(cluster: &mut Cluster, node: NodeId, leader_epoch: u32, base: u64, batch_epoch: u32) -> bool {
     let end = cluster.ends(node, 0).2;
     let (&conn, _) =

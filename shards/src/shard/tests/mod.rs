@@ -45,7 +45,7 @@ impl Front for Echo {
         Some(ShardId(u16::try_from(partition.index.0 / 100).ok()?))
     }
 
-    /// Forbids future timestamps in partition 9, and sets no limit for the other partitions.
+    /// Partition 9 rejects records with a timestamp in the future. The other partitions have no such limit.
     fn timestamp_ahead_ms_max(&self, (): &(), partition: PartitionId) -> i64 {
         if partition.index.0 == 9 { 0 } else { i64::MAX }
     }
@@ -86,7 +86,8 @@ struct Rig {
     shard: Shard<Echo>,
     now: Instant,
     files: BTreeMap<FileName, Vec<u8>>,
-    /// Writes and syncs that wait for `run_disk`. All other disk operations are executed without delay.
+    /// This queue holds write operations and journal syncs until `run_disk` is called. All other disk operations run at
+    /// once.
     slow: VecDeque<DiskOp>,
     answers: Vec<(u64, Answer)>,
     outputs: Vec<Output<Echo>>,

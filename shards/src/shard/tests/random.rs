@@ -1,8 +1,8 @@
 //! Tests three shards under random faults. Acknowledged records must survive, and high watermarks must never decrease.
 //! Once the faults end, all replicas must converge on the same log.
 //!
-//! The test's controller behaves like the real one. It elects leaders from the ISR, and commits or refuses ISR
-//! proposals that are still current. When a node restarts, the controller removes it from the ISR.
+//! The test's controller behaves like the real one. It elects leaders from the ISR. It ignores outdated ISR proposals,
+//! and either commits or refuses the others. When a node restarts, the controller removes it from the ISR.
 
 use std::collections::BTreeMap;
 

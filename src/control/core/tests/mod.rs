@@ -33,7 +33,7 @@ struct Disk {
     lives: u64,
 }
 
-/// One incarnation of a node's control core, with its fake store and shards.
+/// A node's control core with its fake store and shards, from one start of the node until it stops.
 struct World {
     control: Control,
     disk: Disk,
@@ -52,8 +52,8 @@ struct World {
 struct FakeShard {
     told: VecDeque<FromControl<Arc<Image>, Reply>>,
     owned: BTreeMap<PartitionId, Assignment>,
-    /// Partitions that the shard was told to drop without ever having been assigned them. This happens when the shard
-    /// holds a leftover log.
+    /// Partitions that the shard did not own when it was told to drop them. This happens when the shard holds a
+    /// leftover log.
     unassigned: Vec<PartitionId>,
     revision: Revision,
     view: Option<Arc<Image>>,

@@ -1,4 +1,4 @@
-//! Tests of requests to a node whose image lacks entries that are already committed.
+//! Tests of requests to a node whose image (its copy of the metadata) is behind the committed metadata log.
 
 use super::*;
 

@@ -75,7 +75,8 @@ impl Drop for Attempt<'_> {
 }
 
 impl Inner {
-    /// Remembers that the peer at `at` offers QUIC, if its handshake over TCP says so.
+    /// Remembers how to reach a peer over QUIC, if the peer offered QUIC in its handshake over TCP. `at` is the peer's
+    /// TCP endpoint.
     pub(in crate::peers) fn learn_route(&self, at: &Endpoint, ip: IpAddr, judged: &Judged) {
         let Judged { peer, terms, .. } = *judged;
         let (Some(quic), Some(port), Some(credential)) = (self.quic.get(), terms.quic_port, terms.tls) else {
@@ -171,7 +172,8 @@ impl Inner {
         Ok(Connected { channel: channel(send, receive), peer: judged.peer, address: route.address })
     }
 
-    /// Sends a call as 0-RTT data, if its kind allows that. `None` means that the caller must make a regular call.
+    /// Sends a call as 0-RTT data, if `kind` is listed in `early_kinds`. If this returns `None`, the caller must send
+    /// the call the usual way, without 0-RTT.
     pub(in crate::peers) async fn call_early(
         &self,
         at: &Endpoint,

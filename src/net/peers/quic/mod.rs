@@ -58,8 +58,8 @@ pub(super) struct Quic {
     routes: RefCell<BTreeMap<(String, u16), Rc<Route>>>,
     /// The connections that this node has opened. Closed ones are removed when the next is added.
     dialed: RefCell<Vec<(PeerIdentity, Connection)>>,
-    /// The QUIC server settings for each combination of cluster secret and kind of TLS key. Each entry has its own
-    /// cache of resumable TLS sessions.
+    /// The QUIC server settings. They depend on which cluster secret and which kind of TLS key the connecting node
+    /// uses. Each entry has its own cache of resumable TLS sessions.
     servers: RefCell<BTreeMap<Token, Arc<quinn::ServerConfig>>>,
     tasks: [AbortHandle; 2],
 }

@@ -97,15 +97,15 @@ impl SharedSocket {
         })
     }
 
-    /// Waits until a datagram of gossip has arrived.
+    /// Waits until a gossip datagram has arrived.
     pub async fn gossip_readable(&self) {
         std::future::poll_fn(|cx| self.received().gossip.poll_ready(cx)).await;
     }
 
     /// Moves the next gossip datagram into `buffer`, and returns its length and sender.
     ///
-    /// If the queue is empty, this reads the socket directly. After a process stall, gossip can thus handle the
-    /// datagrams that wait in the kernel before it handles its expired timeouts.
+    /// If the queue is empty, this reads the socket directly. That matters after a process stall, when datagrams may
+    /// still wait in the kernel. The gossip code can then handle them before its expired timeouts.
     pub fn receive_gossip(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         for _ in 0..QUEUED_MAX {
             if let Some(meta) = self.received().gossip.pop(buffer) {

@@ -13,7 +13,7 @@ use crate::tls::{Certificate, Trust, derive_key};
 
 pub const NEXT: &[u8] = b"the next secret of this cluster";
 
-/// A node that answers every call with its body.
+/// A node that answers every call by sending the request body back.
 pub struct Echo {
     pub peers: Peers,
     pub at: Endpoint,
@@ -214,7 +214,7 @@ fn removing_a_ca_ends_the_calls_of_its_nodes_in_both_directions() {
     });
 }
 
-/// A certificate is checked for its cluster and node id, not for the host name or IP address that was dialed.
+/// A certificate must name the peer's cluster and node id. It need not name the host or IP address that was dialed.
 #[test]
 fn peers_that_are_reached_by_name_or_address_need_neither_in_their_certificate() {
     run(async {

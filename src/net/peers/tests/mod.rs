@@ -27,7 +27,7 @@ pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
     tokio::task::LocalSet::new().block_on(&runtime, test)
 }
 
-/// Runs a test without sockets. In contrast to [`run`], the clock jumps ahead when nothing else is left to do.
+/// Like [`run`], but the clock jumps ahead whenever all tasks are waiting. Use it for tests without sockets.
 pub(super) fn run_paused<T>(test: impl Future<Output = T>) -> T {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();

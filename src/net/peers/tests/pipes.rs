@@ -10,8 +10,8 @@ use crate::frame::{FRAME_MAX, Header, Opened, Type, open, seal};
 
 type Outcome = Result<Box<Judged>, HandshakeError>;
 
-/// Runs a handshake over a pipe that cuts off each direction after a number of bytes. `dialers` is the number for the
-/// dialer's data, and `acceptors` for the acceptor's data.
+/// Runs a handshake over a pipe that ends early. The pipe passes at most `dialers` bytes from the dialer, and at most
+/// `acceptors` bytes from the acceptor.
 async fn handshake_cut(dialers: usize, acceptors: usize) -> (Outcome, Outcome) {
     let secret = Secret::new(SECRET).unwrap();
     let own = Own {

@@ -117,8 +117,8 @@ fn a_follower_that_does_not_read_keeps_its_stream() {
     });
 }
 
-/// Runs the dialer's end of a handshake over a socket of its own, without
-/// sending the last message. Returns the socket and that message.
+/// Opens a new socket to `to` and runs the connecting side of the handshake, but holds back the last message. Returns
+/// the socket and that message.
 async fn all_but_the_last(to: &Node, me: PeerIdentity) -> (TcpStream, Vec<u8>) {
     let secret = Secret::new(SECRET).unwrap();
     let purpose = Purpose::Stream { from: ShardId(1), to: ShardId(2) };

@@ -14,9 +14,9 @@
 //! | `key NUMBER HEX` | a key of 32 bytes; there is one line for each key |
 //! | `end` | the end of the file, which is missing if the file was cut off |
 //!
-//! The file is stale if the cluster secret has changed and the file lacks the key derived from the new secret. A stale
-//! file is removed, except during a secret rotation. While the old secret is still configured as the second secret, the
-//! node keeps accepting the file's keys.
+//! The file is stale if the cluster secret has changed and the file lacks the key derived from the new secret. The node
+//! normally removes a stale file. During a secret rotation, the old secret stays configured as the second secret. For
+//! that time, the node keeps the file and still accepts its keys.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -185,7 +185,8 @@ impl KeyFile {
         &self.path
     }
 
-    /// Writes the keys of `ring` to the file. `new` is a key that was just installed and is not in the file yet.
+    /// Writes the keys of `ring` to the file. If a key was just added to `ring`, the caller must also pass it as `new`,
+    /// because the bytes of the keys are not taken from `ring`.
     pub(super) fn keep(&mut self, ring: &Keyring, new: Option<Key>) -> Result<(), KeysError> {
         let mut known = match &self.only {
             Some(only) => vec![Key::clone(only)],

@@ -38,7 +38,7 @@ pub(in crate::runtime) struct GossipSetup {
     /// The address at which other nodes reach the socket.
     pub advertised: HostPort,
     pub config: config::Swim,
-    /// The data directory. Its `gossip-keys` file stores the key ring once a key is changed at run time.
+    /// The data directory. If the keys are changed at run time, they are saved there in the file `gossip-keys`.
     pub data_dir: PathBuf,
     pub encryption: Encryption,
     pub keys: DerivedKeys,
@@ -52,9 +52,9 @@ pub(super) struct Gossip {
     cluster: ClusterId,
     encryption: Encryption,
     seeds: Vec<HostPort>,
-    /// The gossip port of all nodes. `None` if each node uses the port number of its cluster address.
+    /// The port on which every node gossips. If it is `None`, each node uses the port number of its cluster address.
     port: Option<u16>,
-    /// The node endpoints from the cluster metadata, as of the last update of the gossip seeds.
+    /// The node endpoints that were last copied from the cluster metadata into the gossip seeds.
     nodes: Vec<Endpoint>,
     /// When this node last warned that other nodes use unknown keys.
     warned_of_keys: Option<Instant>,
@@ -305,7 +305,7 @@ impl Gossip {
         Ok(true)
     }
 
-    /// Changes and persists the keys. Returns a message for the operator.
+    /// Applies `change` to the keys, and saves them to disk. Returns a message for the operator.
     pub fn change_keys(&mut self, change: KeyChange) -> Result<String, String> {
         if self.derived.next.is_some() {
             return Err("the cluster secret is being replaced: finish that first".into());

@@ -1,5 +1,5 @@
-//! Tests streams between two nodes of one cluster. Each node has a [`Cluster`] and real shards, which run a small test
-//! state machine.
+//! Tests of the streams between two nodes of one cluster. Each node has a [`Cluster`] and real shards, which run a
+//! small test state machine.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -79,7 +79,7 @@ impl Machine for Talker {
 struct Node {
     cluster: Cluster,
     shards: Option<Shards<Fronts>>,
-    /// For each shard, receives what its [`Talker`] reports.
+    /// One channel per shard, which carries the reports of that shard's [`Talker`].
     hears: Vec<sync::Receiver<String>>,
     root: PathBuf,
 }

@@ -1,7 +1,7 @@
 //! Encodes and parses a log's transaction state in a checkpoint. Pure.
 //!
-//! The first field is the offset `forgotten`. Aborted transactions before this offset are no longer tracked. Four lists
-//! follow, each preceded by its length:
+//! The first field, `forgotten`, is a log offset. Aborted transactions that ended before this offset are no longer
+//! tracked. Four lists follow, each preceded by its length:
 //! - open transactions: producer id, epoch, first offset;
 //! - ended transactions whose markers may still be truncated: producer id, epoch, first offset, marker offset minus
 //!   first offset;

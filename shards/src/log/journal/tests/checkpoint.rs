@@ -1,4 +1,4 @@
-//! Tests of journals with checkpoints: where recovery begins, what is released, and how files are recycled.
+//! Tests of journals with checkpoints: where recovery begins, which files are freed, and how those files are reused.
 
 use super::super::*;
 use super::rig::*;
@@ -323,8 +323,8 @@ fn leftovers_of_recycled_files_are_neither_log_nor_evidence() {
     }
 }
 
-/// A checkpoint can exist before its journal does. A node writes such a checkpoint when it restarts with a different
-/// shard count.
+/// A new journal can start from a checkpoint that was written before any journal file existed. A node writes such a
+/// checkpoint when it restarts with a different shard count.
 #[test]
 fn checkpoint_made_by_hand_begins_a_new_journal_and_stays_good() {
     let mut rig = Rig::new(config());

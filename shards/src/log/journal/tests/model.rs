@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, SECTOR};
 use crate::log::random::Random;
 
-/// One write to a simulated file, either durable or not. Where writes overlap, the later write wins.
+/// One write to a simulated file. The write may not be durable yet. Where writes overlap, the later write wins.
 #[derive(Clone, Debug)]
 struct Layer {
     no: u64,
@@ -42,8 +42,8 @@ impl File {
 #[derive(Clone, Debug)]
 pub struct InFlight {
     pub op: DiskOp,
-    /// The number (`Layer::no`) of the last write before this operation was issued. A sync makes all writes up to that
-    /// number durable.
+    /// The number (`Layer::no`) of the newest completed write at the time this operation was submitted. If this
+    /// operation is a sync, it makes its file's writes up to that number durable.
     covers: u64,
 }
 
@@ -54,7 +54,8 @@ pub struct Disk {
     removed: BTreeMap<FileNo, File>,
     /// Total number of times that files were recycled.
     pub recycled: usize,
-    /// Files that have another hard link. Replacing a file removes it from this list.
+    /// The files that the disk reports as having a second hard link. A file leaves this list when `Prepare` or
+    /// `Allocate` creates it anew.
     pub linked: Vec<FileNo>,
     pub in_flight: Vec<InFlight>,
     layers: u64,
@@ -190,8 +191,8 @@ impl Disk {
         }
     }
 
-    /// Returns the disk content that an unsynced write of `bytes` leaves after a crash, or `None` if the write is lost.
-    /// A torn write mixes whole and partial sectors of `bytes` with the old content, `below`.
+    /// Simulates a crash during an unsynced write of `bytes` over the old content, `below`. Returns what is on disk
+    /// afterwards, or `None` if the write is lost. If the write is torn, each sector is new, partly new or still old.
     fn torn(random: &mut Random, below: &[u8], bytes: &Bytes) -> Option<Bytes> {
         match random.below(4) {
             0 => None,
@@ -212,7 +213,7 @@ impl Disk {
         }
     }
 
-    /// Simulates a crash for the operations in flight: each takes effect fully, partly or not at all.
+    /// Ends the operations in flight as a crash would: each takes effect fully, partly or not at all.
     fn end_in_flight(&mut self, random: &mut Random) {
         while !self.in_flight.is_empty() {
             let index = random.below(self.in_flight.len());

@@ -49,7 +49,7 @@ pub struct Saved {
 }
 
 impl Saved {
-    /// Returns the sequence of the first chunk that recovery replays with this checkpoint.
+    /// Returns the sequence number of the first chunk that recovery replays with this checkpoint.
     fn sequence(self) -> u64 {
         match self.resume {
             Resume::From { sequence, .. } | Resume::Clean { sequence, .. } => sequence,
@@ -73,7 +73,7 @@ pub struct Rig {
     /// Positions of the written chunks, by sequence.
     pub chunk_at: BTreeMap<u64, LogPosition>,
     pub saved: Option<Saved>,
-    /// Whether the next incarnation starts without the checkpoint.
+    /// Whether the journal will restart without the checkpoint.
     pub is_checkpoint_lost: bool,
     /// Sequence of the oldest chunk that was not released.
     pub released: u64,
@@ -89,7 +89,7 @@ pub struct Rig {
     pub fatal: Option<FatalReason>,
     pub others: Vec<JournalEvent>,
     pub appended: u64,
-    /// Whether generated batches differ only in their first bytes. Otherwise every sector of batch data is unique.
+    /// Whether generated batches differ only in their first bytes. If false, no two sectors of batch data are equal.
     pub alike: bool,
 }
 
@@ -260,7 +260,7 @@ impl Rig {
         }
     }
 
-    /// Drains events and hands operations to the disk.
+    /// Records the journal's pending events in the rig, and submits the journal's operations to the disk.
     pub fn poll(&mut self) {
         self.drain_events();
         while let Some(op) = self.journal.poll_op(self.now) {
@@ -316,7 +316,8 @@ impl Rig {
         self.poll();
     }
 
-    /// Lists the kinds of the operations in flight, for example `"sync write"`. `write+` is a write with sync.
+    /// Lists the kinds of the operations in flight, separated by spaces. For example, `"sync write"` means one sync and
+    /// one write. The kind `write+` is a write that also syncs.
     pub fn doing(&self) -> String {
         let mut kinds: Vec<_> = self
             .disk
@@ -363,7 +364,7 @@ impl Rig {
             .unwrap_or_else(|| panic!("no {kind}: {}", self.doing()))
     }
 
-    /// Starts the next incarnation on the same disk. Its recovery must succeed.
+    /// Restarts the journal on the same disk. Its recovery must succeed.
     pub fn restart(&mut self) {
         self.begin_life();
         self.run();
@@ -389,7 +390,7 @@ impl Rig {
     }
 
     /// Checks a finished recovery. The replay must start at the checkpoint and include every flushed entry after it.
-    /// Without a checkpoint, the replay must begin at or before the oldest unreleased chunk.
+    /// Without a checkpoint, it must start no later than the oldest chunk that the journal still has to keep.
     pub fn settle_life(&mut self) {
         let report = self.report.unwrap();
         let first_of = |sequence| self.log.partition_point(|l| l.lsn.chunk < sequence);

@@ -155,7 +155,8 @@ fn a_log_with_many_reads_does_not_starve_another() {
     assert_eq!(of_busy, tickets, "the reads of one log come as they were asked");
 }
 
-/// Returns `logs` logs, each with 1000 batches of about 600 bytes, and a reader that yields to writes.
+/// Returns a test rig and the given number of logs, each with 1000 batches of about 600 bytes. The rig's reader has
+/// been told that the shard is writing, so it throttles its disk reads.
 fn rig_beside_writes(logs: u32) -> (Rig, Vec<Log>) {
     let mut files = Files::new();
     let logs = (0..logs).map(|i| Log::simple(&mut files, i, 1000, 512)).collect();

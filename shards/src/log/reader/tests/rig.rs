@@ -69,7 +69,7 @@ impl Log {
         name
     }
 
-    /// Appends a batch to the last segment, `gap` offsets after the log's end.
+    /// Appends a batch to the last segment. The batch's base offset is the log's end plus `gap`.
     pub fn append(&mut self, files: &mut Files, gap: u64, records: u64, timestamp_ms: i64, len: usize) {
         let base = self.end.plus(gap);
         let bytes = a_batch(base, records, timestamp_ms, len, (base.0 % 251) as u8);
@@ -90,7 +90,7 @@ impl Log {
         self.batches.push(Stored { base, end: self.end, timestamp_ms, bytes, segment, position });
     }
 
-    /// Returns the index of a segment as it is built when the segment is written.
+    /// Builds the index that the writer would have produced for the segment `name`.
     pub fn index_of(&self, name: SegmentName) -> Index {
         let mut builder = IndexBuilder::new();
         let mut index = Index::default();
@@ -143,10 +143,11 @@ pub struct Rig {
     pub ops: u64,
     pub tickets: u64,
     pub done: BTreeMap<u64, Result<ReadOutput, ReadFault>>,
-    /// Tickets in the order in which their reads ended.
+    /// The ids (tickets) of the finished reads, in order of completion.
     pub order: Vec<u64>,
-    /// Precomputed results of in-flight reads. The rig executes a read with an odd `OpNo` as soon as it is issued, and
-    /// a read with an even `OpNo` only at completion. This tests both outcomes of a race with a file change.
+    /// The results of in-flight reads that the rig has already executed. It executes a read with an odd `OpNo` as soon
+    /// as the read is issued, and a read with an even `OpNo` only at completion. So if a file changes during a read,
+    /// some reads see the old content and others the new.
     pub found: BTreeMap<OpNo, Result<Bytes, DiskError>>,
     /// All bytes that disk reads have returned to the reader.
     pub given: Vec<Bytes>,

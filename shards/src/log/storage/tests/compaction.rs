@@ -18,7 +18,7 @@ use crate::mail::LogConfig;
 
 const KEYS: usize = 12;
 
-/// Offset, key and value of a record that was read.
+/// A record read from the log, as (offset, key, value).
 type Read = (Offset, Option<Bytes>, Option<Bytes>);
 
 fn config() -> StorageConfig {
@@ -96,8 +96,8 @@ fn newest(records: &[Read]) -> BTreeMap<Bytes, Read> {
     records.iter().filter_map(|read| Some((read.1.clone()?, read.clone()))).collect()
 }
 
-/// Checks that the log holds only records that the test appended. Unless the log was truncated (`is_cut`), also checks
-/// that it has the newest record of each key.
+/// Checks that the log holds only records that the test appended. The log must also hold the newest record of each key,
+/// unless `is_cut` says that the log was truncated.
 fn check_log(rig: &mut Rig, index: u32, is_cut: bool) {
     let content = rig.content(index);
     let Some(slot) = rig.storage.slot(partition(index)) else {
@@ -166,9 +166,9 @@ fn script(rig: &mut Rig, done_max: u64, after: &dyn Fn(&mut Rig)) -> bool {
     is_whole
 }
 
-/// Runs `script` repeatedly, crashing it after 1 disk operation, then after `1 + stride`, and so on. Stops once the
-/// script finishes before the crash. Returns the last crash point, which is roughly the script's number of disk
-/// operations.
+/// Runs `script` repeatedly, with a later crash each time. The first run crashes after 1 disk operation, and each
+/// further run gets `stride` more. Stops once the script finishes before the crash. Returns the last crash point, which
+/// is roughly the script's number of disk operations. The script calls `after` at the end of each of its rounds.
 fn crash_everywhere(seed: u64, stride: u64, after: &dyn Fn(&mut Rig)) -> u64 {
     let mut at = 1;
     loop {
@@ -201,7 +201,8 @@ fn crash_at_every_operation_keeps_the_newest_of_each_key() {
     crash_everywhere(2, 3, &|_| {});
 }
 
-/// Planted bug: removes the segments that compaction has replaced, even if the last checkpoint still references them.
+/// Removes the segments that compaction has replaced, even if the last checkpoint still references them. This is a
+/// deliberate bug, which the crash test must catch.
 fn remove_too_early(rig: &mut Rig) {
     let files: Vec<SegmentName> = rig
         .disk

@@ -16,7 +16,7 @@ pub struct File {
     /// Disk-wide sequence number of the last change to this file. A sync covers only the changes made before it was
     /// issued.
     version: u64,
-    /// A `(version, content)` snapshot of the file for each change since the last sync.
+    /// The file's `(version, content)` after each change that is not synced yet.
     since: Vec<(u64, Vec<u8>)>,
     /// Whether the file's directory entry is durable, so that it survives a power loss.
     is_named: bool,
@@ -83,14 +83,14 @@ pub struct Disk {
     pub size: Option<usize>,
     /// Number of operations that the disk has completed.
     pub done: u64,
-    /// Planted bug: syncs of segments do nothing.
+    /// Whether syncs of segments do nothing. This is a deliberate bug that the tests must detect.
     pub skips_segment_syncs: bool,
-    /// Planted bug: syncs of folders do nothing.
+    /// Whether syncs of folders do nothing. This is a deliberate bug that the tests must detect.
     pub skips_folder_syncs: bool,
     pub segment_reads: u64,
     /// Whether the file system refuses hard links.
     pub lacks_links: bool,
-    /// Number of deleted segments whose hard-linked files were returned to the journal for reuse.
+    /// Number of segment files that were handed back to the journal for reuse instead of being deleted.
     pub returned: u64,
 }
 

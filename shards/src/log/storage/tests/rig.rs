@@ -1,4 +1,5 @@
-//! A log on a simulated disk. The rig records every change, and checks the log against this history after a crash.
+//! The test rig runs a log on a simulated disk. It records every change, and checks the log against this history after
+//! a crash.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -86,9 +87,9 @@ pub struct Rig {
     pub reads: BTreeMap<u64, Vec<Bytes>>,
     pub ticket: u64,
     pub started: Vec<(Slot, Offset)>,
-    /// Whether the high watermark of all logs is held at 0.
+    /// Whether the rig reports 0 as each log's high watermark. Otherwise it reports the log's end offset.
     pub withheld: bool,
-    /// Planted bug: entries are treated as flushed as soon as they are appended.
+    /// Whether the rig simulates a bug that treats entries as flushed as soon as they are appended.
     pub trusts_unflushed: bool,
 }
 

@@ -38,7 +38,7 @@ pub(super) enum Task {
 pub(super) enum FolderStage {
     Open,
     Flush,
-    /// Flushes the parent directory, `partitions`. Jobs for different partition folders can share one such flush.
+    /// Flushes `partitions`, the directory that holds all partition folders. Several jobs can share one such flush.
     Above,
 }
 

@@ -89,7 +89,7 @@ impl FileJob {
         self.is_name_gone |= self.stage != Stage::Act && is_gone(self.file);
     }
 
-    /// Whether this is background work, which may have to wait in a queue. True for every job except a read.
+    /// Whether this job is background work, which may have to wait in a queue. All jobs except reads are.
     pub fn is_slow(&self) -> bool {
         !matches!(self.act, Act::Read(_))
     }

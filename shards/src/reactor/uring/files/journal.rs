@@ -2,8 +2,8 @@
 //!
 //! A write with `sync` set is a plain write followed by an fdatasync. Compared with a single RWF_DSYNC write, this is a
 //! little slower on an idle core and far faster on a busy core. Latencies on a pre-written ext4 file:
-//! - Idle core, p50 for 4 KiB, 64 KiB and 1 MiB: 106, 123 and 280 us, against 96, 114 and 271 us with RWF_DSYNC.
-//! - Loaded host with a thread that keeps the core busy, 4 KiB: 0.3-2.7 ms, against 3.9-7.3 ms with RWF_DSYNC.
+//! - Idle core, p50 for 4 KiB, 64 KiB and 1 MiB: 106, 123 and 280 us with fdatasync; 96, 114 and 271 us with RWF_DSYNC.
+//! - Loaded host with a thread that keeps the core busy, 4 KiB: 0.3-2.7 ms with fdatasync; 3.9-7.3 ms with RWF_DSYNC.
 //!
 //! The kernel completes an RWF_DSYNC write in a worker thread on the core that took the disk's interrupt. If the shard
 //! is busy on that core, the worker has to wait. An io_uring fdatasync can run on any free core.
@@ -80,8 +80,8 @@ impl Journal {
         }
     }
 
-    /// Returns the journal's files with their sizes in bytes, and removes
-    /// unfinished files. This call blocks, so it is used only at start.
+    /// Returns the journal's files with their sizes in bytes. Also removes temporary files that an earlier run left
+    /// behind. This call blocks, so it is used only at start.
     pub fn list(&self, op: OpNo) -> io::Result<DiskEvent> {
         let (mut files, mut linked) = (Vec::new(), Vec::new());
         for entry in std::fs::read_dir(&self.path)? {
@@ -146,8 +146,8 @@ impl Write {
         (event, fd)
     }
 
-    /// Handles the result of a step. Returns the outcome of the
-    /// write, or `None` if something is left to write or flush.
+    /// Handles the result of one io_uring write or fdatasync. Returns the outcome of the whole `Write`, or `None` if
+    /// something is left to write or flush.
     pub fn on_result(&mut self, result: i32) -> Option<Result<(), DiskError>> {
         if self.flushing {
             return Some(checked(result).map(drop));
@@ -170,8 +170,8 @@ impl Write {
     }
 }
 
-/// Asserts that a write's buffers are contiguous and sector-aligned, as [`crate::log::disk::DiskOp::Write`] requires.
-/// Returns their total length in bytes.
+/// Asserts that a write's buffers are contiguous in memory and that the write is sector-aligned, as
+/// [`crate::log::disk::DiskOp::Write`] requires. Returns the buffers' total length in bytes.
 pub(super) fn check_parts(parts: &[Bytes], position: u64) -> usize {
     assert!(
         position.is_multiple_of(SECTOR as u64),

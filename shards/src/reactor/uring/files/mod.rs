@@ -108,8 +108,8 @@ pub(super) struct Files {
     zeros: Zeros,
     /// The journal's files that are open.
     open: Map<FileNo, Fd>,
-    /// The highest-numbered journal file that was hard-linked as a segment. Only files with higher numbers may be
-    /// written.
+    /// The highest-numbered journal file that was hard-linked as a segment. This file and all earlier ones are full, so
+    /// only later files may be written.
     linked: Option<FileNo>,
     ops: Vec<Option<Op>>,
     free: Vec<u32>,
@@ -471,8 +471,8 @@ impl Files {
         self.flush_above(ring);
     }
 
-    /// Drops the cached handle of `file`. This is called both before and after the file is deleted, so that no later
-    /// operation uses the old file.
+    /// Drops the cached handle of `file`, so that no later operation uses the old file. A deletion calls this twice:
+    /// when it starts and when it ends.
     fn forget(&mut self, ring: &mut Ring, file: FileName) {
         let FileName::Journal(no) = file else {
             self.note_removed(|other| other == file);

@@ -44,8 +44,8 @@ pub(in crate::reactor::uring) struct Partitions {
     leaving: usize,
     uses: u64,
     open_max: usize,
-    /// A counter that lets a job detect a concurrent removal. It is incremented at the start and at the end of each
-    /// file or folder removal.
+    /// A counter that is incremented at the start and at the end of each file or folder removal. A disk operation reads
+    /// it before and after its own work to detect a concurrent removal.
     pub removals: u64,
     /// The partitions whose folder is known to survive a crash, because this process has flushed its directory entry.
     pub lasting: BTreeSet<PartitionId>,
@@ -82,8 +82,8 @@ pub(super) struct WriteBack {
 }
 
 impl Partitions {
-    /// Opens the directory and creates it if it is missing. Files that no
-    /// operation uses are closed when more than `open_max` files are open.
+    /// Opens the directory, creating it if it is missing. Whenever more than `open_max` files are open, the cache
+    /// closes unused ones.
     ///
     /// # Errors
     ///
@@ -187,7 +187,8 @@ impl Partitions {
         self.flush(file)
     }
 
-    /// Returns a flush that covers all changes made to the file so far, or `None` if the file is not open.
+    /// Prepares a flush for the caller to run. The flush covers all changes made to the file so far. Returns `None` if
+    /// the file is not open.
     pub(super) fn flush(&self, file: FileName) -> Option<Flush> {
         let open = self.open.get(&file)?;
         Some(Flush { file, fd: Rc::clone(&open.fd), changes: open.changes })

@@ -2,8 +2,8 @@
 //! piece by piece, flushes it, renames it and flushes the directory. The rename follows the flush, so a file with its
 //! final name is always complete.
 //!
-//! The preparation belongs to one shard core. Every step that may block is an io_uring operation, so other operations
-//! run in between. A failed step ends the preparation and removes the temporary file.
+//! All steps run on one shard's core. Every step that may block is an io_uring operation, so other operations run in
+//! between. If a step fails, the remaining steps are skipped and the temporary file is removed.
 
 #![expect(unsafe_code, reason = "driver: an opened descriptor comes as a bare number")]
 
@@ -79,7 +79,7 @@ impl Prepare {
         }
     }
 
-    /// Builds the io_uring operation of the current step. It uses only memory that this preparation owns.
+    /// Builds the io_uring operation for the current step. The operation points only to memory that `self` keeps alive.
     pub fn entry(&mut self, journal: &Journal) -> squeue::Entry {
         let dir = types::Fd(journal.dir.as_raw_fd());
         let fd = types::Fd(self.fd.as_ref().map_or(-1, AsRawFd::as_raw_fd));

@@ -1,8 +1,8 @@
 //! Reads a byte range from a file. Each read fetches whole sectors into a private buffer, and returns only the
 //! requested bytes.
 //!
-//! Large reads leave nothing in the page cache, because the log keeps that data in its own cache. The buffers of large
-//! reads are reused, because allocating a fresh page costs more than copying into it.
+//! Large reads ask the kernel not to keep their data in the page cache, because the log has its own cache. Their
+//! buffers are reused, because allocating a fresh page costs more than copying into it.
 
 use std::cell::RefCell;
 use std::os::fd::RawFd;
@@ -69,7 +69,7 @@ impl Drop for Buffer {
 pub(super) struct Read {
     pub op: OpNo,
     buffer: Buffer,
-    /// The number of bytes to read, in whole sectors. The buffer may be longer.
+    /// The number of bytes to read. It is a multiple of the sector size. The buffer may be longer.
     room: usize,
     /// The file position of the buffer's first byte: the requested position, rounded down to a sector boundary.
     position: u64,

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use crate::log::disk::DiskError;
 
-/// Transfers of at least this many bytes leave nothing in the page cache.
+/// The minimum size of a read or write that uses RWF_DONTCACHE, which leaves nothing in the page cache.
 pub(super) const LARGE_BYTES_MIN: usize = 256 * 1024;
 const RWF_DONTCACHE: i32 = 0x80;
 
@@ -28,8 +28,8 @@ impl Uncached {
         if bytes >= LARGE_BYTES_MIN && !self.is_refused.get() { RWF_DONTCACHE } else { 0 }
     }
 
-    /// Returns whether `error` means that `flags` are unsupported. If so, the caller must retry without the flags, and
-    /// later transfers omit them.
+    /// Returns whether `error` means that the file system does not support `flags`. If so, this method turns the flags
+    /// off for later operations, and the caller must retry the failed operation without them.
     pub(super) fn refuses(&self, flags: i32, error: DiskError) -> bool {
         let is_refusal = flags != 0 && matches!(error, DiskError::Io(libc::EOPNOTSUPP | libc::EINVAL));
         self.is_refused.set(self.is_refused.get() || is_refusal);

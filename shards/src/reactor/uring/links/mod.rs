@@ -9,7 +9,7 @@
 //! their own connection limit and frame size limit. They have no idle timeout: the shards decide how long to keep a
 //! silent connection, and TCP detects a dead host.
 //!
-//! This module does not parse frames, and sends only the state machine's output.
+//! This module does not interpret the content of frames, and sends only the state machine's output.
 
 mod handshakes;
 
@@ -78,9 +78,9 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of spare buffers kept for reuse by single-shot receives.
 const SPARE_MAX: usize = 64;
 
-/// Maximum number of active connections for which an event loop iteration makes small sends by direct system calls.
-/// With more connections, all sends are batched into one io_uring submission. Batching is 5 to 10 % cheaper with 64
-/// clients that each wait for a response.
+/// Small sends use direct system calls if at most this many connections are active in an event loop iteration. With
+/// more connections, all sends are batched into one io_uring submission. Batching is 5 to 10 % cheaper with 64 clients
+/// that each wait for a response.
 const AT_ONCE_CONNECTIONS: usize = 4;
 
 /// Placeholder address for an in-process client, which has no socket.
@@ -112,7 +112,7 @@ pub(super) struct LinkCounters {
     pub peer_bytes_sent: u64,
     /// How many receives failed because all shared receive buffers were in use.
     pub no_buffers: u64,
-    /// How many receives wrote directly into a frame's body.
+    /// How many receives wrote into a large frame's own buffer instead of an ordinary receive buffer.
     pub bulk: u64,
     /// How many sends transferred at least one byte.
     pub sends: u64,
@@ -270,8 +270,8 @@ impl Links {
         self.announce(now, conn, Event::Client(ClientInput::Opened { conn, peer }), tls);
     }
 
-    /// Takes over a peer connection from the control core. On failure, the socket is closed, which the peer notices. If
-    /// the state machine had requested the connection, it also gets `DialFailed`.
+    /// Takes over a peer connection from the control core. If that fails, the socket is closed, which the peer notices.
+    /// The state machine then gets `DialFailed`, if it had requested the connection.
     pub fn adopt(&mut self, now: Instant, adopted: Adopted, tls: Option<&Tls>) {
         let Adopted { socket, node, remote_shard, epoch, dialed } = adopted;
         let room = self.peers() < self.config.peers_max as usize && self.open() < 1 << SLOT_BITS;
@@ -598,7 +598,7 @@ impl Links {
     }
 
     /// Begins to close a connection. A connection that is already closing keeps its original close reason. A second
-    /// call can only make the close immediate, so that queued bytes are no longer sent.
+    /// call has only one possible effect: it can turn a close that first sends the queued bytes into an immediate one.
     fn begin_close(&mut self, ring: &mut Ring, slot: u32, closing: Closing) {
         let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection is closed");
         match &mut conn.closing {

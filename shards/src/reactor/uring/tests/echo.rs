@@ -69,8 +69,9 @@ struct Conn {
     receiving: bool,
 }
 
-/// Echoes every frame. Stops receiving while more than `unsent_max` bytes are unsent. The frame "close" is echoed
-/// before the connection closes, whereas "kill" closes the connection immediately.
+/// A state machine that echoes every frame. It stops receiving on a connection when more than `unsent_max` bytes wait
+/// to be sent there. On the frame "close", it echoes the frame and then closes the connection. On "kill", it closes the
+/// connection immediately.
 pub(super) struct Echo {
     shard: ShardId,
     shards: u16,
@@ -335,7 +336,8 @@ impl Running {
         Client::to(self.shards.as_ref().unwrap().addresses[0][1])
     }
 
-    /// Polls until `done` returns true. There is no other way to see another thread's progress.
+    /// Polls what shard 0 has seen until `done` returns true. Polling is needed because the shard runs on another
+    /// thread.
     pub fn until(&self, what: &str, done: impl Fn(&Seen) -> bool) {
         for _ in 0..3000 {
             if done(&self.seen[0].lock().unwrap()) {

@@ -1,4 +1,4 @@
-//! Tests of connections between shards, which the control core hands over.
+//! Tests of connections between shards. The control core sets up each connection and hands its socket to a shard.
 
 use std::io::Write;
 use std::net::{Shutdown, TcpListener, TcpStream};

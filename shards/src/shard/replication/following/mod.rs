@@ -37,8 +37,8 @@ use crate::time::Instant;
 /// The remote node and shard of a replication connection.
 pub(super) type LinkId = (NodeId, ShardId);
 
-/// Maximum number of consecutive subscriptions that a follower retries without backoff after truncating its log. The
-/// count resets when records arrive.
+/// How many times in a row a follower may resubscribe without backoff, for example after truncating its log. The count
+/// resets when records arrive.
 const MENDS_MAX: u32 = 64;
 
 #[derive(Debug, Default)]
@@ -105,9 +105,9 @@ struct Followed {
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     pub frames: Frames,
-    /// Records that the log could not accept yet. They must be appended before `frames` are handled.
+    /// The records that the log could not accept yet. They must be appended before `frames` are handled.
     stalled: Option<Records>,
-    /// Received record bytes that have not yet been returned to the leader as credit.
+    /// The number of received record bytes for which the leader has not yet been granted new flow-control credit.
     consumed: u32,
     /// Partitions whose acknowledgements are deferred because the stream has too many unsent bytes.
     pub late_acks: Vec<Slot>,
@@ -179,8 +179,8 @@ impl Replication {
         Duration::from_nanos(nanos - self.random() % (nanos / 2))
     }
 
-    /// Ends a partition's subscription and resubscribes after a backoff. `at_once` skips the backoff, unless too
-    /// many subscriptions have failed in a row.
+    /// Ends a partition's subscription and resubscribes after a backoff. If `at_once` is set, there is no backoff,
+    /// unless too many subscriptions have failed in a row.
     fn resubscribe(&mut self, slot: Slot, at_once: bool) {
         let following = &mut self.following;
         let Some(followed) = following.followed.get_mut(&slot) else { return };

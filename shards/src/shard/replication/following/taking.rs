@@ -17,8 +17,8 @@ use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, St
 /// The delay before retrying an append that the log could not accept.
 const STALL_WAIT: Duration = Duration::from_millis(10);
 
-/// After a [`Refusal::Unavailable`], the follower raises the partition's count of failed tries to at least this value.
-/// The backoff grows with that count, so even the first such refusal causes a long wait.
+/// After a [`Refusal::Unavailable`], the follower acts as if at least this many attempts to subscribe to the partition
+/// had failed. The backoff grows with each failure, so even the first such refusal causes a long wait.
 const UNAVAILABLE_TRIES: u32 = 8;
 
 /// An append failed because the log temporarily cannot accept records.
@@ -103,9 +103,9 @@ impl Replication {
 
     /// Returns flow-control credit to the leader, once enough has accumulated to be worth a message.
     ///
-    /// While the log is under load, 1/[`CATCH_UP_SHARE`] of the window is withheld. To the leader, the share of the
-    /// window for catch-up traffic then looks used up, so it sends less to replicas outside the ISR. In-sync replicas
-    /// can still use the rest of the window.
+    /// While the log is under load, 1/[`CATCH_UP_SHARE`] of the flow-control window is withheld. The leader normally
+    /// sends catch-up traffic only while less than that fraction of the window is in use. It therefore sends less to
+    /// replicas outside the ISR. In-sync replicas can still use the rest of the window.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
