@@ -142,7 +142,7 @@ impl Meter {
         self.allowances[Quota::Fetch as usize].map_or(usize::MAX, |allowance| allowance.per_second as usize)
     }
 
-    /// Charges a Fetch response's bytes to the fetch quota. If the quota is exceeded, the next request is throttled.
+    /// Charges a Fetch response's bytes to the fetch quota. If the quota is exceeded, a later Fetch is throttled.
     pub fn on_fetched(&self, config: &KafkaConfig, now: Instant, bytes: usize) {
         self.charge(config, now, Quota::Fetch, bytes as f64);
     }

@@ -19,7 +19,7 @@ use crate::ids::PartitionId;
 /// Minimum number of bytes charged to the cache budget for one window. Windows at the end of a log can be very small,
 /// and without this minimum the cache could hold a huge number of them.
 const CHARGE_MIN: usize = 4096;
-/// One log may use at most 1 / `LOG_SHARE` of the cache budget.
+/// One log may use 1 / `LOG_SHARE` of the cache budget, or two windows if that is more.
 const LOG_SHARE: usize = 8;
 /// An unused prefetched window is protected from eviction for this many cache accesses.
 const UNREAD_KEPT_USES: u64 = 1024;
