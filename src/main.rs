@@ -17,8 +17,8 @@ use highwater::runtime::signals::StopSignals;
 use serde_json::json;
 
 /// The global allocator. A shard takes 50% more time with glibc's allocator than with mimalloc. The cause is request
-/// pipelining: a shard allocates the responses to a whole batch of requests before it frees any. These buffers are too
-/// many for glibc's per-thread cache.
+/// pipelining: a shard allocates the response buffers for a whole batch of requests before it frees any. That many
+/// buffers do not fit in glibc's per-thread cache.
 #[cfg(feature = "mimalloc")]
 #[global_allocator]
 static ALLOCATOR: Wiping<mimalloc::MiMalloc> = Wiping(mimalloc::MiMalloc);

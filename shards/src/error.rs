@@ -1,4 +1,4 @@
-//! Errors returned by partition operations. Pure.
+//! Defines the errors that partition operations return. This module does no I/O.
 
 /// Why a partition refused an operation. The client protocol maps the variants to its wire error codes in one place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -19,8 +19,9 @@ pub enum PartitionError {
     /// The offset lies outside the log, or a request to delete records names an offset above the high watermark.
     #[error("the offset lies outside the log")]
     OffsetOutOfRange,
-    /// The offset cannot be served yet. On a new leader, the high watermark has not reached the first offset of the
-    /// leader epoch. On a follower, the requested offset has not been replicated.
+    /// The offset cannot be served yet, for one of two reasons:
+    /// - The replica is a new leader, and its high watermark has not reached the first offset of its leader epoch.
+    /// - The replica is a follower, and has not replicated the requested offset.
     #[error("the high watermark of this epoch is not known yet")]
     OffsetNotAvailable,
     /// A batch has a wrong length or CRC.

@@ -107,13 +107,13 @@ pub trait Front: Sized + 'static {
     }
 
     /// Returns how far the timestamps of produced records may be ahead of this node's clock, in ms. Records beyond that
-    /// are refused with [`crate::mail::PartitionError::InvalidTimestamp`]. The default sets no limit.
+    /// are refused with [`crate::mail::PartitionError::InvalidTimestamp`]. By default, there is no limit.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn timestamp_ahead_ms_max(&self, view: &Self::View, partition: PartitionId) -> i64 {
         i64::MAX
     }
 
-    /// Returns the replication throttles of the partitions that this node leads. The default sets none.
+    /// Returns the replication throttles of the partitions that this node leads. By default, nothing is throttled.
     #[expect(unused_variables, reason = "named for those who implement it")]
     fn throttles(&self, view: &Self::View) -> Throttles {
         Throttles::new()

@@ -33,7 +33,7 @@ pub struct ReplyTo {
     pub token: Token,
 }
 
-/// When a produce request is acknowledged (Kafka's `acks`).
+/// The point at which a produce request is acknowledged (Kafka's `acks`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Acks {
     /// The client gets no response. The session still gets the result, so that it can close the connection on an error.

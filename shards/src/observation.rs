@@ -69,7 +69,7 @@ pub struct Stream {
     pub shard: ShardId,
     /// Number of partitions that the follower subscribes to.
     pub partitions: u64,
-    /// Number of subscribed partitions for which the follower is outside the ISR.
+    /// Number of partitions on this stream in which the follower is outside the ISR.
     pub out_of_sync: u64,
     /// Bytes of records sent since the stream was opened.
     pub bytes_sent: u64,
@@ -80,8 +80,8 @@ pub struct Stream {
     pub window_bytes: u64,
     /// The follower's lag in records, summed over its partitions.
     pub lag_records: u64,
-    /// The time since the follower was last caught up, for the partition where that time is longest. A partition counts
-    /// only if the follower is in its ISR.
+    /// The follower's largest time lag in any partition: how long ago it was last caught up there. Only partitions in
+    /// which the follower is in the ISR count.
     pub lag_us: u64,
 }
 
@@ -92,7 +92,7 @@ pub struct Stream {
 pub struct Trace {
     /// The partition that the records went to.
     pub partition: PartitionId,
-    /// Size of the append.
+    /// Size of the append, in bytes.
     pub bytes: u64,
     /// The time from the records' arrival until they were appended to the log. It is zero unless they had to wait for
     /// room in the journal.

@@ -23,7 +23,7 @@ pub struct ShardStats {
     pub frames: u64,
     /// Bytes received from clients, counting a 4-byte length prefix for each frame.
     pub bytes_received: u64,
-    /// Bytes for clients that the kernel has accepted.
+    /// Bytes sent to clients, counted when the kernel accepts the bytes.
     pub bytes_sent: u64,
     /// Records that the shard appended as leader.
     pub records_appended: u64,
@@ -46,7 +46,8 @@ pub struct ShardStats {
     pub reads_from_disk: u64,
     /// Reads that were redirected to a replica nearer to the client.
     pub reads_pointed: u64,
-    /// Operations and answers sent to other shards, or to threads of the embedding program.
+    /// Messages sent to other shards or to threads of the embedding program. Each is an operation on a partition, or
+    /// the answer to one.
     pub mail_sent: u64,
     /// Counters of replication, as leader and as follower.
     pub replication: ReplicationStats,
@@ -86,8 +87,8 @@ pub struct ReplicationStats {
     pub leading: u64,
     /// Partitions that this shard follows.
     pub following: u64,
-    /// Replicas on this shard that neither lead nor follow. Either the partition has no leader, or the metadata does
-    /// not assign it to this shard.
+    /// Replicas on this shard that neither lead nor follow. Their partition either has no leader, or is not assigned to
+    /// this shard in the metadata.
     pub offline: u64,
     /// Partitions that this shard leads, and whose ISR lacks some of the replicas.
     pub under_replicated: u64,
@@ -95,8 +96,8 @@ pub struct ReplicationStats {
     pub under_min_isr: u64,
     /// Largest number of records that an in-sync follower lacks, over all partitions led by this shard.
     pub lag_records_max: u64,
-    /// Longest time since an in-sync follower was last caught up. This and
-    /// `lag_records_max` may come from different followers.
+    /// The largest time lag among the in-sync followers. A follower's time lag is the time since it was last caught up.
+    /// This value and `lag_records_max` may come from different followers.
     pub lag_max: Duration,
     /// Open replication streams on which this shard is the leader.
     pub streams_out: u64,
@@ -105,9 +106,9 @@ pub struct ReplicationStats {
 
     /// Attempts to connect to a leader's shard.
     pub dials: u64,
-    /// The part of `dials` that failed.
+    /// How many of the `dials` failed.
     pub dials_failed: u64,
-    /// Replication streams to leaders that were closed by the peer or the network, not by this shard.
+    /// How often the peer or the network, rather than this shard, closed a replication stream to a leader.
     pub streams_broken: u64,
     /// Record bytes sent to followers.
     pub bytes_out: u64,
@@ -123,15 +124,15 @@ pub struct ReplicationStats {
     /// Subscriptions that this shard refused as leader, either at once or after first accepting them.
     pub subscriptions_refused: u64,
 
-    /// Proposals of this shard to shrink an ISR, whether committed or not.
+    /// How often this shard proposed to shrink an ISR, whether or not the proposal was committed.
     pub isr_shrinks: u64,
-    /// Proposals of this shard to expand an ISR, whether committed or not.
+    /// How often this shard proposed to expand an ISR, whether or not the proposal was committed.
     pub isr_expands: u64,
-    /// ISR proposals of this shard that were refused.
+    /// How many of this shard's ISR proposals were refused.
     pub isr_refused: u64,
     /// How often this shard, as follower, truncated a log that had diverged from the leader's.
     pub truncations: u64,
-    /// The part of `truncations` that went below the follower's high watermark. This happens after an unclean election,
+    /// How many of the `truncations` went below the follower's high watermark. This happens after an unclean election,
     /// or after a failure that the durability setting does not protect against.
     pub truncations_below_high_watermark: u64,
     /// Replicated batches that this shard refused as follower, because they were damaged or did not continue its log.
@@ -147,8 +148,8 @@ pub struct FollowerStats {
     pub out_of_sync: u64,
     /// Largest number of records that one of the node's replicas lacks.
     pub lag_records_max: u64,
-    /// Longest time since one of the node's replicas was last caught up. A replica that has never been caught up in the
-    /// current leader epoch counts as zero.
+    /// The largest time lag among the node's replicas. A replica's time lag is the time since it was last caught up. A
+    /// replica that has never been caught up in the current leader epoch counts as zero.
     pub lag_max: Duration,
     /// Time from sending records to an in-sync replica until it
     /// acknowledges them. Each stream measures one send at a time.
@@ -261,7 +262,7 @@ pub struct RequestStats {
     pub requests: u64,
     /// Histogram of the time from a request's arrival to its response, with the buckets of [`Latencies::buckets`].
     pub latency: [u64; LATENCY_BUCKETS],
-    /// Sum of the durations that `latency` counts.
+    /// Sum of all durations in the `latency` histogram.
     pub latency_sum: Duration,
     /// Number of errors in responses, by the protocol's error name. Each failed partition or
     /// topic of a request counts separately.

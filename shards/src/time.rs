@@ -67,7 +67,7 @@ pub struct LogLimit {
 impl LogLimit {
     const QUIET: Duration = Duration::from_secs(60);
 
-    /// Whether the line may be logged now. After returning true, this returns false for one minute.
+    /// Whether the message may be logged now. After returning true, this returns false for one minute.
     pub fn is_due(&mut self, now: Instant) -> bool {
         let is_due = self.quiet_until.is_none_or(|until| until <= now);
         if is_due {

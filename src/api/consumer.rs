@@ -144,7 +144,7 @@ enum State {
 #[derive(Clone, Copy, Debug)]
 struct Lane {
     state: State,
-    /// How often [`Consumer::seek`] or `rest` was called for this partition. Each request carries this count, so that
+    /// Number of calls to [`Consumer::seek`] and `rest` for this partition. Each request carries this count, so that
     /// the consumer can ignore responses to requests from before the latest call.
     changes: u32,
 }

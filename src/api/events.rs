@@ -85,7 +85,7 @@ impl NextChange<'_> {
     /// Blocks this thread until something changes.
     ///
     /// # Errors
-    /// When the engine has stopped.
+    /// Fails if the engine has stopped.
     pub fn wait(self) -> Result<Event> {
         block_on(self.0)
     }

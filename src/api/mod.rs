@@ -306,7 +306,8 @@ impl Engine {
         async move { while ready.changed().await.is_ok() {} }
     }
 
-    /// Stops the node. The node flushes and answers the requests that it has accepted, then closes its connections.
+    /// Stops the node. The node flushes its logs, answers the requests that it has accepted, and then closes its
+    /// connections.
     ///
     /// # Errors
     /// When the node had already ended, or did not stop cleanly. The error says why.

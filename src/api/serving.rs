@@ -1,4 +1,4 @@
-//! Custom protocols of the embedding program, served by the shards of a full node.
+//! This module lets the embedding program add its own protocols to a node. The node's shards serve them.
 
 use std::any::Any;
 use std::fmt;
@@ -19,7 +19,8 @@ use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::runtime::fronts::Protocol;
 
-/// A [`Config`] plus the program's per-core extensions. Pass it to [`Engine::start`](super::Engine::start).
+/// A [`Config`] plus what the program adds to each core: custom protocols, state and executors. Pass it to
+/// [`Engine::start`](super::Engine::start).
 #[derive(Clone)]
 pub struct Serving {
     config: Config,
@@ -58,8 +59,8 @@ impl Config {
         Serving { config: self, on_cores: OnCores::default() }.serve(address, make)
     }
 
-    /// Colocates application state with its partitions: `make` creates one [`Resident`] per shard, on the shard's
-    /// thread. A node has only one resident type.
+    /// Keeps application state on the cores that own the partitions. `make` creates one [`Resident`] per shard, on the
+    /// shard's thread. A node has only one resident type.
     pub fn resident<R: Resident>(self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Serving {
         Serving { config: self, on_cores: OnCores::default() }.resident(make)
     }
@@ -124,8 +125,8 @@ impl Serving {
         self
     }
 
-    /// Colocates application state with its partitions; see [`Config::resident`]. A node has only one resident type, so
-    /// this call replaces any earlier call to `resident`.
+    /// Keeps application state on the cores that own the partitions; see [`Config::resident`]. A node has only one
+    /// resident type, so this call replaces any earlier call to `resident`.
     #[must_use]
     pub fn resident<R: Resident>(mut self, make: impl Fn(ShardId) -> R + Send + Sync + 'static) -> Self {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);
@@ -147,7 +148,7 @@ impl Serving {
 }
 
 impl OnCores {
-    /// Returns the protocols that each shard runs, and the call queues of the application's per-core state.
+    /// Returns the protocols that each shard runs, and the queues that carry calls to the application's per-core state.
     pub(super) fn prepare(
         &self,
         config: &Config,

@@ -1,4 +1,4 @@
-//! The state shared by all API handles of one engine, such as its producers and consumers.
+//! The API handles of one engine, such as its producers and consumers, share the state in this module.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

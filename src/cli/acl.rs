@@ -38,7 +38,7 @@ pub enum AclCommand {
     Create(AclArgs),
     /// List the ACLs that match the flags. A resource name also matches the prefixed and wildcard ACLs that cover it
     List(AclArgs),
-    /// Show the ACLs that match the flags exactly, and delete them with --execute
+    /// Show the ACLs that match the flags exactly. With --execute, delete them
     Delete {
         /// Delete the ACLs instead of only showing them
         #[arg(long)]

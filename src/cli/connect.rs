@@ -25,7 +25,7 @@ pub struct NodeArgs {
     /// Print JSON instead of text
     #[arg(long)]
     pub json: bool,
-    /// Seconds to wait for the node at each step
+    /// Seconds to wait for the node at each step, such as connecting or a request
     #[arg(long = "timeout", value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=3600))]
     pub timeout_s: u32,
     /// The flags for TLS, login and saved connection settings.
@@ -55,8 +55,8 @@ pub struct AdminArgs {
 #[derive(Debug, Clone, Default, Args)]
 pub struct AccessArgs {
     /// Read the addresses, TLS settings and login from ~/.config/highwater/NAME.yaml, or from FILE. HIGHWATER_CONTEXT
-    /// can also name the file. If no file is named, settings come first from environment variables (such as
-    /// HIGHWATER_BOOTSTRAP or HIGHWATER_ADMIN), then from default.yaml
+    /// can also name the file. If no file is named, default.yaml is used, and environment variables (such as
+    /// HIGHWATER_BOOTSTRAP or HIGHWATER_ADMIN) override it
     #[arg(long, value_name = "NAME|FILE", help_heading = "Access")]
     context: Option<String>,
     /// Use TLS; --tls-ca and --tls-cert imply it
@@ -121,7 +121,7 @@ impl AccessArgs {
 }
 
 impl NodeArgs {
-    /// Returns how long to wait for the node at each step (`--timeout`).
+    /// Returns how long to wait for the node at each step, such as connecting or a request (`--timeout`).
     pub fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout_s.into())
     }

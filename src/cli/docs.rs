@@ -1,4 +1,5 @@
-//! `highwater completion`, `highwater man` and `highwater version`: shell completions, man pages and the version.
+//! The commands `highwater completion`, `highwater man` and `highwater version` produce shell completions, man pages
+//! and the version.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use crate::metadata::image::FeatureLevel;
 /// The arguments of `highwater completion`.
 #[derive(Debug, Args)]
 pub struct CompletionArgs {
-    /// The shell
+    /// The shell for which to print the completion script
     shell: Shell,
 }
 

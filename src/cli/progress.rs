@@ -1,4 +1,5 @@
-//! Shows the progress of long work on standard error, so that standard output has only the result.
+//! This module shows the progress of long-running commands. It writes to standard error, so that standard output has
+//! only the result.
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock and waits")]
 

@@ -13,7 +13,7 @@ use crate::config::{
 };
 use crate::error::{ExitStatus, Failure};
 
-/// Reading a configuration file stops one byte past the file size limit. That byte reveals an oversized file.
+/// Maximum number of bytes read from a configuration file. The extra byte reveals a file that exceeds the size limit.
 const READ_BYTES_MAX: u64 = FILE_BYTES_MAX as u64 + 1;
 
 /// The arguments of `highwater serve`, and of `highwater` without a subcommand.
@@ -41,7 +41,7 @@ pub struct Overrides {
     /// IP address and port for metrics and health, or `none` [default: 127.0.0.1:9094]
     #[arg(long, value_name = "ADDR")]
     admin: Option<String>,
-    /// `auto`, or cores such as 0-2: the first is the control core, and each other core runs a shard [default: auto]
+    /// Cores to use: `auto`, or a list such as 0-2. The first is the control core; the rest run shards [default: auto]
     #[arg(long, value_name = "CORES")]
     cores: Option<String>,
     /// A preset that replaces the defaults: latency, throughput or dev

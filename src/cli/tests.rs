@@ -1,4 +1,4 @@
-//! Tests of the arguments.
+//! Tests of the command-line arguments.
 
 use std::path::{Path, PathBuf};
 

@@ -19,7 +19,7 @@ impl std::fmt::Display for Target {
 /// The first offset that is kept when records are deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Before {
-    /// The high watermark, so that all committed records are deleted.
+    /// All committed records are deleted, up to the high watermark.
     Latest,
     /// An offset, which is not negative.
     Offset(i64),

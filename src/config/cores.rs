@@ -220,7 +220,7 @@ impl CorePlan {
     /// - Every thread gets its own core. (On a single core, the control thread and one shard run unpinned.)
     /// - No CPU quota applies.
     /// - No other node on the host has pinned threads to these cores.
-    /// - The process is not in a container, where it could not see which cores other nodes have pinned.
+    /// - The process is not in a container. (A container hides which cores other nodes have pinned.)
     pub fn resolve(cores: &Cores, host: &Host) -> Result<Self, CoreError> {
         let usable: Vec<CoreId> = host.allowed.intersection(&host.online).copied().collect();
         check_named(cores, host)?;

@@ -13,7 +13,8 @@ type Contradiction = (&'static [&'static str], String);
 pub(super) type Contradictions = Vec<Contradiction>;
 
 impl Config {
-    /// Adds the contradictions in `cluster` and `security` to `out`. Each entry names the keys and says what to do.
+    /// Checks the `cluster` and `security` sections for keys that contradict each other. Adds each contradiction
+    /// to `out`, with the names of the keys and what to do.
     pub(super) fn cluster_contradictions(&self, out: &mut Contradictions) {
         let (cluster, raft) = (&self.cluster, &self.cluster.raft);
         if raft.heartbeat_interval * HEARTBEATS_PER_ELECTION_MIN > raft.election_timeout {

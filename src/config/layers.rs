@@ -17,7 +17,7 @@ use super::{Config, LogFormat, Profile};
 /// key. The exceptions are [`ENV_CONFIG`], CLI variables such as `HIGHWATER_BOOTSTRAP`, and the variables that
 /// Kubernetes sets for a Service.
 pub const ENV_PREFIX: &str = "HIGHWATER_";
-/// Name of the environment variable with the path of the configuration file. A flag takes precedence over it.
+/// Name of the environment variable that holds the configuration file's path. `--config` overrides the variable.
 pub const ENV_CONFIG: &str = "HIGHWATER_CONFIG";
 /// Name of the environment variable that sets `log.level`, as in other
 /// Rust programs. `HIGHWATER_LOG_LEVEL` takes precedence over it.
@@ -251,7 +251,7 @@ fn key_index(path: &str) -> Option<usize> {
     KEYS.iter().position(|key| key.path == path)
 }
 
-/// Returns the paths of all keys, including the keys accepted for compatibility with `rivven-cluster` files.
+/// Returns the paths of all keys, including those accepted for compatibility with the `rivven-cluster` project.
 fn paths() -> impl Iterator<Item = &'static str> {
     KEYS.iter().map(|key| key.path).chain(OTHER_KEYS.iter().map(|(path, _)| *path))
 }
@@ -292,8 +292,8 @@ impl Reader {
         reader
     }
 
-    /// Returns the default configuration with only the key `path` set from the sources. Invalid values are
-    /// skipped.
+    /// Returns a configuration in which the key `path` has its value from the sources, and all other keys have
+    /// their defaults. Invalid values are skipped.
     fn with_only(&self, path: &str) -> Config {
         let mut config = Config::default();
         for Assignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {
@@ -349,7 +349,8 @@ impl Reader {
         }
     }
 
-    /// Assigns a value to the key `path`. Key names from `rivven-cluster` files are accepted as aliases.
+    /// Assigns a value to the key `path`. The key names of another project, `rivven-cluster`, are accepted as
+    /// aliases.
     fn assign(&mut self, path: &str, raw: Raw, origin: Origin) {
         let other = OTHER_KEYS.iter().find(|(other, _)| *other == path);
         let (own, raw) = match other.map(|(_, meaning)| meaning) {

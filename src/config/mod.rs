@@ -126,7 +126,7 @@ pub struct Cluster {
     pub roles: Roles,
     /// The protocol for RPCs between nodes.
     pub transport: Transport,
-    /// The pool and the timeouts of connections between nodes.
+    /// The pool size and the timeouts for connections between nodes.
     pub tcp: Tcp,
     /// Settings of `transport: quic`.
     pub quic: Quic,
@@ -320,7 +320,7 @@ pub struct Cores {
     /// thread. A CPU quota can lower that number.
     pub shard_count: Option<u32>,
     /// Whether threads are pinned to cores. With `None`, threads are pinned if the host has a dedicated core for
-    /// each one. If `control` or `shards` is set, those cores may also be shared with other processes.
+    /// each one. If `control` or `shards` is set, they are pinned even if other processes may share the cores.
     pub pin: Option<bool>,
     /// How long an idle shard busy-polls before it sleeps. With zero, it never polls. With `None`, it polls only
     /// if polling has recently found work.
@@ -332,10 +332,10 @@ pub struct Cores {
 /// The runtime that drives a shard's thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Runtime {
-    /// One loop over one io_uring, without an executor.
+    /// The thread runs one event loop on one io_uring, without an executor.
     #[default]
     Uring,
-    /// A glommio executor. This needs the feature `glommio`.
+    /// The thread runs a glommio executor. This needs the feature `glommio`.
     Glommio,
 }
 

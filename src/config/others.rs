@@ -1,13 +1,13 @@
-//! Lets Highwater load the configuration files of `rivven-cluster` unchanged. This module lists the
-//! `rivven-cluster` keys that Highwater names differently or does not have.
+//! Lets Highwater load the configuration files of another project, `rivven-cluster`, unchanged. This module lists
+//! that project's configuration keys that Highwater names differently or does not have.
 
-/// How a `rivven-cluster` key maps to a Highwater key.
+/// How a configuration key of `rivven-cluster` maps to a Highwater key.
 pub enum Meaning {
     /// An alias of the given key.
     Same(&'static str),
     /// An alias of the given key, except that a number without a unit means seconds.
     Seconds(&'static str),
-    /// A key with no equivalent in Highwater. The text explains why the setting is not needed.
+    /// The configuration key has no equivalent in Highwater. The text explains why the setting is not needed.
     Nothing(&'static str),
 }
 

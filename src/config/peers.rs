@@ -71,7 +71,7 @@ pub struct Quic {
     pub congestion: Congestion,
 }
 
-/// The `security.peer_*` keys. `ca_file`, `cert_file` and `key_file` are either all set or all unset.
+/// The `security.peer_*` settings. `ca_file`, `cert_file` and `key_file` are either all set or all unset.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct PeerSecurity {
     /// The policy for encrypting traffic between nodes.

@@ -21,7 +21,7 @@ pub enum Raw {
     List(Vec<String>),
     /// The keys of a section with their values.
     Section(Vec<(String, Raw)>),
-    /// A list with nested or empty items. Holds a description for error messages.
+    /// A list with nested or empty items. The string describes the list for error messages.
     Nested(&'static str),
 }
 
@@ -443,7 +443,7 @@ impl Shape for HostNames {
     }
 }
 
-/// Distinct `host:port` addresses, as a list or as comma-separated text. May be empty.
+/// Distinct `host:port` addresses, as a list or as comma-separated text. The list may be empty.
 pub struct HostPorts {
     pub what: &'static str,
     pub count_max: usize,

@@ -66,8 +66,8 @@ pub enum Input {
         /// Why the proposal failed, as human-readable text.
         reason: String,
     },
-    /// Raft installed a snapshot in place of entries that this node never received. This is the snapshot's full
-    /// metadata, which is never older than the node's current copy. It does not include the partition-to-shard mapping.
+    /// Raft installed a snapshot in place of entries that this node never received. The image holds the snapshot's full
+    /// metadata, which is never older than the node's current copy. The image lacks the partition-to-shard mapping.
     ///
     /// The driver still reports the outcome of a proposal in flight. If the driver cannot tell whether the snapshot
     /// includes the proposed entry, it sends [`Input::ProposalFailed`], although the entry may have been committed.
@@ -91,14 +91,13 @@ pub enum Input {
         /// leader and a majority has responded to it.
         standing: Option<Standing>,
     },
-    /// Another node requests a lease from this node, the Raft leader. Answered by [`Output::AnswerLease`].
+    /// Another node requests a lease from this node, the Raft leader. The reply is an [`Output::AnswerLease`].
     LeaseAsked {
         /// The id to pass back in [`Output::AnswerLease`].
         id: LeaseId,
         /// The requesting node and its registration epoch.
         asking: Asking,
-        /// This node's Raft term and two ages: that of its last contact with a quorum, and that of its last contact
-        /// with the requesting node.
+        /// This node's Raft term, and how long ago it last had contact with a quorum and with the requesting node.
         standing: Standing,
     },
     /// The leader of the metadata log granted the lease that [`Output::AskForLease`] requested.
@@ -150,7 +149,7 @@ pub enum Input {
 /// An action that the control core asks its driver to perform, or a notice that the control core's state has changed.
 #[derive(Debug)]
 pub enum Output {
-    /// Append the entry to the metadata log. Answered by [`Input::Committed`] or [`Input::ProposalFailed`].
+    /// Append the entry to the metadata log. The driver answers with [`Input::Committed`] or [`Input::ProposalFailed`].
     Propose {
         /// The id to pass back with the outcome.
         proposal: ProposalId,
@@ -161,18 +160,19 @@ pub enum Output {
     ToShard {
         /// The shard that receives the message.
         shard: ShardId,
-        /// The message to deliver; a shard must receive its messages in output order.
+        /// The message to deliver. A shard must receive its messages in the order in which the control core emits them.
         message: FromControl<Arc<Image>, Reply>,
     },
-    /// Store these changes to the partition-to-shard mapping, durably and atomically. Answered by [`Input::Kept`] or
-    /// [`Input::KeepFailed`].
+    /// Store these changes to the partition-to-shard mapping, durably and atomically. The driver answers with
+    /// [`Input::Kept`] or [`Input::KeepFailed`].
     Keep {
         /// The id to pass back with the outcome.
         id: KeepId,
         /// Each changed partition with its new shard; `None` if this node no longer has the partition.
         changes: Vec<(PartitionId, Option<ShardId>)>,
     },
-    /// Request a lease from the Raft leader. Answered by [`Input::Leased`] only if the lease is granted.
+    /// Request a lease from the Raft leader. If the lease is granted, the driver answers with [`Input::Leased`].
+    /// Otherwise there is no answer.
     AskForLease {
         /// The leader of the metadata log, which receives the request.
         leader: NodeId,
@@ -188,7 +188,7 @@ pub enum Output {
         /// Whether the lease is granted.
         granted: bool,
     },
-    /// Send a transaction request to another node, which receives it as [`Input::Local`]. Answered by one
+    /// Send a transaction request to another node, which receives it as [`Input::Local`]. The driver answers with one
     /// [`Input::TxnCalled`].
     CallTxn {
         /// The id to pass back with the result.

@@ -68,7 +68,7 @@ impl Times {
     }
 }
 
-/// The number of the call that asks the Raft leader for a lease. The response is one byte: 1 if granted.
+/// Identifies the kind of call that asks the Raft leader for a lease. The response is one byte: 1 if granted.
 pub const CALL_LEASE: u16 = 0x0304;
 
 const ASKING: Schema = Schema { name: "request for a lease", kind: CALL_LEASE, schema: 1 };

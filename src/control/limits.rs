@@ -29,8 +29,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const KEEP_RETRY: Duration = Duration::from_secs(1);
 /// Grace period after the shutdown deadline. A shard that is still running after this period is reported as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
-/// The timeout for stopping the shards is counted down in steps of this length. If the process is suspended, it loses
-/// only one step, however long the pause is.
+/// The timeout for stopping the shards is counted down in steps of this length. If the process is suspended, the pause
+/// uses up only one step of the timeout, however long the pause is.
 pub const STOP_STEP: Duration = Duration::from_millis(100);
 /// How long requests wait while the metadata log has no leader. This is enough for about two elections. After that,
 /// requests are refused until a leader is elected.
@@ -47,8 +47,8 @@ pub const GATHER_MIN: usize = 8;
 pub const GATHER_ENOUGH: usize = 256;
 /// Maximum time by which a metadata log entry is delayed to batch more requests.
 pub const GATHER_MAX: Duration = Duration::from_millis(1);
-/// Maximum number of entries in a row that are proposed without a batching delay. The delay is turned off for a while
-/// whenever it times out before enough requests have arrived.
+/// If a batching delay ends before enough requests have arrived, the following entries are proposed without a delay.
+/// This is the maximum number of entries that skip the delay after one such timeout.
 pub const GATHER_SKIPS_MAX: u32 = 1024;
 /// Maximum number of metadata deltas in flight to the shards. Further changes are merged into one delta.
 pub const DELTAS_MAX: usize = 16;
@@ -60,8 +60,8 @@ pub const LEAVE_MAX: Duration = Duration::from_secs(5);
 /// How long a stopping node stays up after it has handed over its leaderships, so that clients can learn the new
 /// leaders. This is enough for a client to complete its request in flight and one more request.
 pub const LINGER: Duration = Duration::from_millis(200);
-/// How long a stopping node waits for the command that fences it to commit. The node proposes this command as the last
-/// phase of its shutdown, after its shards have stopped.
+/// In the last phase of its shutdown, after its shards have stopped, a node proposes a command to fence itself. This is
+/// how long the node waits for that command to commit.
 pub const DEPART_MAX: Duration = Duration::from_secs(2);
 /// Interval at which the controller returns leadership to preferred replicas.
 pub const BALANCE_EVERY: Duration = Duration::from_secs(60);

@@ -11,7 +11,7 @@
 //!    report alone is not enough, because the network may be blocking only gossip. The fenced node's lease may not have
 //!    expired yet; [`super::lease`] explains why this is safe.
 //! 3. A node that announces that it is leaving is fenced without delay.
-//! 4. A hint concerns one incarnation of a node. It is ignored once a later incarnation has registered.
+//! 4. A hint concerns one incarnation (one run) of a node. It is ignored once a later incarnation has registered.
 //! 5. If a fenced node comes back without having restarted, the fence was a false positive. Each false positive doubles
 //!    the silence that rule 2 requires, up to the limit in rule 1. Each [`CALM`] period without a fence undoes one
 //!    doubling.
@@ -37,7 +37,7 @@ pub const CALM: Duration = Duration::from_secs(60);
 /// Maximum number of nodes that the failure detector tracks. The gossip protocol has the same limit.
 const NODES_MAX: usize = highwater_gossip::MEMBERS_MAX;
 
-/// A hint of the gossip protocol about a node.
+/// A hint about a node, received from the gossip protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hint {
     /// The node that the hint is about.
@@ -78,7 +78,8 @@ pub struct Heard {
 /// Why a node is to be fenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// The Raft leader has had no contact with the node for this long, which suffices without a hint from gossip.
+    /// The Raft leader has had no contact with the node for this long. That is long enough to fence the node without a
+    /// hint from gossip.
     Silent(Duration),
     /// Gossip reports the node dead, and the Raft leader has had no contact with it for this long.
     Died(Duration),

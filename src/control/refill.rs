@@ -1,5 +1,5 @@
-//! Reassigns the replicas of dead nodes that were removed from the cluster. Also adds replicas to the internal topics
-//! as nodes join.
+//! Reassigns the replicas of dead nodes that were removed from the cluster. This module also adds replicas to the
+//! internal topics as nodes join.
 //!
 //! This module runs on the Raft leader's control core and is pure. All decisions derive from the metadata image and the
 //! Raft membership, so a new controller continues where the last one stopped.
@@ -36,7 +36,7 @@ pub struct Refill {
     gone: Vec<NodeId>,
     /// The nodes that were eligible for new replicas when [`Self::look`] last ran.
     takers: Vec<NodeId>,
-    /// The topic at which the scan resumes; `None` once all topics have been checked.
+    /// The next topic to check for replicas to reassign; `None` once all topics have been checked.
     next: Option<TopicId>,
 }
 

@@ -180,7 +180,7 @@ impl Group {
         self.look_whether_classic(cx);
     }
 
-    /// Converts the group to the classic protocol once only classic members remain. Those members then rebalance.
+    /// Converts the group to the classic protocol if only classic members remain. Those members then rebalance.
     fn look_whether_classic(&mut self, cx: &mut Cx<'_>) {
         if let Self::Consumer(group) = self
             && group.is_classic()

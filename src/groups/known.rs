@@ -73,7 +73,7 @@ impl Known {
         !std::mem::take(&mut self.was_converted)
     }
 
-    /// Handles a proposal that stored nothing. The state must be proposed again.
+    /// Handles a proposal that stored nothing. The group's state must be proposed again.
     pub fn on_store_failed(&mut self) {
         self.is_storing = false;
         if !std::mem::take(&mut self.was_converted) {
@@ -83,7 +83,7 @@ impl Known {
         self.after_store.extend(since);
     }
 
-    /// Fails all requests whose replies are held until the state is stored.
+    /// Fails all requests whose replies are held until the group's state is stored.
     pub fn refuse_waiting(&mut self, error: GroupError, replies: &mut Vec<(AskId, GroupReply)>) {
         let waiting = self.after_storing.drain(..).chain(self.after_store.drain(..));
         replies.extend(waiting.map(|(ask, reply)| (ask, reply.refuse(error))));

@@ -13,17 +13,17 @@ use highwater_metadata::groups::request::{Committed, FetchedOffsets};
 use highwater_metadata::image::Image;
 use highwater_shards::ids::TopicId;
 
-/// The key version of offset records. Records with key version 2 hold group state in Kafka. Highwater writes none,
-/// because it keeps group state in the metadata log.
+/// The key version of offset records. Kafka also writes records with key version 2, for group state. Highwater does
+/// not, because it keeps group state in the metadata log.
 const KEY_VERSION: u16 = 1;
 const VALUE_VERSION: u16 = 3;
 
-/// A committed offset and when it was committed, in ms since the epoch.
+/// A committed offset, with the time of the commit in ms since the Unix epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Kept {
     pub committed: Committed,
     pub at_ms: i64,
-    /// The id that the topic had at the commit; `None` if the record does not say.
+    /// The id that the topic had when the offset was committed; `None` if the stored record has no topic id.
     pub topic_id: Option<TopicId>,
 }
 

@@ -1,7 +1,7 @@
 //! Loads and appends the records of a "slot": an internal topic's partition whose leader is this node.
 //!
-//! This module is pure. A newly elected leader loads the partition up to the high watermark. The shard reports no high
-//! watermark until the watermark has reached the new leader epoch's start offset. The load therefore includes every
+//! This module is pure. A newly elected leader loads the partition up to the high watermark. The shard reports the high
+//! watermark only once it has reached the first offset of the new leader epoch. The load therefore includes every
 //! record that earlier leaders committed.
 //!
 //! From then on, the coordinator's in-memory state matches the log. The slot reads the log again in two cases:
@@ -27,7 +27,7 @@ const RETRY: Duration = Duration::from_millis(50);
 const APPEND_MAX: Duration = Duration::from_secs(5);
 const READ_BYTES: u32 = 1024 * 1024;
 
-/// Changes that are appended together, and the request or action that waits for the append.
+/// A set of changes that are appended together. `waiter` is the request or action that waits for the append.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Commit<W, R = Change> {
     pub changes: Vec<R>,
@@ -45,10 +45,10 @@ impl<W> Commit<W> {
 /// The role of a [`Commit`] in a producer's transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Txn {
-    /// The changes belong to the producer's open transaction. The `Stamp` is the logical timestamp that the transaction
-    /// coordinator returned when it verified the transaction.
+    /// The changes belong to the producer's open transaction. The transaction coordinator has confirmed that this
+    /// partition is part of the transaction, and the `Stamp` is the logical time of that confirmation.
     Pending(Producer, Stamp),
-    /// The commit has no changes, and appends the marker that ends the transaction.
+    /// The commit ends the transaction. It appends only the transaction marker, and has no changes.
     End(Ending),
 }
 
@@ -75,7 +75,7 @@ pub struct Slot<W, R = Change> {
     asked: Option<u64>,
     retry_at: Instant,
     waiting: Vec<Commit<W, R>>,
-    /// The commits that are being appended or read back.
+    /// The commits that are being appended, or that are being read back from the log after their append.
     appending: Vec<Commit<W, R>>,
     /// Whether the initial load of the partition has completed.
     was_read: bool,
@@ -91,8 +91,8 @@ pub enum Heard<W, R> {
     Read {
         changes: Vec<Logged<R>>,
         is_first: bool,
-        /// The transactional commits that were waiting for this read. They are complete once the coordinator has
-        /// applied `changes`.
+        /// Transactional commits that were appended and then had to be read back from the log. They are complete once
+        /// the coordinator has applied `changes`.
         read_back: Vec<Commit<W, R>>,
     },
     Appended(Vec<Commit<W, R>>),
@@ -179,7 +179,8 @@ impl<W, R: Record> Slot<W, R> {
         Some(op)
     }
 
-    /// Returns the operation that appends the next queued commits. It never mixes plain and transactional commits.
+    /// Returns the operation that appends the next queued commits. They are either all transactional or all
+    /// non-transactional.
     fn append(&mut self, deadline: Instant, wall_ms: i64) -> Op {
         let (is_plain, mut bytes) = (self.waiting[0].txn.is_none(), 0);
         let mut fits = |commit: &Commit<W, R>| {
@@ -317,11 +318,11 @@ pub fn led_by(
     led.map(|(index, state)| (index, (topic.partition_id(index), state.leader_epoch))).collect()
 }
 
-/// The upper bound on slot indexes. Each shard operation's number encodes the slot that issued it:
+/// The upper bound on the partition index of a slot. The number of a shard operation encodes that index:
 /// `number = sequence * SLOT_NUMBERS + partition index`.
 pub const SLOT_NUMBERS: u64 = 1 << 20;
 
-/// Returns the index of the partition that issued shard operation `number`.
+/// Extracts the partition index from the `number` of a shard operation.
 pub fn index_of(number: u64) -> PartitionIndex {
     PartitionIndex(u32::try_from(number % SLOT_NUMBERS).expect("it is below that"))
 }

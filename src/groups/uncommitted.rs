@@ -29,8 +29,8 @@ impl Uncommitted {
         writers.push((producer, new));
     }
 
-    /// Handles an offset `change` made outside any transaction: drops the uncommitted offsets for the same group and
-    /// partition. The change must be later in the log than those offsets.
+    /// Drops the uncommitted offsets for the group and partition of `change`. The change must have been made outside
+    /// any transaction, and must be later in the log than those offsets.
     pub fn supersede(&mut self, change: &Change) {
         if let Some(offsets) = self.by_group.get_mut(&change.group) {
             offsets.remove(&(change.topic.clone(), change.partition));

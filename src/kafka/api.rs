@@ -102,7 +102,7 @@ apis! {
     IncrementalAlterConfigs = 44, versions 0..=1, flexible from 1;
     AlterPartitionReassignments = 45, versions 0..=1, flexible from 0;
     ListPartitionReassignments = 46, versions 0..=0, flexible from 0;
-    /// No supported version uses the flexible encoding (KIP-482).
+    /// The flexible encoding (KIP-482) is never used here: `flexible from` lies above the supported versions.
     OffsetDelete = 47, versions 0..=0, flexible from 1;
     DescribeClientQuotas = 48, versions 0..=1, flexible from 1;
     AlterClientQuotas = 49, versions 0..=1, flexible from 1;
@@ -122,7 +122,7 @@ apis! {
 }
 
 impl ApiKey {
-    /// Returns version `number` of this API, together with whether it uses the flexible encoding. Does not check that
+    /// Pairs a version number with whether this API uses the flexible encoding in that version. It does not check that
     /// this node supports the version.
     pub const fn version(self, number: i16) -> Version {
         Version { number, flexible: number >= self.flexible_from() }

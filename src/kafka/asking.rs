@@ -45,7 +45,8 @@ elements! {
 #[derive(Debug)]
 pub(super) struct Asking<E> {
     elements: Vec<E>,
-    /// Indices of the pending elements, in the order in which the control core returns their results.
+    /// Indices of the `elements` that still wait for a result, in the order in which the control core returns the
+    /// results.
     asked: Vec<usize>,
 }
 
@@ -83,8 +84,8 @@ impl<E: Element> Asking<E> {
         self.elements.push(element);
     }
 
-    /// Completes the pending elements from the control core's `results`, and returns all elements. `done` writes a
-    /// successful result into its element.
+    /// Completes the response's elements, one per topic or resource, and returns them all. `results` holds the control
+    /// core's result for each pending element. `done` writes a successful result into its element.
     pub fn fill<T>(
         mut self,
         kafka: &mut Kafka,

@@ -19,7 +19,7 @@ use highwater_metadata::groups::slots::{OFFSETS_TOPIC, Slot, TRANSACTIONS_TOPIC,
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{NewTopic, Request};
 
-/// The key types of FindCoordinator, which select the kind of coordinator.
+/// The FindCoordinator key type that asks for a group's coordinator.
 const KEY_GROUP: i8 = 0;
 const KEY_TRANSACTION: i8 = 1;
 /// How long a request waits for automatic topic creation.

@@ -53,14 +53,14 @@ pub(super) trait Gather: Call {
 
     fn error_code(told: &mut Self::Item) -> &mut i16;
 
-    /// Writes the shard's reply, `answer`, into the partition's response, `told`.
+    /// Writes the shard's reply (`answer`) into the response for its partition (`told`).
     fn fill(told: &mut Self::Item, header: &Header, answer: Answer) -> Result<(), ErrorCode>;
 
     fn response(topics: impl Iterator<Item = (String, Vec<Self::Item>)>) -> Self::Response;
 }
 
-/// The context in which [`Gather::question`] chooses a partition's operation: the node's state, the
-/// request and the partition's topic.
+/// The node's state, the request and a partition's topic. [`Gather::question`] uses them to choose the operation for
+/// that partition.
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
     pub kafka: &'a Kafka,
@@ -72,7 +72,8 @@ pub(super) struct Place<'a> {
 /// A request that waits for the replies of shards, with the response so far.
 #[derive(Debug)]
 pub(super) struct Gathering<G: Gather> {
-    /// The request's topics in order, as `(name, partition count)`. The counts split the flat list `told` into topics.
+    /// The request's topics in order, as `(name, partition count)`. The counts say how many entries of `told` belong to
+    /// each topic.
     topics: Vec<(String, usize)>,
     /// The responses for all partitions, in the order of the request.
     told: Vec<G::Item>,

@@ -9,7 +9,8 @@ use std::time::Duration;
 use highwater_metadata::groups::request::GroupRequest;
 use highwater_shards::time::Instant;
 
-/// Maximum time for which a heartbeat is delayed for batching. This is far below the minimum session timeout of 6 s.
+/// Maximum time that a heartbeat is held back to be batched with others. This is far below the minimum session timeout
+/// of 6 s.
 pub(super) const WINDOW: Duration = Duration::from_millis(25);
 /// Number of heartbeats that are sent without delay in each batching window. A shard that serves few group members
 /// stays below this number, and never delays a heartbeat.

@@ -7,14 +7,14 @@ use highwater_metadata::listeners::DEFAULT_LISTENER;
 /// Kafka's `security.protocol`: how a listener protects connections and identifies clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SecurityProtocol {
-    /// No encryption and no login.
+    /// Connections are not encrypted, and clients do not log in.
     #[default]
     Plaintext,
     /// Connections use TLS. If a client presents a certificate, the certificate identifies the client.
     Ssl,
-    /// A SASL login without encryption.
+    /// Clients log in with SASL. Connections are not encrypted.
     SaslPlaintext,
-    /// A SASL login inside TLS.
+    /// Connections use TLS, and clients log in with SASL.
     SaslSsl,
 }
 

@@ -1,5 +1,5 @@
-//! ListOffsets, OffsetForLeaderEpoch and DeleteRecords: translates each request into shard operations, and builds the
-//! response from their results.
+//! This module handles ListOffsets, OffsetForLeaderEpoch and DeleteRecords. It translates each request into shard
+//! operations, and builds the response from their results.
 //!
 //! This module is pure and runs on the shard core that has the client's connection.
 

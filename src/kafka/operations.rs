@@ -57,7 +57,7 @@ pub(super) fn start(
     })
 }
 
-/// Builds the request to send to the control core for the client's request. Returns `None` if there is nothing to do.
+/// Translates the client's request into one for the control core. Returns `None` if there is nothing to do.
 fn request(
     kafka: &Kafka,
     image: &Image,

@@ -1,5 +1,5 @@
-//! AlterPartitionReassignments, ListPartitionReassignments and ElectLeaders: reassignments of
-//! replicas, and elections of leaders on demand (KIP-455, KIP-460).
+//! This module handles AlterPartitionReassignments, ListPartitionReassignments and ElectLeaders. These requests
+//! reassign replicas and elect leaders on demand (KIP-455, KIP-460).
 //!
 //! This module is pure and runs on the shard core that has the client's connection. The control core carries out the
 //! changes, partition by partition. Reassignments in progress are listed from the shard's copy of the metadata.

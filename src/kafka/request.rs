@@ -180,11 +180,11 @@ const PART_BITS: u32 = 20;
 const PART_MASK: u64 = (1 << PART_BITS) - 1;
 /// Mask for the request number in a [`Token`]. Request numbers wrap to 0 after this value.
 pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
-/// A reserved partition index in a [`Token`], which stands for the request as a whole. It cannot collide with a real
-/// index, because a request has at most [`super::wire::ELEMENTS_MAX`] partitions.
+/// This value in the low bits of a [`Token`] stands for the request as a whole. No partition's token can have it,
+/// because a request has at most [`super::wire::ELEMENTS_MAX`] partitions.
 const WHOLE: u64 = PART_MASK;
-/// The token of the timer that ends throttling. It uses a reserved partition index, so it cannot collide with the token
-/// of a real partition.
+/// The token of the timer that ends throttling. Its low bits hold a reserved value, so it cannot collide with the token
+/// of a partition.
 pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
 /// The token for the login timer, and for login requests to the control core.
 pub(super) const LOGIN: Token = Token(PART_MASK - 8);

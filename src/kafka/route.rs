@@ -144,8 +144,8 @@ pub struct Brokers<'i> {
 }
 
 impl Brokers<'_> {
-    /// Returns the id and address of each broker that represents `node`. The addresses are those of `listener`. Returns
-    /// nothing if the node does not have that listener.
+    /// Returns the broker ids and addresses under which clients of `listener` see `node`. A node appears as one broker,
+    /// or as one per shard with `routing: core`. Returns nothing if the node does not have that listener.
     pub fn of(node: &NodeInfo, listener: &Listener) -> impl Iterator<Item = (i32, Endpoint)> + use<> {
         let (shared, by_core) = match node.listeners.iter().find(|named| named.name == listener.name) {
             Some(named) => {
@@ -201,7 +201,7 @@ impl Brokers<'_> {
         shard_broker(node, i32::try_from(shard).unwrap_or(0))
     }
 
-    /// Whether clients can be sent to this node.
+    /// Whether clients can be sent to `node`.
     pub fn serves(&self, node: NodeId) -> bool {
         self.image.serves(node)
     }

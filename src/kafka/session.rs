@@ -72,8 +72,8 @@ pub struct Session {
     /// The time of the client's first Metadata or FindCoordinator request since this node lost contact with the
     /// controller (see `cut_off.rs`).
     first_lookup: Instant,
-    /// Whether a request could not be decoded. No request after it starts,
-    /// and the connection is closed once all requests before it are answered.
+    /// Whether a request could not be decoded. Later requests do not start, and the connection is closed once all
+    /// earlier requests are answered.
     ends: bool,
     /// Whether the connection is being closed, so that nothing more is done for this client.
     closed: bool,
@@ -97,9 +97,9 @@ enum Other {
 
 /// The state of a request that has started but is not answered yet.
 enum Pending {
-    /// A change of metadata. Further changes can start while it waits.
+    /// A request that changes metadata. Further changes can start before it is answered.
     Change(PendingChange),
-    /// Any other request. Nothing else starts while it waits.
+    /// Any other request. Nothing else starts before it is answered.
     Other(Other),
 }
 
@@ -407,7 +407,8 @@ impl Kafka {
         }
     }
 
-    /// Starts a request. If it cannot be fully decoded, its actions are discarded and the connection is closed.
+    /// Starts a request. If the request cannot be fully decoded, the actions that it added to `cx` are discarded and
+    /// the connection is closed.
     fn take_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
         if !session.login.admits(self, cx, frame) {
             return;

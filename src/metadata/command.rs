@@ -135,7 +135,7 @@ pub enum Command {
         by: NodeId,
         /// Expected number of staged replica sets. The command is refused on a mismatch.
         staged: u32,
-        /// The topic to create, with only the replica sets that were not staged.
+        /// The topic to create. It lists only the replica sets that were not uploaded with `Stage`.
         topic: CreateTopic,
     },
     /// Adds partitions to a topic. Their replica assignment was partly uploaded with [`Command::Stage`], and `more`
@@ -145,7 +145,7 @@ pub enum Command {
         by: NodeId,
         /// Expected number of staged replica sets. The command is refused on a mismatch.
         staged: u32,
-        /// The partitions to add, with only the replica sets that were not staged.
+        /// The partitions to add. They list only the replica sets that were not uploaded with `Stage`.
         more: CreatePartitions,
     },
     /// Marks the disk of a node as lost, at an operator's request. If `returns` is set, the node may register again

@@ -28,7 +28,7 @@ const HEADER_LEN: usize = 16;
 pub struct Schema {
     /// The name that error messages use for this kind of data.
     pub name: &'static str,
-    /// The number that identifies the kind of data in the header.
+    /// The number by which the header identifies this kind of data.
     pub kind: u16,
     /// Version of the body's format. Adding a field requires a new version.
     pub schema: u16,

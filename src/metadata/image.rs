@@ -155,7 +155,7 @@ pub struct Image {
 pub struct NodeInfo {
     /// The node's id, which is stable across restarts.
     pub id: NodeId,
-    /// The incarnation that registered last. The next registration must have a higher incarnation.
+    /// The node's start counter (incarnation) at its last registration. The next registration must have a higher one.
     pub incarnation: Incarnation,
     /// The revision at which the node last registered, like Kafka's broker epoch.
     pub epoch: RegistrationEpoch,

@@ -17,7 +17,7 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 /// Maximum size of the store, in bytes. Every node keeps the whole store in memory and in each snapshot.
 pub const STORE_BYTES_MAX: usize = 8 << 20;
-/// Fixed overhead, in bytes, that each key-value pair counts towards [`STORE_BYTES_MAX`].
+/// Each key-value pair is charged this many extra bytes against [`STORE_BYTES_MAX`], on top of its key and value.
 const PAIR_BYTES: usize = 128;
 
 /// Why an operation on the key-value store was refused.

@@ -316,7 +316,7 @@ pub enum Why {
     StorageFailed,
     /// The metadata log has no leader, or its leader could not accept the change. The change was not made.
     NoController,
-    /// The request was based on outdated metadata: read it again, then retry.
+    /// The request was based on outdated metadata. Read the metadata again, then retry.
     Conflict,
     /// A replica cannot join the ISR because its node is fenced, stopping or removed, or has a new registration epoch.
     IneligibleNode,

@@ -57,8 +57,8 @@ pub enum TxnStep {
 /// A TxnOffsetCommit request: offsets that take effect if the transaction commits (KIP-447).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TxnOffsets {
-    /// The transactional id, and a flag that says whether this request also adds the group's `__consumer_offsets`
-    /// partition to the transaction.
+    /// The transaction that the offsets belong to. Its `adds` flag says whether this request also adds the group's
+    /// `__consumer_offsets` partition to the transaction.
     pub claim: Claim,
     /// The transaction's producer.
     pub producer: Producer,
@@ -88,8 +88,8 @@ pub enum TxnReply {
     /// The producer id and epoch that the producer must use from now on.
     Producer(Producer),
     /// The requested partitions belong to the ongoing transaction. This confirmation may reach a partition's leader
-    /// late, after the transaction's commit or abort marker. The `Stamp` tells the leader which was issued first, so
-    /// that it can ignore a late confirmation.
+    /// late, after the transaction's commit or abort marker. From the `Stamp`, the leader can tell that the
+    /// confirmation is older than the marker, and ignore it.
     Verified(Stamp),
     /// For each partition, whether its marker is replicated.
     Marked(Vec<Result<(), TxnError>>),
@@ -131,7 +131,7 @@ pub enum TxnState {
     Ongoing,
     /// The outcome is decided, and the markers are being written.
     Prepare(Outcome),
-    /// All markers are replicated.
+    /// The transaction has ended, and all its commit or abort markers are replicated.
     Complete(Outcome),
 }
 

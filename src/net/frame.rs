@@ -115,7 +115,7 @@ impl Header {
 }
 
 /// Appends a frame with this header and chunk to `out`. Frames must be sent in the order in which they are sealed:
-/// `key` numbers the frames, and each frame's authentication tag covers that number.
+/// `key` gives each frame a sequence number, and each frame's authentication tag covers that number.
 pub fn seal(header: &Header, chunk: &[u8], key: &mut FrameKey, out: &mut Vec<u8>) {
     assert!(chunk.len() == header.chunk_len && chunk.len() <= CHUNK_MAX);
     let start = out.len();
@@ -127,7 +127,7 @@ pub fn seal(header: &Header, chunk: &[u8], key: &mut FrameKey, out: &mut Vec<u8>
     }
 }
 
-/// A frame whose tag was verified.
+/// A received frame. Its authentication tag, if it has one, was verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Opened<'a> {
     pub header: Header,

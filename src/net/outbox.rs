@@ -11,8 +11,8 @@ use super::Class;
 use super::auth::session::FrameKey;
 use super::frame::{self, CHUNK_MAX, FRAME_MAX, FRAME_OVERHEAD, Header, Type};
 
-/// A body that does not fit into the current write is split only if the write has room for at least this many bytes.
-/// Otherwise the body waits for the next write.
+/// A message body that does not fit into the current write is split only if the write has room for at least this many
+/// bytes. Otherwise the body waits for the next write.
 const CHUNK_MIN: usize = 4096;
 
 /// Bytes added to each body's size when a queue's limit is checked. Without this overhead, a queue could hold any

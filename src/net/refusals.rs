@@ -16,7 +16,7 @@ const ADDRESSES_MAX: usize = 1024;
 pub enum Who {
     Inbound(IpAddr),
     Outbound(SocketAddr),
-    /// All addresses beyond the first [`ADDRESSES_MAX`], which share one log limit.
+    /// All addresses beyond the first [`ADDRESSES_MAX`]. Their log lines share one rate limit.
     Rest,
 }
 

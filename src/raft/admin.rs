@@ -45,7 +45,7 @@ pub enum AdminError {
          `highwater cluster replace {node}`, then start the node with an empty data directory"
     )]
     DiskReplaced {
-        /// The member whose disk differs.
+        /// The member whose disk id has changed.
         node: NodeId,
     },
     /// The learner is too far behind the leader's log to become a voter.
@@ -54,7 +54,7 @@ pub enum AdminError {
     /// The node is the only voter, so it cannot be demoted or removed.
     #[error("node {0} is the last voter")]
     LastVoter(NodeId),
-    /// The voter was asked to take over leadership, but did not within the deadline.
+    /// The voter was asked to take over leadership, but did not become leader before the deadline.
     #[error("node {0} did not become the metadata leader in time")]
     NotTransferred(NodeId),
     /// The leadership transfer was not started, because the voter does not answer or lacks entries.
@@ -98,8 +98,8 @@ pub struct Status {
     pub is_joint: bool,
     /// The log progress of each member. It is empty on nodes that are not the leader.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// How long ago the leader sent the newest message that each member has acknowledged. Members that never responded
-    /// are omitted. The map is empty unless this node is the leader.
+    /// For each member, how long ago the leader sent the newest message that the member has acknowledged. Members that
+    /// never responded are omitted. The map is empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
     /// The last leader that this node heard from, and how long ago that was. That leader is never this node itself.
     pub predecessor: Option<(NodeId, Duration)>,
@@ -134,7 +134,7 @@ impl Raft {
     /// Bootstraps a new cluster from `members`. Several members may call this concurrently if they pass the same list.
     ///
     /// # Errors
-    /// When this node is in a cluster already.
+    /// Fails if this node is already in a cluster.
     pub async fn initialize(&self, members: &BTreeMap<NodeId, Member>) -> Result<(), AdminError> {
         let members: BTreeMap<u64, Member> =
             members.iter().map(|(node, member)| (raft_id(*node), member.clone())).collect();
@@ -165,7 +165,7 @@ impl Raft {
     /// Checks that `disk` matches the disk id recorded for `node`. A node that is not a member always passes.
     ///
     /// # Errors
-    /// When `node` is a member with a different disk id.
+    /// Fails if `node` is a member with a different disk id.
     pub fn check_disk(&self, node: NodeId, disk: DiskId) -> Result<(), AdminError> {
         match self.status().members.get(&node) {
             Some(known) if known.disk != disk => Err(AdminError::DiskReplaced { node }),
@@ -192,7 +192,7 @@ impl Raft {
         self.change(ChangeMembers::ReplaceAllVoters(ids), true).await
     }
 
-    /// Changes the address of a member. Its disk must stay the same.
+    /// Changes the address of a member. Fails if `member.disk`, the id of its data directory, has changed.
     pub async fn move_member(&self, node: NodeId, member: Member) -> Result<(), AdminError> {
         self.check_disk(node, member.disk)?;
         self.change(ChangeMembers::SetNodes(BTreeMap::from([(raft_id(node), member)])), true).await
@@ -231,7 +231,7 @@ impl Raft {
         self.0.group.change_membership(change, retain).await.map(drop).map_err(AdminError::of_write)
     }
 
-    /// Whether a change that `node` proposed was ever applied, even if `node` is no longer a member.
+    /// Whether any change that `node` proposed has been applied, even if `node` is no longer a member.
     pub fn has_applied_of(&self, node: NodeId) -> bool {
         self.0.shared.machine.borrow().sessions.contains_key(&node)
     }

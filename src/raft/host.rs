@@ -1,6 +1,6 @@
 //! The Raft group's interface to its host: a folder for its files, and workers for blocking disk I/O.
 //!
-//! This is driver code; the simulator replaces the folder and the workers with its own.
+//! This module does real I/O. The simulator replaces the folder and the workers with its own.
 
 use std::any::Any;
 use std::io;

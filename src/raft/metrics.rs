@@ -1,6 +1,6 @@
 //! Metrics of the Raft group.
 //!
-//! The log thread updates them once per flush, and the control core once per proposal.
+//! The log thread updates them once per flush. The control core updates them once per proposal.
 
 #![expect(
     clippy::disallowed_types,

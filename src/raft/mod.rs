@@ -469,9 +469,9 @@ impl Raft {
         }
     }
 
-    /// Campaigns to replace `gone`, a leader that is reported dead. The election starts as soon as the old leader's
-    /// lease expires on this node, without the usual random delay. A pre-vote comes first, so a leader that still
-    /// reaches a majority is not disturbed.
+    /// Runs for leader in place of `gone`, a leader that is reported dead. The election starts as soon as the old
+    /// leader's lease expires on this node, without the usual random delay. A pre-vote comes first, so a leader that
+    /// still reaches a majority is not disturbed.
     ///
     /// `turn` delays the campaign so that candidates do not split the vote. Each candidate should pass a different
     /// value: 0, 1, 2 and so on.
@@ -636,9 +636,9 @@ fn clock() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Returns `named`, the leader that openraft reports, if this node's `vote` is committed and names the same node.
-/// Otherwise returns `None`. The two can differ because openraft reports a new leader before this node's vote is
-/// durable. Until then, `vote` may be from an earlier term.
+/// Returns `named`, the leader that openraft reports, if this node's `vote` is committed and is for that leader.
+/// Otherwise returns `None`. openraft reports a new leader before this node's vote is durable. Until the vote is
+/// durable, `vote` may be from an earlier term.
 fn leader_in(vote: &types::Vote, named: Option<u64>) -> Option<u64> {
     named.filter(|named| vote.committed && vote.leader_id.voted_for == *named)
 }

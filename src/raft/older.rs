@@ -19,8 +19,9 @@ use super::RaftError;
 use super::machine::Machine;
 use super::types::{DiskId, LogId, Tag, Vote};
 
-/// The minimum time between two notices that tell a member that its log lacks acknowledged entries. The leader logs a
-/// warning with each notice. The member stops when notified, unless its release is too old to understand the notice.
+/// The leader notifies a member that has lost entries that it had acknowledged. This is the minimum time between two
+/// such notices to one member. The leader logs a warning with each notice. The member stops when notified, unless its
+/// release is too old to understand the notice.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
 /// Identifies a member by node id and disk id. A node with a replacement disk starts with an empty log, so the old
@@ -56,8 +57,8 @@ impl Acknowledged {
         Some(stored.last)
     }
 
-    /// Whether the leader should now tell this member that its log lacks acknowledged entries. Returns true at most
-    /// once per [`TELL_EVERY`].
+    /// Whether the leader should now tell this member that the member has lost entries that it had acknowledged.
+    /// Returns true at most once per [`TELL_EVERY`].
     pub fn is_to_be_told(&self, member: Disk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };
@@ -92,8 +93,8 @@ impl OwnIncarnation {
         Tag { node: self.node, incarnation: self.incarnation, sequence: self.last.get() }
     }
 
-    /// Whether another process made this proposal under this node's id, in the current or a later incarnation. If so,
-    /// this data directory is outdated.
+    /// Whether another process made this proposal under this node's id, with an incarnation (start count) at least as
+    /// high as this process's. If so, this data directory is outdated.
     fn is_missing(&self, tag: Tag) -> bool {
         let is_own = tag.sequence > self.first && tag.sequence <= self.last.get();
         tag.node == self.node
@@ -103,7 +104,8 @@ impl OwnIncarnation {
     /// Checks a proposal from the log for a sign that this data directory is an older copy.
     ///
     /// # Errors
-    /// When another process made the proposal under this node's id, in the current or a later incarnation.
+    /// When another process made the proposal under this node's id, with an incarnation at least as high as this
+    /// process's.
     pub fn check(&self, tag: Option<Tag>) -> Result<(), RaftError> {
         match tag {
             Some(tag) if self.is_missing(tag) => {
@@ -117,7 +119,7 @@ impl OwnIncarnation {
     /// Runs [`Self::check`] on the last applied proposal that has this node's id.
     ///
     /// # Errors
-    /// When another process made that proposal under this node's id, in the current or a later incarnation.
+    /// When another process made that proposal, with an incarnation at least as high as this process's.
     pub fn check_all(&self, machine: &Machine) -> Result<(), RaftError> {
         let session = machine.sessions.get(&self.node);
         self.check(session.map(|last| Tag {

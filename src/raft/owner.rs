@@ -1,4 +1,4 @@
-//! The owner of the replicated state. It is either the control loop, which holds the metadata image, or a
+//! The replicated state has one owner. That is either the control loop, which holds the metadata image, or a
 //! [`Store`](super::Store), which holds an application's state machine. The rest of the Raft driver treats entries and
 //! states as opaque.
 
@@ -103,7 +103,7 @@ pub(super) enum Report {
 
 pub(super) enum ToStore {
     Report(Report),
-    /// The Raft driver asks the store for its state as of the last reported entry.
+    /// The Raft driver asks the store for its state, including every entry that the driver has sent it so far.
     WantState(oneshot::Sender<Bytes>),
 }
 
@@ -114,7 +114,7 @@ pub(super) enum Owner {
 }
 
 impl Owner {
-    /// Sends a report to the owner, waiting while its queue is full.
+    /// Sends an event, such as a committed entry, to the owner. Waits while the owner's queue is full.
     ///
     /// # Errors
     /// When the owner has stopped, or the metadata cannot be decoded. An undecodable entry is an error because skipping
@@ -127,7 +127,7 @@ impl Owner {
     }
 
     /// Requests a copy of the owner's state, and returns a future that yields it. `revision` is the revision of the
-    /// last entry reported to the owner.
+    /// last entry that was sent to the owner.
     pub async fn want_state(&self, revision: Revision) -> LocalBoxFuture<'static, io::Result<State>> {
         // If the owner has ended, `reply` is dropped and the future fails.
         match self {

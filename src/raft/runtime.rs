@@ -1,7 +1,7 @@
 //! The async runtime for openraft: tokio with a seeded random number generator.
 //!
-//! This driver code runs on the control core. With tokio's time paused, the behaviour of the group depends only on its
-//! seed, its network and its disk. The generator only picks election timeouts, so it need not be cryptographically
+//! This driver code runs on the control core. With tokio's time paused, the behaviour of a Raft group depends only on
+//! its seed, its network and its disk. The generator only picks election timeouts, so it need not be cryptographically
 //! strong. Each node of a group needs a different seed.
 
 use std::cell::RefCell;

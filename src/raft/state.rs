@@ -28,8 +28,8 @@ use crate::control::ProposalId;
 /// A snapshot is due once this many bytes of entries have been applied, regardless of the entry count.
 const SNAPSHOT_BYTES: usize = 64 * 1024 * 1024;
 
-/// The reason reported when this node caught up from a snapshot that already includes its own proposal. The proposal
-/// was applied, but this node never saw the log entry and so does not know the result.
+/// The reason reported when this node proposed a change and then caught up from a snapshot that already includes it.
+/// The change was applied, but this node never saw the log entry and so does not know the result.
 pub const REPLACED_BY_SNAPSHOT: &str =
     "the change was applied, but its outcome is unknown: a snapshot replaced its log entry";
 

@@ -52,7 +52,7 @@ pub struct Tag {
     pub node: NodeId,
     /// The incarnation of the node that made the proposal.
     pub incarnation: u64,
-    /// The proposal's sequence number, consecutive within an incarnation. A node sends the next proposal only once
+    /// The proposal's sequence number, consecutive within an incarnation. A node does not send the next proposal until
     /// this proposal's outcome is known.
     pub sequence: u64,
 }

@@ -28,12 +28,12 @@ pub const PRE_VOTE: u16 = 0x0103;
 pub const SNAPSHOT_CHUNK: u16 = 0x0104;
 /// Call kind of a leadership transfer to another voter.
 pub const TRANSFER_LEADER: u16 = 0x0105;
-/// Call kind of the leader's notice that the receiver has lost acknowledged entries.
+/// Call kind with which the leader tells a member that the member has lost entries that it had acknowledged.
 pub const OLDER_COPY: u16 = 0x0106;
 /// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;
 
-/// The bit that is set in a call's kind to get the kind of its answer.
+/// This bit marks an answer: the kind of an answer is the kind of its call, with this bit set.
 const ANSWER: u16 = 0x0080;
 
 /// The body of a call. Each implementation also defines the call's name and the type of its answer.
@@ -146,7 +146,7 @@ pub fn encode<B: Body>(kind: u16, body: &B) -> Bytes {
     envelope::seal(schema::<B>(kind), body).into()
 }
 
-/// Decodes the body of a call of this `kind`. Fails if it is damaged, or of another kind or schema.
+/// Decodes the body of a call of this `kind`. Fails if the body is damaged, or has another kind or schema.
 pub fn decode<B: Body>(kind: u16, bytes: &[u8]) -> Result<B, EnvelopeError> {
     envelope::open(schema::<B>(kind), bytes)
 }
@@ -156,7 +156,7 @@ pub fn encode_answer<B: Body>(kind: u16, answer: &B::Answer) -> Bytes {
     envelope::seal(schema::<B>(kind | ANSWER), answer).into()
 }
 
-/// Decodes the answer to a call of this `kind`. Fails if it is damaged, or of another kind or schema.
+/// Decodes the answer to a call of this `kind`. Fails if the answer is damaged, or has another kind or schema.
 pub fn decode_answer<B: Body>(kind: u16, bytes: &[u8]) -> Result<B::Answer, EnvelopeError> {
     envelope::open(schema::<B>(kind | ANSWER), bytes)
 }

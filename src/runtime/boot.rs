@@ -78,7 +78,7 @@ pub struct Node {
     pub images: watch::Receiver<Arc<Image>>,
     /// One handle per shard, through which other threads of the process call that shard.
     pub gates: Vec<Gate>,
-    /// The control core's thread. Joining it waits for the node to end, and returns its error if it failed.
+    /// The control core's thread. Joining the thread waits for the node to end, and returns the node's error, if any.
     pub control: JoinHandle<Result<(), NodeError>>,
 }
 

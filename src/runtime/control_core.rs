@@ -200,8 +200,8 @@ impl Loop {
         }
     }
 
-    /// Waits for the next event. The caller sets `may_sleep` to false while shards have unread messages. This function
-    /// then polls the store, commands and HTTP without sleeping, so that busy shards cannot starve these sources.
+    /// Waits for the next event. The caller sets `may_sleep` to false while shards have unread messages. In that case
+    /// this function polls the store, commands and HTTP without sleeping, so that busy shards cannot starve them.
     async fn wait(&mut self, may_sleep: bool) -> Result<(), NodeError> {
         let wake_at = self.wake_at();
         let until = wake_at.map(|at| tokio::time::Instant::now() + at.since(clock::now()));
@@ -603,8 +603,8 @@ impl Loop {
         }
     }
 
-    /// Ends the node after its shards have stopped: stops the
-    /// metadata log and the store, then releases the data directory.
+    /// Ends the node after its shards have stopped. Stops the metadata log and the thread of the node's local `Store`,
+    /// then releases the data directory.
     async fn end(mut self, late: Vec<ShardId>, clean: Option<RegistrationEpoch>) -> Result<(), NodeError> {
         self.cluster.leave();
         self.cluster.shutdown().await;

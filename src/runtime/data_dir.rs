@@ -15,7 +15,7 @@ use rustix::fs::{FlockOperation, flock};
 
 /// Name of a marker file. If the file exists, no node may start from this directory. The file contains the reason.
 pub const OLDER_COPY: &str = "older-copy";
-/// Name of the file that the holder of the directory locks.
+/// Name of the lock file. A process holds the data directory by locking this file.
 pub const LOCK: &str = "LOCK";
 
 /// How long a starting node waits for another process to release the directory. Scripts and supervisors
@@ -45,7 +45,7 @@ pub enum DataDirError {
     },
 }
 
-/// A data directory that this process has locked. The kernel releases the lock when the process ends, however it ends.
+/// A data directory that this process has locked. The kernel releases the lock when the process ends, even in a crash.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,

@@ -34,7 +34,8 @@ impl fmt::Debug for Protocol {
 }
 
 impl Protocol {
-    /// Creates a protocol that is served at `address`. `make` builds one instance per shard, on the shard's thread.
+    /// Creates a protocol that is served at `address`, or only within this process if `address` is `None`. `make`
+    /// builds one instance per shard, on the shard's thread.
     pub fn new<F>(address: Option<SocketAddr>, make: impl Fn(ShardId) -> F + Send + Sync + 'static) -> Self
     where
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
@@ -157,7 +158,7 @@ pub struct Fronts {
     kafka_listeners: u8,
     /// The protocols of the embedding program. Those that listen on an address come before the in-process protocol.
     own: Vec<Box<dyn Own>>,
-    /// The index of the in-process protocol, whose only client is the embedding program.
+    /// The index in `own` of the in-process protocol. That protocol's only client is the embedding program.
     inside: Option<usize>,
 }
 

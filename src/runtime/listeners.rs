@@ -39,8 +39,8 @@ pub(super) struct Bound {
     pub advertised: Advertised,
 }
 
-/// Returns each Kafka listener with the addresses that the shards have bound for it. The node registers with the first
-/// listener's address. PLAINTEXT is therefore sorted first: older releases know only that listener.
+/// Returns each Kafka listener with the addresses that the shards have bound for it. PLAINTEXT is sorted first, because
+/// the node registers with the first listener's address, and older releases know only PLAINTEXT.
 pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound> {
     let listeners = config.listeners();
     let one = |(index, listener): (usize, &Listener)| {

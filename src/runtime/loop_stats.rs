@@ -27,7 +27,7 @@ const COMMITS_MAX: usize = 1024;
 pub struct LoopStats {
     /// How late the timers of the control core ran. Values up to 1 ms may come from the clock's granularity.
     pub lag_nanos: Histogram<u64>,
-    /// Time from handing a committed entry to the control core until a shard reports that it applied the entry.
+    /// Time between the control core receiving a committed entry and a shard reporting that it has applied the entry.
     pub delta_nanos: Histogram<u64>,
 }
 

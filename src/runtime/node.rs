@@ -75,7 +75,7 @@ pub enum Command {
     SetLimits {
         /// The new configuration.
         config: Box<Config>,
-        /// Notified once the limit has been queued for the shards.
+        /// Receives a reply when the limit has been queued for the shards.
         reply: oneshot::Sender<()>,
     },
     /// Reads the cluster's secrets again, and uses them from now on.
@@ -206,7 +206,8 @@ pub enum NodeError {
     /// The memory limit is too low for the configuration.
     #[error("{0}")]
     Memory(String),
-    /// A resource such as a thread or a file is not available, or the program added too many protocols.
+    /// A resource such as a thread or a file is not available, or the embedding program registered more than
+    /// `PROTOCOLS_MAX` protocols of its own.
     #[error("the operating system did not provide a resource that the node needs: {0}")]
     Resources(String),
     /// A shard ended with a fatal error, such as a failed flush.
@@ -244,7 +245,8 @@ pub enum NodeError {
         /// The data directory.
         path: PathBuf,
     },
-    /// An earlier start found that the data directory is an outdated copy. The field is that start's error message.
+    /// The node found in an earlier run that its data directory is an outdated copy. The field is the error message
+    /// from that run.
     #[error("{0}")]
     OlderCopy(String),
     /// The control core's thread panicked, which is a bug.

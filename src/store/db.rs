@@ -69,7 +69,7 @@ impl Db {
         }
     }
 
-    /// Writes the identity, and creates the tables if they are missing.
+    /// Writes the node's identity, and creates the tables if they are missing.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), Failure> {
         let txn = begin_write(self.database())?;
         txn.open_table(FORMAT_TABLE)?.insert((), FORMAT)?;

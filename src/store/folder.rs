@@ -22,8 +22,8 @@ use super::direct::DirectFile;
 pub const ROUND_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Size in bytes of a new Raft journal, the write-ahead file of the database that stores the Raft log. When the journal
-/// is full, one transaction applies its changes to the database. At this size, that blocks the database for a few
-/// milliseconds.
+/// is full, one transaction applies its changes to the database. With a journal of this size, the transaction blocks
+/// the database for a few milliseconds.
 const JOURNAL_BYTES: u64 = 512 * 1024;
 
 /// A folder with files. Creating, renaming or removing a file becomes durable when the folder is synced.
@@ -41,17 +41,17 @@ pub trait Folder: Debug + Send + Sync + 'static {
     fn round_bytes(&self) -> u64 {
         ROUND_BYTES
     }
-    /// Returns the size of a new journal of the Raft log, in bytes.
+    /// Returns the size in bytes with which the Raft log's write-ahead file (its journal) is created.
     fn journal_bytes(&self) -> u64 {
         JOURNAL_BYTES
     }
     /// Opens a file for reading. Returns `None` if there is no file of that name.
     fn open(&self, name: &str) -> io::Result<Option<Arc<dyn File>>>;
-    /// Creates a file. An existing file of that name is removed, but stays readable for those who have it open.
+    /// Creates a file. An existing file of that name is removed, but stays readable through open handles.
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>>;
     /// Removes a file if there is one.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Renames a file. An existing file of the new name is replaced, but stays readable for those who have it open.
+    /// Renames a file. If `to` already exists, that file is replaced, but stays readable through open handles.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Makes the creation, renaming and removal of files durable, but not the files' content.
     fn sync(&self) -> io::Result<()>;

@@ -25,8 +25,9 @@ pub struct Identity {
     /// The nodes that formed the cluster, or empty if this node formed it alone.
     pub founders: Founders,
     /// The registration epoch (Kafka's broker epoch) that the node had when it last shut down cleanly, with all data
-    /// flushed. See rule R27 in `shards/README.md`. This proof of a clean shutdown holds until the node next registers
-    /// with the controller, even across restarts, because an unregistered node changes no partition data.
+    /// flushed. The value proves that clean shutdown (rule R27 in `shards/README.md`). It stays valid, even across
+    /// restarts, until the node next registers with the controller, because an unregistered node changes no partition
+    /// data.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

@@ -58,7 +58,7 @@ pub struct StoreConfig {
     /// The configured node id. A store that belongs to another node is refused.
     pub node: NodeId,
     /// The configured cluster id. If it is `None`, an existing store keeps the id it has. A store without an id gets a
-    /// random one if `forms` is false, and stays without one if `forms` is true.
+    /// random one on a standalone node, and stays without one otherwise (see the field `forms`).
     pub cluster_id: Option<String>,
     /// Random bytes from which a standalone node generates its cluster id.
     pub entropy: [u8; 16],

@@ -58,7 +58,8 @@ impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
         is_whole.then(|| Record { round, number: integer(number), body: &record[Self::HEAD..] })
     }
 
-    /// Returns the round field of the header at the start of `bytes`, even if the record is damaged.
+    /// Reads `round` from the record header at the start of `bytes`, even if the record is damaged. The round tells
+    /// which pass over the file wrote the record.
     pub fn claimed_round(&self, bytes: &[u8]) -> Option<u64> {
         let head = bytes.get(..Self::HEAD)?;
         let is_ours = head.starts_with(&self.magic) && head[8..Self::ROUND_AT] == self.owner;

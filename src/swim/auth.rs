@@ -177,7 +177,8 @@ pub(super) fn begin(datagram: &mut Vec<u8>) {
     datagram.resize(HEADER_BYTES, 0);
 }
 
-/// Completes a datagram: fills in its header, encrypts it if encryption applies to the receiver, and appends the tag.
+/// Completes a datagram: fills in its header and appends the tag. A datagram for a single receiver is also encrypted if
+/// the encryption settings of the sender and the receiver call for that.
 pub(super) fn seal(keys: &Keyring, own: Id, own_boot: u64, to: To, datagram: &mut Vec<u8>) {
     let (version, to, to_boot, number) = match to {
         To::One { id, boot, number } if encryption::applies(keys.encryption, boot) => {

@@ -61,15 +61,16 @@ pub struct Extensions {
     /// Enables Lifeguard's local health. When the probes that this member sends go unanswered, the fault may be its
     /// own. So it lengthens its probe interval and timeout.
     pub local_health: bool,
-    /// Lifeguard's dynamic suspicion: a suspicion lasts long unless other members confirm it.
+    /// Enables Lifeguard's dynamic suspicion. The suspicion timeout starts long, and shrinks as other members confirm
+    /// the suspicion.
     pub dynamic_suspicion: bool,
     /// Lifeguard's buddy system: a datagram to a suspect carries the suspicion as its first update, so that the suspect
     /// can refute it quickly.
     pub buddy: bool,
     /// Restarts a member's suspicion timer when the member is suspected again at a higher incarnation.
     pub fresh_timer: bool,
-    /// Corrects stale rumors. If an update calls a member suspect or dead at an outdated incarnation, the receiver
-    /// gossips the member's current state.
+    /// Corrects stale rumors. An update may claim, with an outdated incarnation, that a member is suspect or dead. The
+    /// receiver then gossips the member's current state.
     pub reassert: bool,
     /// Restarts a suspect's suspicion timer when a datagram arrives from the suspect, since that is a sign of life.
     pub evidence_veto: bool,
@@ -83,7 +84,7 @@ pub struct Extensions {
     /// Makes a few members probe a suspect as soon as they hear of the suspicion. If the suspect has crashed, this
     /// confirms the crash sooner. If it is alive, it gets to refute the suspicion sooner.
     pub second_opinion: bool,
-    /// Time in which this process was stalled does not count towards probe or suspicion timeouts.
+    /// Keeps stalls of this process from counting towards probe or suspicion timeouts.
     pub stall_aware: bool,
     /// A member that receives no datagrams assumes a local fault. For a limited time it raises no suspicions, and its
     /// suspicion timers are paused.

@@ -43,8 +43,8 @@ pub enum Output<'a> {
     },
     /// Another member's state changed.
     Event(Event),
-    /// This member is retrying its join through the seeds. If the seeds are host names, resolve them again and pass in
-    /// the addresses with [`Input::Join`].
+    /// This member is retrying its join through the seeds. If the seeds are host names, the caller should resolve them
+    /// again and pass in the addresses with [`Input::Join`].
     ResolveSeeds,
     /// This member has left the cluster, and its socket can be closed.
     Gone,
@@ -101,7 +101,7 @@ pub enum Event {
         name: Arc<str>,
         /// The address at which the member receives gossip.
         addr: SocketAddr,
-        /// The incarnation that announced the change.
+        /// The member's incarnation in the update that reported the change.
         incarnation: Incarnation,
         /// The application data that the member currently publishes, at most 512 bytes.
         metadata: Arc<[u8]>,
@@ -138,7 +138,7 @@ pub struct SwimStats {
     pub acks: u64,
     /// Nacks received. A relay sends a nack when the target of an indirect probe does not answer it.
     pub nacks: u64,
-    /// Requests for indirect probes that this member sent, one per relay.
+    /// Times that this member asked a relay to probe another member. Each relay counts separately.
     pub indirect_probes: u64,
     /// Pings that this member sent on behalf of other members.
     pub relays: u64,
@@ -154,7 +154,7 @@ pub struct SwimStats {
     pub reassertions: u64,
     /// Times that this member marked another as dead, after a local suspicion timeout or through gossip.
     pub deaths: u64,
-    /// Anti-entropy comparisons of member tables that this member started.
+    /// Times that this member started to compare its member table with a peer's table (anti-entropy).
     pub syncs: u64,
     /// Handshake challenges sent. A peer echoes a challenge to prove that its datagrams are not replays.
     pub challenges: u64,

@@ -8,8 +8,8 @@ use super::identity::Id;
 use super::keyring::{Keyring, TAG_BYTES};
 use super::wire;
 
-/// Recomputes the authentication tag of a modified datagram with the primary key, so that member `to` accepts the
-/// datagram. A datagram that is too short for a tag is left unchanged.
+/// Recomputes the authentication tag of a modified datagram, so that member `to` accepts the datagram. The tag is made
+/// with the keyring's primary key. A datagram that is too short for a tag is left unchanged.
 pub fn reseal(keys: &Keyring, to: &Membership, datagram: &mut [u8]) {
     if datagram.len() <= FRAME_BYTES {
         return;

@@ -5,7 +5,7 @@
 use siphasher::sip::SipHasher13;
 
 /// A version number for a member's state. An update with a higher incarnation overrides one with a lower incarnation. A
-/// member raises its incarnation when it restarts, refutes an accusation or changes its metadata.
+/// member raises its incarnation when it restarts, changes its metadata, or refutes a claim that it is not alive.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Incarnation {
     /// How many times the member has started. Incarnations are ordered by this field first, and then by `refutation`.
@@ -23,8 +23,8 @@ impl Incarnation {
         Self { boot_count: (packed >> 32) as u32, refutation: packed as u32 }
     }
 
-    /// Returns the next incarnation with the same `boot_count`. The counter saturates, because a wrapped incarnation
-    /// would compare as older.
+    /// Returns the next incarnation with the same `boot_count`. The `refutation` counter saturates, because a wrapped
+    /// incarnation would compare as older.
     pub(super) fn refuted(self) -> Self {
         Self { refutation: self.refutation.saturating_add(1), ..self }
     }
@@ -44,7 +44,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// Returns the status's name in JSON and metrics.
+    /// Returns the name that JSON output and metrics use for this status.
     pub fn name(self) -> &'static str {
         match self {
             Self::Alive => "alive",

@@ -32,7 +32,7 @@ pub struct Keyring {
     cluster: Box<[u8]>,
     /// The installed keys. The first is the primary key, used for sending.
     keys: Vec<Key>,
-    /// The member's encryption policy; `None` if it does not support encryption.
+    /// The local member's encryption policy; `None` if that member does not support encryption.
     pub(super) encryption: Option<Encryption>,
 }
 

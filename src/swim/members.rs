@@ -198,7 +198,7 @@ impl Members {
         self.retired.contains(&boot)
     }
 
-    /// Removes the members that died or left earlier than `before`, and calls `forgotten` with the table index of each
+    /// Removes the members that died or left before the given time. Calls `forgotten` with the table index of each
     /// removed member.
     pub(super) fn forget_before(&mut self, before: Instant, mut forgotten: impl FnMut(Slot)) {
         while let Some((since, slot, id)) = self.tombstones.front().copied() {
@@ -213,8 +213,8 @@ impl Members {
         }
     }
 
-    /// Returns the time of the oldest tombstone. A tombstone records that a member died or left. It may be stale,
-    /// because the member may be live again.
+    /// Returns the time of the oldest tombstone. A tombstone records that a member died or left. That member may have
+    /// become live again since.
     pub(super) fn oldest_tombstone(&self) -> Option<Instant> {
         self.tombstones.front().map(|(since, _, _)| *since)
     }
@@ -258,8 +258,8 @@ impl Members {
         Some(slot)
     }
 
-    /// Overwrites `picked` with up to `count` random live members, excluding the local member and
-    /// any for which `not` returns true.
+    /// Overwrites `picked` with up to `count` random live members. It skips the local member, and every member that
+    /// matches the predicate `not`.
     pub(super) fn pick(
         &self,
         count: usize,

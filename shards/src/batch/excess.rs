@@ -1,6 +1,7 @@
 //! Measures the decompression work caused by batches with extreme compression ratios. This module does no I/O.
 //!
-//! Even a tiny batch may decompress to several MiB, so one request with thousands of them could stall its shard.
+//! Even a tiny batch may decompress to several MiB, so one request with thousands of such batches could stall its
+//! shard.
 
 use super::{Compression, UNPACKED_BYTES_MAX, parse_header};
 
@@ -13,7 +14,7 @@ pub(super) const UNPACKED_PER_BYTE_MAX: usize = 256;
 pub(crate) struct Excess(usize);
 
 impl Excess {
-    /// Whether validating `records` would decompress any batch, which could increase the total. `reads_records` is true
+    /// Whether validating `records` would decompress any batch, and so could add excess bytes. `reads_records` is true
     /// if the topic's settings make the leader inspect every record.
     pub(crate) fn may_grow_by(mut records: &[u8], reads_records: bool) -> bool {
         while let Ok(header) = parse_header(records) {
@@ -30,7 +31,7 @@ impl Excess {
         self.0 += unpacked.len().saturating_sub(batch.len().saturating_mul(UNPACKED_PER_BYTE_MAX));
     }
 
-    /// Whether this total exceeds the `earlier` total by more than `UNPACKED_BYTES_MAX`.
+    /// Whether the excess bytes have grown by more than `UNPACKED_BYTES_MAX` since `earlier`.
     pub(crate) fn is_too_large(self, earlier: Self) -> bool {
         self.0 - earlier.0 > UNPACKED_BYTES_MAX
     }

@@ -15,8 +15,8 @@ pub struct Found {
     pub timestamp_ms: i64,
 }
 
-/// `max_timestamp_ms` decompresses at most this many bytes per stored byte, so that a decompression bomb cannot stall
-/// the shard. However small the batch is, the limit is at least [`TIMED_BYTES_MIN`] bytes.
+/// The function `max_timestamp_ms` decompresses at most this many bytes per stored byte, so that a decompression bomb
+/// cannot stall the shard. The limit for one batch is never below [`TIMED_BYTES_MIN`] bytes.
 const TIMED_BYTES_PER_BYTE: usize = 64;
 const TIMED_BYTES_MIN: usize = 1024 * 1024;
 

@@ -1,5 +1,5 @@
 //! Applies the topic settings that make the leader inspect or rewrite produced batches: the codec, the timestamp type
-//! and the maximum age of records. Pure. Topics with the default settings bypass this module.
+//! and the maximum age of records. This module is pure. Topics with the default settings bypass it.
 
 use super::excess::UNPACKED_PER_BYTE_MAX;
 use super::{
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// The limit on the total decompressed size of one append is never below this many bytes, however small the append is.
+/// An append may always decompress to this many bytes in total, however small its compressed size is.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 

@@ -157,9 +157,9 @@ impl Attributes {
 /// Who set the timestamps of a batch: the producer or the broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TimestampType {
-    /// The producer set the timestamps (Kafka's `CreateTime`).
+    /// The timestamps come from the producer (Kafka's `CreateTime`).
     Create,
-    /// The broker set the timestamps when it appended the batch (Kafka's `LogAppendTime`).
+    /// The timestamps are the time at which the broker appended the batch (Kafka's `LogAppendTime`).
     LogAppend,
 }
 
@@ -198,10 +198,10 @@ pub struct BatchHeader {
     pub attributes: Attributes,
     /// The batch's last offset minus its base offset. Compaction does not change it.
     pub last_offset_delta: u32,
-    /// The base timestamp field, in ms since the epoch; -1 means that there is no timestamp.
+    /// The base timestamp field, in ms since the Unix epoch; -1 means that there is no timestamp.
     pub base_timestamp_ms: i64,
-    /// The largest timestamp of the records, in ms since the epoch. It is -1 if there is
-    /// no timestamp, or if the producer left the field out; see [`max_timestamp_ms`].
+    /// The largest timestamp of the records, in ms since the Unix epoch. It is -1 if there is no timestamp, or if the
+    /// producer left the field out; see [`max_timestamp_ms`].
     pub max_timestamp_ms: i64,
     /// Producer id, epoch and base sequence; `None` if the producer is not idempotent.
     pub producer: Option<BatchProducer>,
@@ -210,7 +210,7 @@ pub struct BatchHeader {
 }
 
 impl BatchHeader {
-    /// Returns the producer if the batch is transactional, which includes transaction markers.
+    /// Returns the producer if the batch is transactional. Transaction markers count as transactional.
     #[inline]
     pub fn transactional(&self) -> Option<Producer> {
         let producer = self.producer.filter(|_| self.attributes.is_transactional())?;
@@ -227,13 +227,13 @@ impl BatchHeader {
         Offset::from_wire(self.base_offset)
     }
 
-    /// Returns the time after which compaction may remove this batch's tombstones (KIP-534), in ms since the epoch.
-    /// `None` means that no such time is set yet.
+    /// Returns the time after which compaction may remove this batch's tombstones (KIP-534), in ms since the Unix
+    /// epoch. `None` means that no such time is set yet.
     pub fn delete_horizon_ms(&self) -> Option<i64> {
         self.attributes.has_delete_horizon().then_some(self.base_timestamp_ms)
     }
 
-    /// Converts a record's timestamp delta to its timestamp, in ms since the epoch.
+    /// Converts a record's timestamp delta to its timestamp, in ms since the Unix epoch.
     pub fn timestamp_ms(&self, delta_ms: i64) -> i64 {
         match self.attributes.timestamp_type() {
             TimestampType::Create => self.base_timestamp_ms.wrapping_add(delta_ms),
@@ -409,7 +409,7 @@ impl<'a> Batches<'a> {
         self.first.offsets() + self.rest.iter().map(BatchHeader::offsets).sum::<u64>()
     }
 
-    /// Returns the largest timestamp of all records, in ms since the epoch, or -1 if they have none.
+    /// Returns the largest timestamp of all records, in ms since the Unix epoch, or -1 if they have none.
     pub fn max_timestamp_ms(&self) -> i64 {
         self.rest
             .iter()

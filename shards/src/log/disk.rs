@@ -186,8 +186,8 @@ pub enum DiskOp {
         /// Size of the new file, in bytes.
         size: u64,
     },
-    /// Creates a hard link to a journal file in a partition's folder. The folder must exist. The journal file is full,
-    /// and is never written while the link exists. When [`DiskEvent::Done`] arrives, the link is not durable yet.
+    /// Hard-links a journal file into a partition's folder. The folder must exist. The journal file is full, and is
+    /// never written while the link exists. When [`DiskEvent::Done`] arrives, the link is not durable yet.
     Link {
         /// Identifies the operation in its completion event.
         op: OpNo,
@@ -293,8 +293,8 @@ pub enum DiskOp {
         /// The whole new content of the file, as consecutive buffers.
         parts: Vec<Bytes>,
     },
-    /// Reads a whole file that was written by [`DiskOp::Replace`]. [`DiskEvent::Loaded`] has `None` if
-    /// the file does not exist.
+    /// Reads a whole file that was written by [`DiskOp::Replace`]. If the file does not exist, the result in
+    /// [`DiskEvent::Loaded`] is `Ok(None)`.
     Load {
         /// Identifies the operation in its completion event.
         op: OpNo,

@@ -1,9 +1,9 @@
 //! The log of one shard: a pure state machine that issues [`disk`] operations and handles their results.
 //!
-//! The shard owns the log, and [`storage`] is the entry point. That module appends to the [`journal`], copies batches
-//! into the partitions' [`segment`] files, writes a [`checkpoint`], reads through [`reader`] and compacts with
-//! [`compaction`]. High-volume partitions skip the copy: full journal files are hard-linked as their segments
-//! ([`adopted`]).
+//! The shard owns the log. The entry point is [`storage`]. It appends to the [`journal`], copies batches into the
+//! partitions' [`segment`] files, writes a [`checkpoint`], reads through [`reader`] and compacts with [`compaction`]. A
+//! high-volume partition skips the copy. Instead, a full journal file is hard-linked, and becomes one of the
+//! partition's segments ([`adopted`]).
 //!
 //! The table lists the versions of the on-disk formats. The last column names the commit that introduced each version.
 //! Files written by that commit or a later one stay readable in all later releases. A new format version needs a new

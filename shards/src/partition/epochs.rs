@@ -53,8 +53,8 @@ impl EpochCache {
         }
     }
 
-    /// Removes the epochs that ended at or before `start`, the new start of the log. The epoch that contains `start`
-    /// now begins at `start`.
+    /// Removes the epochs that ended at or before `start`, the new start of the log. If an epoch contains `start`, its
+    /// first offset is raised to `start`.
     pub fn start_at(&mut self, start: Offset) {
         let after = self.entries.partition_point(|e| e.start <= start);
         if let Some(gone) = after.checked_sub(1) {

@@ -16,15 +16,16 @@ use crate::transaction::Stamp;
 #[derive(Debug)]
 pub(super) struct Leader {
     pub epoch: LeaderEpoch,
-    /// The offset at which this epoch's records begin (rule R3). While the high watermark is below this offset, the
-    /// leader does not know which records were committed by earlier leaders (rule R16).
+    /// The offset at which this epoch's records begin. While the high watermark is below this offset, the leader does
+    /// not know which records were committed by earlier leaders (rules R3 and R16 in `shards/README.md`).
     pub epoch_start: Offset,
     pub in_sync: InSync,
     /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
     /// the transaction's commit or abort marker is appended.
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
-    /// The `Stamp` (logical timestamp) of each producer's last commit or abort marker in this leader epoch. The leader
-    /// ignores a transaction verification or a request to write a marker unless its stamp is newer.
+    /// The `Stamp` (logical timestamp) of each producer's last commit or abort marker in this leader epoch. A
+    /// transaction verification, or a request to write a marker, must carry a newer stamp. Otherwise the leader ignores
+    /// it.
     pub marked: BTreeMap<ProducerId, Stamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,
@@ -38,7 +39,7 @@ pub enum Followed {
         /// The leader's current epoch.
         epoch: LeaderEpoch,
     },
-    /// The follower's log diverges from the leader's at or before the offset `end` (rule R19).
+    /// The follower's log diverges from the leader's at or before the offset `end` (rule R19 in `shards/README.md`).
     Diverging {
         /// The largest epoch in the leader's log that does not exceed the follower's last epoch.
         epoch: LeaderEpoch,
@@ -66,7 +67,8 @@ impl Partition {
     }
 
     /// Validates a follower's subscription request, which names the follower's log end offset. On acceptance, that
-    /// offset becomes the follower's tracked progress. Otherwise the tracked progress is unchanged (rule R21).
+    /// offset becomes the follower's tracked progress. Otherwise the tracked progress is unchanged (rule R21 in
+    /// `shards/README.md`).
     pub fn follow(&mut self, node: NodeId, registration: RegistrationEpoch, asked: &Subscribe) -> Followed {
         let Role::Leader(leader) = &mut self.role else { return Followed::Refused(Refusal::NotLeader) };
         if asked.leader_epoch < leader.epoch {
@@ -172,8 +174,8 @@ impl Partition {
         }
     }
 
-    /// Whether the ISR has the configured minimum size, counting replicas that are proposed for it. The leader
-    /// acknowledges committed records to producers only while this holds (rule R13).
+    /// Whether the ISR has the configured minimum size. Replicas that are proposed as new ISR members count too. The
+    /// leader acknowledges committed records to producers only while this holds (rule R13 in `shards/README.md`).
     pub fn has_quorum(&self) -> bool {
         self.in_sync().is_some_and(|in_sync| in_sync.has_maximal_quorum(self.config.isr_min))
     }
@@ -218,8 +220,8 @@ impl Partition {
     /// Returns the offset at which the log ends for consumers, which is the high watermark.
     ///
     /// # Errors
-    /// [`PartitionError::OffsetNotAvailable`] until the high watermark has reached the start of this leader epoch
-    /// (rule R16); [`PartitionError::NotLeader`] if this replica does not lead.
+    /// [`PartitionError::OffsetNotAvailable`] until the high watermark has reached the start of this leader epoch (rule
+    /// R16 in `shards/README.md`); [`PartitionError::NotLeader`] if this replica does not lead.
     pub fn latest(&self) -> Result<Offset, PartitionError> {
         self.check_committed_before(self.high_watermark)?;
         Ok(self.high_watermark)
@@ -227,9 +229,8 @@ impl Partition {
 
     /// Checks that all records committed by earlier leaders lie before the offset `below`.
     ///
-    /// A search by timestamp calls this if it finds nothing. It passes the high watermark from the start of the search
-    /// as `below`. If the check fails, the search may have missed committed records, so its empty result cannot be
-    /// trusted.
+    /// A search by timestamp calls this if it finds nothing. `below` is then the high watermark at the time the search
+    /// began. If the check fails, the search may have missed committed records, so its empty result cannot be trusted.
     ///
     /// # Errors
     /// [`PartitionError::OffsetNotAvailable`] if `below` lies before the start of this leader epoch (rule R16);

@@ -1,4 +1,4 @@
-//! The state of one replica of one partition: its role, its offsets and its pending requests. Pure.
+//! The state of one replica of one partition: its role, its offsets and its pending requests. This module is pure.
 //!
 //! One shard owns this state exclusively. The replica decides whether an append or a read is allowed; the log stores
 //! the records, and the shard sends the responses. `leader.rs` implements the leader role, and `follower.rs` the

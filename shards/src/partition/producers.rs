@@ -229,13 +229,13 @@ impl Producers {
         producers
     }
 
-    /// Undoes the batches at or after `end`, the new end of the log.
-    /// Producers that have no batch before `end` are forgotten.
+    /// Undoes the batches at or after `end`, the new end of the log. Producers that have no batch before `end` are
+    /// forgotten.
     ///
     /// If the truncation removes more batches than the undo log holds, a producer's earlier state may be lost. The
-    /// partition still knows the producer's last batches (at most `BATCHES_KEPT`), and expects the oldest of them to be
-    /// resent first. It cannot expect an earlier batch, because the producer no longer has that one in flight. It must
-    /// not accept a later batch first, because that would leave a gap in the sequence numbers.
+    /// partition then knows only the producer's last batches (at most `BATCHES_KEPT`). It expects the producer to
+    /// resend the oldest of these that was removed. The producer no longer has any earlier batch in flight. Accepting a
+    /// later batch first would leave a gap in the sequence numbers.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {

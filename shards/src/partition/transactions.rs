@@ -85,8 +85,8 @@ impl Partition {
     /// Registers a batch that waits for the coordinator's verification, so that later batches cannot overtake it.
     ///
     /// Normally an unknown producer may begin at any sequence number. If its first batch failed, a later batch could
-    /// then be accepted out of order. To prevent this, the leader requires an unknown producer to begin at sequence 0
-    /// if `batch` has sequence 0, or if `begins_at_zero` is set (KIP-890).
+    /// then be accepted out of order. To prevent this, the leader notes that the producer must begin at sequence 0. It
+    /// does so in two cases: `batch` has sequence 0, or `begins_at_zero` is set (KIP-890).
     pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
         if let Role::Leader(leader) = &mut self.role
             && (begins_at_zero || batch.base_sequence.0 == 0)
@@ -135,9 +135,9 @@ impl Partition {
         own.or(stored).unwrap_or_default()
     }
 
-    /// Allows `producer` to open a transaction after the coordinator has verified it. The verification must have been
-    /// requested in the current leader epoch. Returns `false` and does nothing if the verification is stale, that is,
-    /// if `stamp` is no newer than the producer's last marker.
+    /// Allows `producer` to open a transaction that the coordinator has verified. The verification must have been
+    /// requested in the current leader epoch. Returns `false` and does nothing if the verification is stale: its
+    /// `stamp` is no newer than the stamp of the producer's last marker.
     pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
         if is_current && let Role::Leader(leader) = &mut self.role {

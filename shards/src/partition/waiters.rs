@@ -1,5 +1,5 @@
-//! The pending requests of one partition: produce requests wait for the high watermark, and fetch requests wait
-//! for new records. Pure.
+//! The pending requests of one partition: produce requests wait for the high watermark, and fetch requests wait for new
+//! records. This module is pure.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use crate::time::Instant;
 pub struct Waiter {
     /// The offset after the request's last record.
     pub end: Offset,
-    /// When the request times out if its records are not yet committed.
+    /// The request times out if its records are not committed by this time.
     pub deadline: Instant,
     /// When the request began to wait. Append latency is measured from this time.
     pub since: Instant,
@@ -32,11 +32,11 @@ struct Watch {
 /// The produce and fetch requests that wait for one partition's high watermark, like Kafka's purgatory.
 #[derive(Debug, Default)]
 pub struct Waiters {
-    /// Pending produce requests, ordered by `end`. A new append goes to the back. A retry of an earlier batch may
-    /// belong further forward.
+    /// Pending produce requests, ordered by `end`. A new append goes to the back. A retry of an earlier batch may be
+    /// inserted nearer the front.
     produces: VecDeque<Waiter>,
-    /// When the timer that expires produce requests will fire, if it is set. The timer stays set even after the
-    /// requests complete.
+    /// The deadline of the timer that expires produce requests; `None` if the timer is not set. The timer stays set
+    /// even after the requests complete.
     armed: Option<Instant>,
     watches: Vec<Watch>,
     /// Pending `read_committed` fetch requests, which wait for the last stable offset to advance.

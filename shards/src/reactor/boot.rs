@@ -45,7 +45,7 @@ pub const OPEN_FILES_MAX: usize = 512;
 
 /// The parameters with which one shard is started.
 pub struct ShardSetup<M> {
-    /// The number of the shard. Shards are numbered from 0 in the order of the setups.
+    /// The number of the shard. It must equal this setup's index in the list that is passed to `start`.
     pub shard: ShardId,
     /// The core to which the shard's thread is pinned, or `None` to leave the thread unpinned.
     pub core: Option<usize>,

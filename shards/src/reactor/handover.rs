@@ -1,4 +1,4 @@
-//! What the control core hands to a shard's driver: messages for the shard, and connections to shards of other nodes.
+//! The control core hands a shard's driver two things: messages, and connections to shards of other nodes.
 //!
 //! The control core sets up all connections between shards, over the single node-to-node port. It resolves host names,
 //! opens or accepts the connection, and authenticates both ends. Then it hands the socket to the shard, which becomes

@@ -91,7 +91,7 @@ pub enum StartError {
         "this program was built without glommio: build it with `--features glommio`, or say `cores.runtime: uring`"
     )]
     NoGlommio,
-    /// The embedding program dropped a hosted shard without running it.
+    /// The embedding program was given a shard to run, but dropped the shard without running it.
     #[error(
         "shard {shard} was dropped before it ran: a program that hosts shards has to await `run` for each of them"
     )]

@@ -71,13 +71,13 @@ impl Doorbell {
         }
     }
 
-    /// Returns whether the receiver may sleep, see [`Bell::may_sleep`].
+    /// Returns whether the receiver may sleep. See [`Bell::may_sleep`].
     #[must_use = "parking without leave loses wake-ups"]
     pub fn may_sleep(&self, empty: impl FnOnce() -> bool) -> bool {
         self.bell.may_sleep(empty)
     }
 
-    /// Announces that the receiver is awake, see [`Bell::up`].
+    /// Announces that the receiver is awake. See [`Bell::up`].
     pub fn up(&self) {
         self.bell.up();
     }

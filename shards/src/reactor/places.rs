@@ -22,8 +22,8 @@ pub(super) struct Shares {
     pub files_of_shard: usize,
     pub clients: usize,
     /// The accept backlog of each shard, in connections. The kernel may deliver a whole backlog at once, and even a
-    /// refused connection briefly holds a descriptor. To leave room for such a burst, all backlogs together are
-    /// limited to half of the reserved descriptors.
+    /// refused connection briefly holds a descriptor. Some descriptors are reserved for uses other than clients and
+    /// segments. To leave room for such a burst, all backlogs together are limited to half of that reserve.
     pub backlog: usize,
 }
 

@@ -59,7 +59,7 @@ pub struct ReplicationConfig {
     pub retry_min: Duration,
     /// The maximum retry backoff after a failed connection or a refused subscription.
     pub retry_max: Duration,
-    /// Seeds the retry jitter.
+    /// The random seed for the retry jitter.
     pub seed: u64,
 }
 

@@ -65,13 +65,14 @@ pub struct Verification {
     pub number: u64,
     /// The transaction to which the produce request claims to belong.
     pub claim: Claim,
-    /// The producer whose batch waits for the verification.
+    /// The producer of the batch that is waiting for the coordinator's answer.
     pub producer: Producer,
     /// The partition that the batch is for.
     pub partition: PartitionId,
 }
 
-/// Transactional records or a transaction marker, written by the node's own control plane instead of a produce request.
+/// Transactional records or a transaction marker. The node's own control plane writes them; they do not come from a
+/// produce request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
     /// A record batch without sequence numbers, such as a group's transactional offset commits. The `Stamp` was issued

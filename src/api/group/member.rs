@@ -78,7 +78,8 @@ pub(super) struct Member {
 enum Refused {
     /// The coordinator has moved or is unavailable.
     Elsewhere,
-    /// The member epoch is stale, and the member must learn the new epoch first.
+    /// The request can be retried later. Either the member epoch is stale, or an open transaction may still change the
+    /// committed offsets.
     Behind,
     /// The member was fenced or is unknown to the coordinator.
     Gone,

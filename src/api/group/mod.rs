@@ -40,7 +40,7 @@ impl GroupBuilder {
         self
     }
 
-    /// Joins the group. Its first event is [`GroupEvent::Assigned`].
+    /// Joins the group. The new member's first event is [`GroupEvent::Assigned`].
     ///
     /// # Errors
     /// When there is no such topic, or the member's thread cannot be started.
@@ -71,7 +71,7 @@ pub enum GroupEvent {
     /// partitions to other members.
     Revoked(Vec<u32>),
     /// These partitions were already reassigned, because the coordinator considered this member dead. Their new owners
-    /// resume at the last commit, so any later records are processed again.
+    /// resume at the last commit, so the records after that commit are processed again.
     Lost(Vec<u32>),
     /// The next records of one of this member's partitions.
     Records(Records),

@@ -5,7 +5,7 @@ pub(crate) fn of_key(key: &[u8], partitions: u32) -> u32 {
     (murmur2(key) & i32::MAX as u32) % partitions
 }
 
-/// MurmurHash2 with 32 bits and Kafka's seed.
+/// Computes the 32-bit MurmurHash2 of `bytes`, with Kafka's seed.
 fn murmur2(bytes: &[u8]) -> u32 {
     const M: u32 = 0x5bd1_e995;
     let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);

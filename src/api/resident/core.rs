@@ -1,5 +1,5 @@
-//! The actions that the application's `Resident` can request from its callbacks. An action takes effect when the
-//! callback returns.
+//! The actions that the application's `Resident` can request while one of its callbacks runs. An action takes effect
+//! when the callback returns.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -121,7 +121,7 @@ impl Core<'_> {
     /// Looks up a partition for appending or reading. The partition may belong to another core of this node.
     ///
     /// # Errors
-    /// When there is no such partition, or this node does not lead it.
+    /// Fails if there is no such partition, or if this node does not lead it.
     pub fn partition(&self, topic: &str, index: u32) -> Result<Partition> {
         Partition::led_by(self.node, self.view, topic, index).map(|(partition, _)| partition)
     }
@@ -142,7 +142,7 @@ impl Core<'_> {
     /// [`Resident::fetched`](super::Resident::fetched) is later called with the returned id and the outcome.
     ///
     /// # Errors
-    /// [`ErrorKind::Overloaded`] while 64 reads of this core are unanswered.
+    /// Fails with [`ErrorKind::Overloaded`] if this core already has 64 unanswered reads.
     pub fn read(&mut self, partition: &Partition, from: u64) -> Result<ReadId> {
         if self.reads.len() >= READS_MAX {
             let words = format!("{READS_MAX} reads of this core are unanswered: wait for one of them");

@@ -70,8 +70,8 @@ pub(in crate::api) fn prepare<R: Resident>(
 enum Stage {
     /// The latest snapshot is being read from disk.
     Loading(Receiver<Saved>),
-    /// The snapshot is being checked against the log. It is discarded if the log has since lost records from its end
-    /// that the snapshot includes.
+    /// The snapshot is being checked against the log. The snapshot is discarded if it includes records that have since
+    /// been lost from the end of the log.
     Checking(Saved),
     /// The high watermark is being looked up, to learn how far to replay. The application has already initialized the
     /// partition's state in `Resident::begins`.

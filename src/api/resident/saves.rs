@@ -35,7 +35,7 @@ pub(super) struct Saved {
 pub(super) enum Job {
     Load(PartitionId, mpsc::Sender<Saved>),
     Save(PartitionId, Arc<Saved>),
-    /// Removes the files of partitions that have no replica on this node.
+    /// Removes the snapshot files of partitions that have no replica on this node.
     Sweep(Arc<Image>),
     End,
 }

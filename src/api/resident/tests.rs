@@ -156,7 +156,7 @@ impl Rig {
         shown
     }
 
-    /// Makes `leader` the partition's leader in `epoch`. `saved` is the answer if the `Host` then loads a snapshot.
+    /// Makes `leader` the partition's leader in `epoch`. If the `Host` then asks for a snapshot, it gets `saved`.
     fn elect(&mut self, leader: u32, epoch: u32, saved: Option<Saved>) -> String {
         let state = PartitionState {
             leader: Some(NodeId(leader)),

@@ -1,4 +1,5 @@
-//! `highwater backup` and `highwater restore`, for a stopped node's data directory or a running cluster's metadata.
+//! Implements `highwater backup` and `highwater restore`. Both work on either a stopped node's data directory or a
+//! running cluster's metadata.
 
 mod folder;
 mod metadata;

@@ -168,7 +168,8 @@ impl Node {
         Ok(child)
     }
 
-    /// Keeps the node running until `stopping` becomes true. Starts the node again when it was killed or stopped.
+    /// Keeps the node running until `stopping` becomes true. Until then, restarts the node whenever it is killed or
+    /// stopped.
     ///
     /// # Errors
     /// When the node exits with an error, or does not stop cleanly.

@@ -1,6 +1,6 @@
 //! `highwater members`: shows one node's view of the cluster members, and manages that node's gossip keys.
 //!
-//! The command runs on the main thread of a process without shards.
+//! The command runs on the main thread, and starts no shards.
 
 use std::io::Write;
 use std::path::Path;

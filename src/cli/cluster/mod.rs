@@ -71,7 +71,7 @@ fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
 }
 
 /// Repeats the removal request until the node has left the cluster. One request may not be enough, because a removal
-/// takes several steps. If the metadata leader changes between them, the new leader does not know of the request.
+/// takes several steps. If the metadata leader changes between two steps, the new leader does not know of the request.
 fn remove(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let RemoveArgs { node: id, force, admin } = args;
     let id = *id;

@@ -52,8 +52,8 @@ impl UpgradeArgs {
         show(out, admin.json, &text, &json!({"restarted": ids, "feature_level": level}))
     }
 
-    /// Checks that all replicas are in sync. Without `--with`, also checks that each node can restart into its
-    /// installed binary. Returns the nodes to restart, with the metadata leader last.
+    /// Checks that all replicas are in sync. Without `--with`, also checks that each node can restart itself by
+    /// executing its installed binary. Returns the nodes to restart, with the metadata leader last.
     fn prepare(&self) -> Result<Vec<u32>, Failure> {
         let status: Status = self.admin.get("/cluster")?;
         let mut ids: Vec<u32> = status.nodes.iter().map(|node| node.id).collect();

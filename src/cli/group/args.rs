@@ -27,7 +27,7 @@ pub enum GroupCommand {
     Describe(GroupArgs),
     /// Change the committed offsets of a group that has no members
     ResetOffsets(ResetArgs),
-    /// Delete groups without members, with their offsets
+    /// Delete groups that have no members, and their committed offsets
     Delete(GroupArgs),
 }
 
@@ -51,7 +51,8 @@ pub struct ResetArgs {
     /// Topics, or single partitions of them [default: all that the group has offsets of]
     #[arg(long = "topic", value_name = "TOPIC[:PARTITION]", value_parser = target)]
     pub targets: Vec<Target>,
-    /// Where to resume: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS since 1970
+    /// Where to resume: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS
+    /// (milliseconds since 1970)
     #[arg(long, value_name = "POSITION", value_parser = position)]
     pub to: Position,
     /// Commit the new offsets; without this flag they are only shown

@@ -1,5 +1,5 @@
-//! `highwater group list|describe|reset-offsets|delete`: the consumer groups of a running node, over the
-//! Kafka protocol.
+//! `highwater group list|describe|reset-offsets|delete`: these commands manage the consumer groups of a running node.
+//! They use the Kafka protocol.
 //!
 //! Requests about a group go to its coordinator.
 

@@ -34,7 +34,7 @@ use crate::error::{ExitStatus, Failure};
 use file::Source;
 use report::{Report, Severity};
 
-/// How many folder levels are searched below the given path. A data directory needs only two, so one is spare.
+/// How many folder levels are searched below the given path. This is one more than a data directory needs.
 const DEPTH_MAX: usize = 3;
 
 impl LogCommand {
@@ -55,16 +55,17 @@ struct Known {
     /// Maps each folder to three values from its checkpoint: the position at which journal recovery starts, the journal
     /// id, and the incarnation that wrote the checkpoint.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
-    /// For each partition, the last journal entry that had been written to segments when the checkpoint was taken.
+    /// Maps each partition to the last journal entry that its segments held at the time of the checkpoint.
     moved: BTreeMap<PartitionId, Lsn>,
-    /// Partitions that were truncated or deleted after their checkpoint.
-    /// Their segments may be shorter than the checkpoint says.
+    /// Partitions that were truncated or deleted after the checkpoint was taken. Their segments may be shorter than the
+    /// checkpoint says.
     noted: BTreeSet<PartitionId>,
     seen: BTreeSet<SegmentName>,
 }
 
 impl Known {
-    /// Returns how many bytes of a segment must be present and valid, or `None` if nothing is guaranteed.
+    /// Returns how many bytes of a segment must be present and valid according to its checkpoint. Returns `None` if
+    /// there is no checkpoint to rely on for this segment.
     fn promised(&self, name: &SegmentName) -> Option<u64> {
         if self.noted.contains(&name.partition) { None } else { *self.promised.get(name)? }
     }
@@ -131,7 +132,7 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
     report.finish()
 }
 
-/// Finds every file of the log below `folder`. Symbolic links are not followed.
+/// Finds all journal, segment, index and checkpoint files below `folder`. Symbolic links are not followed.
 fn walk(folder: &Path, depth: usize, found: &mut Vec<(Kind, PathBuf)>) -> std::io::Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;

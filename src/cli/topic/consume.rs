@@ -33,7 +33,7 @@ pub struct ConsumeArgs {
     /// The topic, or one partition of it
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
     target: Target,
-    /// Where to start: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS since 1970
+    /// Where to start: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS (Unix ms)
     #[arg(long, value_name = "POSITION", default_value = "earliest", value_parser = position)]
     from: Position,
     /// Start this many offsets before the end of each partition

@@ -32,7 +32,7 @@ impl Verdict {
         Finding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
     }
 
-    /// Builds the finding for a kernel setting. The finding has the verdict `self`, or `Fine` if `changes` is empty.
+    /// Builds the finding for a kernel setting. If `changes` is empty, the verdict is `Fine`. Otherwise it is `self`.
     ///
     /// - `now` describes the setting's current state.
     /// - `why` gives the reason for changing it.

@@ -1,4 +1,4 @@
-//! The keys for the authentication and authorization of Kafka clients.
+//! The configuration keys for the authentication and authorization of Kafka clients.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::kafka::security::Mechanism;
 use crate::kafka::security::principal::MappingRules;
 
-/// The client login keys that are direct children of `security`, not of one of its subsections.
+/// The settings for client logins that are directly under `security`, not in one of its subsections.
 pub(super) const USERS: &[Key] = &[
     key!(
         "security.superusers",

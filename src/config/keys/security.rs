@@ -1,4 +1,4 @@
-//! The keys of the section `security`.
+//! The configuration keys of the section `security`.
 
 use super::*;
 use crate::config::Encryption;

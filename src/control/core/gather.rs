@@ -12,7 +12,7 @@ use crate::limits::{GATHER_ENOUGH, GATHER_MIN, GATHER_SKIPS_MAX};
 
 #[derive(Debug, Default)]
 pub(super) struct Gather {
-    /// The next entry is proposed once this many requests are queued; 0 means no delay.
+    /// The next entry is delayed until this many requests are queued. If this is 0, the entry is not delayed.
     wanted: usize,
     /// Number of upcoming entries to propose without a batching delay.
     skips: u32,

@@ -1,4 +1,4 @@
-//! Renews this node's leadership lease. On the Raft leader, also grants leases to other nodes.
+//! Renews this node's leadership lease. On the Raft leader, this module also grants leases to other nodes.
 
 use highwater_shards::mail::FromControl;
 use highwater_shards::time::Instant;
@@ -9,7 +9,7 @@ use crate::lease::{Asking, Standing, Times, may_grant};
 
 impl Control {
     /// Requests a lease renewal from the Raft leader. If this node is the leader, it renews its own lease, but only if
-    /// a quorum has responded recently. `standing` holds the age of the last message that a quorum acknowledged.
+    /// a quorum has responded recently. `standing` tells how recently.
     pub(super) fn renew_lease(&mut self, standing: Option<Standing>) {
         let Some(epoch) = self.this().filter(|info| !info.fenced).map(|info| info.epoch) else { return };
         let asking = Asking { node: self.node(), epoch };

@@ -114,7 +114,7 @@ pub struct Control {
     phase: Phase,
     /// All committed metadata, plus this node's partition-to-shard mapping. The mapping may not be durable yet.
     image: Image,
-    /// Whether this incarnation has registered. A node that has registered and is then missing from the metadata was
+    /// Whether this incarnation has registered. If it has, and the metadata later lacks this node, then the node was
     /// removed from the cluster.
     is_registered: bool,
     /// Leader of the metadata log; nothing is proposed while there is none.
@@ -147,8 +147,8 @@ pub struct Control {
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
-    /// The remaining time that the shards have to stop. It is counted down in steps by [`Timer::Stop`], and the current
-    /// step is already subtracted.
+    /// How much longer the shards may take to stop after the running [`Timer::Stop`] fires. That timer counts this time
+    /// down in short steps.
     stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
@@ -178,7 +178,7 @@ pub struct Control {
 enum Phase {
     /// The node waits until it is registered and every shard has recovered.
     Starting,
-    /// The node waits until every shard has applied its first assignments. `revision` is their metadata revision.
+    /// The node waits until every shard has applied its first partition assignments, made at metadata `revision`.
     Assigning {
         revision: Revision,
     },
@@ -194,9 +194,9 @@ enum Phase {
     },
     /// The node stays up a moment longer, so that clients can ask it for the new leaders.
     Lingering,
-    /// The node waits until every shard has stopped. `assigned` is false if the stop came before the shards got their
-    /// partitions. The shards then get no assignments at all, because the metadata may still describe this node's
-    /// previous run.
+    /// The node waits until every shard has stopped. `assigned` is false if the node was told to stop before the shards
+    /// got their partitions. The shards then get no assignments at all, because the metadata may still describe this
+    /// node's previous run.
     Stopping {
         assigned: bool,
     },
@@ -710,8 +710,8 @@ impl Control {
 
     /// Whether the reply to request `no` may be sent: all shards must have applied `revision` first.
     ///
-    /// The shard that forwarded the request is an exception. It handles messages in order, so `revision` only has to be
-    /// sent to it before the reply.
+    /// The shard that forwarded the request is an exception. It handles messages in order, so it is enough that
+    /// `revision` is sent to that shard before the reply is.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.asker) {
             Some(Asker::Session { shard, .. }) => Some(shard),

@@ -40,8 +40,8 @@ pub(super) struct Proposed {
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
-    /// The next unused request number when the entry was built. All requests with lower numbers arrived earlier, so
-    /// they can use this entry as their read barrier.
+    /// Requests with a number below this one arrived before the entry was built, so they can use the entry as their
+    /// read barrier.
     request_next: RequestNo,
 }
 
@@ -69,7 +69,7 @@ struct InEntry {
     no: RequestNo,
     /// Whether the request spans several entries, and an earlier entry already carried part of it.
     goes_on: bool,
-    /// Whether the request must wait for this entry as its read barrier, because the image may be stale.
+    /// Whether the request must wait for this entry as its read barrier, because this node's metadata may be stale.
     needs_barrier: bool,
     /// Each pair describes one of the request's commands: its index in the entry, and the indexes of the request items
     /// that it answers. An item is one part of a request, such as one topic.
@@ -296,7 +296,7 @@ impl Control {
         all
     }
 
-    /// Whether so many partition changes are waiting to be sent to the shards that new requests must stay queued.
+    /// Whether new requests must stay queued, because too many partition changes are waiting to be sent to the shards.
     fn is_congested(&self) -> bool {
         self.publications.changes_waiting() >= CHANGES_WAITING_MAX
     }

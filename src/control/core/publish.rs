@@ -64,7 +64,7 @@ pub(super) struct Publications {
     told: VecDeque<Revision>,
     /// The list of nodes that was last sent to the shards.
     nodes: Option<Arc<[PeerNode]>>,
-    /// The last revision that was sent.
+    /// The last metadata revision that was sent to the shards.
     told_last: Revision,
 }
 

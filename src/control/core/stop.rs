@@ -67,8 +67,8 @@ impl Control {
         self.wait_for_shards();
     }
 
-    /// Sets a timer to wait for the shards a little longer, at most `STOP_STEP`. Moves on instead if all shards have
-    /// stopped or the timeout has run out.
+    /// Sets a timer to wait for the shards a little longer, at most `STOP_STEP`. If all shards have stopped or the
+    /// timeout has run out, the shutdown continues without further waiting.
     ///
     /// The timeout is counted down in short steps. A single deadline could pass while the process is suspended, which
     /// would leave the shards no time to stop.

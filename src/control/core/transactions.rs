@@ -53,8 +53,8 @@ pub(super) enum Then {
     /// Send the result to the shard that requested verification. The fields are
     /// `(coordinator, shard, ids of the shard's verification requests)`.
     Verified(NodeId, ShardId, Vec<u64>),
-    /// Commit the transaction's offsets once verification succeeds. The group's `__consumer_offsets` partition had this
-    /// leader epoch when verification began, and must still have it.
+    /// Commit the transaction's offsets once verification succeeds. The `LeaderEpoch` is that of the group's
+    /// `__consumer_offsets` partition when verification began. The partition must still have that epoch.
     Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
     Marked(Markers),
 }
@@ -151,8 +151,8 @@ impl Control {
         self.call(node, TxnRequest::Step(claim.id, step), then);
     }
 
-    /// Asks the transaction coordinators, on behalf of a shard, to verify that partitions are part of their
-    /// transactions. Sends one request per transaction.
+    /// Passes a shard's `verifications` to the transaction coordinators. Each verification asks whether a partition is
+    /// part of a transaction. Sends one request per transaction.
     pub(super) fn on_verifications(&mut self, shard: ShardId, verifications: Vec<Verification>) {
         let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for Verification { number, claim, producer, partition } in verifications {
@@ -197,7 +197,7 @@ impl Control {
         }
     }
 
-    /// Handles the group coordinator's reply after it was asked to append a transaction marker to `__consumer_offsets`.
+    /// Handles the group coordinator's reply to a request to append a transaction marker to `__consumer_offsets`.
     pub(super) fn on_offsets_marked(&mut self, ask: AskId, reply: &GroupReply) {
         let result = match reply {
             GroupReply::CommitOffsets(Ok(())) => Ok(()),

@@ -29,7 +29,7 @@ pub struct Member {
 pub struct Founders(Vec<Member>);
 
 impl Founders {
-    /// Returns the members as founders, or `None` when two of them have the same id.
+    /// Sorts the members into a list of founders. Returns `None` if two of them have the same node id.
     pub fn new(mut members: Vec<Member>) -> Option<Self> {
         members.sort_unstable_by_key(|member| member.node);
         let unique = members.windows(2).all(|pair| pair[0].node != pair[1].node);
@@ -83,7 +83,7 @@ impl Founders {
     }
 }
 
-/// A hash that identifies a set of founders. See [`Founders::digest`].
+/// A hash that identifies a set of founders, the members that create a cluster. See [`Founders::digest`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Digest(pub u128);

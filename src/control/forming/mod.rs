@@ -6,7 +6,7 @@
 //! in one of three ways:
 //!
 //! - A seed is already in a cluster. This node joins that cluster. But if the cluster already lists this node and its
-//!   current disk among the founders, this node starts as a founder, using that list.
+//!   current disk among the founders, this node starts as one of those founders.
 //! - All seeds answer, none is in a cluster, and all propose the same founders as this node. This node then founds the
 //!   cluster with them. It must have made its own proposal *before it sent this round's requests*.
 //! - No further round can help. The result is [`Fatal`].
@@ -19,8 +19,8 @@
 //! 1. A node proposes one set of founders at a time. It counts a matching response only if it already proposed that set
 //!    when it sent the request.
 //! 2. Suppose that node x founded a cluster with set S, node y founded another with set T, and both disks still exist.
-//! 3. After x last switched to S, it saw y propose S too. But y ended up with T, so y switched later than x.
-//! 4. By symmetry, x switched later than y. Both cannot be true.
+//! 3. After x made its final proposal, S, it saw y propose S too. So y made its final proposal, T, later than x did.
+//! 4. By symmetry, x made its final proposal later than y did. Both cannot be true.
 //!
 //! The proof also holds if a node's disk was wiped, whether the sets contain the old disk or the new one.
 //!
@@ -63,8 +63,8 @@ pub const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// For this long after formation starts, a node retries if a seed rejects its disk id. An operator may have approved
-/// the new disk, and that seed may not know it yet.
+/// A node retries if a seed rejects its disk id, but only for this long after it began to found or join a cluster. An
+/// operator may have approved the new disk, and that seed may not know it yet.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
 /// Delay before a waiting node first logs why it is waiting. After any such message, the node also waits at least this
 /// long before it logs a different reason.
@@ -91,7 +91,7 @@ pub enum Standing {
         /// Hash of the founders that the node proposes; `None` until it has a proposal.
         proposes: Option<Digest>,
     },
-    /// The node permanently belongs to `cluster`. A node that joined an existing cluster learned the founders from the
+    /// The node permanently belongs to `cluster`. If it joined an existing cluster, its `founders` come from the
     /// [`JoinAnswer::Welcome`] that it received.
     Formed {
         /// The cluster that the node is in.
@@ -106,8 +106,8 @@ pub enum Standing {
 pub struct FormingConfig {
     /// This node's identity and advertised address. The node recognizes itself in `seeds` by this address.
     pub member: Member,
-    /// The configured seeds. A node that is missing from its own list still counts as a seed if it is in the list of
-    /// every other seed.
+    /// The configured seeds. A node counts as a seed even if its own seed list omits it, provided that every other seed
+    /// lists it.
     pub seeds: Vec<Endpoint>,
     /// Initializes the random generator, which adds jitter between rounds and picks the member to ask for a join.
     pub seed: u64,
@@ -203,7 +203,7 @@ pub enum Output {
         /// The nodes that created the cluster; empty if a standalone node created it.
         founders: Founders,
     },
-    /// Write this text to the log. It says why this node is waiting. This output is rate-limited.
+    /// Log this text, which tells the operator why this node is waiting. This output is rate-limited.
     Waiting(String),
     /// The node must stop because of a fatal error. This is the last output.
     Fatal(Fatal),

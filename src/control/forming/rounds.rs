@@ -65,9 +65,9 @@ pub(super) enum Verdict {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed responded, and none is in a cluster. Each of the other seeds proposes a set of founders, as a digest.
-    /// `agree` holds that digest if they all propose the same one. It is `None` if they differ, or if a seed has no
-    /// proposal yet.
+    /// Every seed responded, and none is in a cluster. Each of the other seeds proposes a set of founders, and sends a
+    /// digest (hash) of that set. If they all sent the same digest, `agree` holds it. `agree` is `None` if the digests
+    /// differ, or if a seed has no proposal yet.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,
@@ -77,7 +77,7 @@ pub(super) enum Verdict {
 }
 
 /// Evaluates the seeds' responses. Normally this node can be a founder only if `seeds` contains its address. If
-/// `may_found` is true, it is enough that all the seeds have this node in their own seed lists.
+/// `may_found` is true, it can also be a founder if every seed has this node in its own seed list.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
@@ -211,8 +211,8 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     }
 }
 
-/// Returns a seed's identity and the digest of the founders that it proposes. An error explains why the seed cannot be
-/// a founder, for example because its host name does not resolve to exactly one node.
+/// Returns a seed's identity, and a digest of the list of founders that the seed proposes. An error explains why the
+/// seed cannot be a founder, for example because its host name does not resolve to exactly one node.
 fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Member, Option<Digest>), String> {
     let name = show(&asked.target);
     let mut found: Option<(&Member, Option<&Who>)> = None;

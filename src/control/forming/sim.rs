@@ -5,7 +5,7 @@
 //!
 //! - Nodes never belong to different clusters. A node whose disk is wiped forgets its cluster.
 //! - All nodes agree on the founders, the cluster's initial members.
-//! - No node founds a cluster before every seed has started.
+//! - No node founds a cluster before every seed node has started.
 //!
 //! Once the faults stop, every node must get into the cluster, unless the cluster refuses it because its disk was
 //! wiped. [`Planted`] bugs show that the checker catches errors.
@@ -21,7 +21,7 @@ pub(super) enum Planted {
     Nothing,
     /// Every response proposes the same founders as the requester, so that nodes create a cluster after one round.
     AgreeAtOnce,
-    /// A node's seed list holds only the seeds that are already running when the node starts.
+    /// A node's seed list holds only the seed nodes that are already running when the node starts.
     FewerSeeds,
     /// A cluster member responds as if it were in no cluster, and proposes the same founders as the requester.
     FormedLooksFresh,
@@ -33,7 +33,7 @@ pub(super) struct Plan {
     pub joiners: usize,
     /// Number of messages lost per 1000.
     pub lost: u64,
-    /// Extra delay before the last seed starts.
+    /// Extra delay before the last seed node starts.
     pub late: Duration,
     pub crashes: usize,
     pub wipes: usize,
@@ -469,7 +469,7 @@ impl World {
         self.nodes.iter().all(|node| node.formed.is_some())
     }
 
-    /// Returns when the node reported that it was waiting, and the reason that it gave each time.
+    /// Returns the times at which the node reported that it was waiting, each with the reason that it gave.
     pub(super) fn waited(&self, node: usize) -> &[(Instant, String)] {
         &self.nodes[node].waited
     }
@@ -493,7 +493,7 @@ pub(super) fn random_plan(seed: u64, planted: Planted) -> Plan {
     }
 }
 
-/// Returns a plan without faults, in which only the last seed may be late.
+/// Returns a plan without faults, in which only the last seed node may start late.
 fn calm(seeds: usize, joiners: usize, late: Duration) -> Plan {
     Plan {
         seeds,

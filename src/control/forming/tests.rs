@@ -83,7 +83,8 @@ impl Rig {
     }
 }
 
-/// Returns the answers of nodes 2 and 3. Neither is in a cluster yet. `proposes` is the proposal that both report.
+/// Returns a function that answers identity requests as nodes 2 and 3. Neither node is in a cluster yet. `proposes` is
+/// the proposal that both report.
 fn others(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
     move |seed| match seed.host.as_str() {
         "n2" => Ok(vec![fresh(member(2, 2), proposes)]),
@@ -185,7 +186,7 @@ fn pauses_grow_to_a_second_and_it_never_gives_up() {
     assert!(said > 50 && said as u64 <= often + 1, "{said} in {before:?}");
 }
 
-/// Returns the answers of nodes 2 and 3, each of which omits itself from its seed list.
+/// Returns a function that answers identity requests as nodes 2 and 3. Each node omits itself from its seed list.
 fn others_without_themselves(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
     move |seed| {
         let mut heard = others(proposes)(seed)?;

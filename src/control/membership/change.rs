@@ -16,7 +16,9 @@ pub const CALL_CHANGE: u16 = 0x0302;
 const CHANGE: Schema = Schema { name: "change of the members", kind: 0x0302, schema: 1 };
 const CHANGED: Schema = Schema { name: "answer to a change of the members", kind: 0x0303, schema: 1 };
 
-/// A membership change that an operator requests. Every change is safe to retry. Add new variants at the end.
+/// A membership change that an operator requests. Every change is safe to retry.
+///
+/// This enum is sent between nodes, so add new variants only at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
     /// Join a cluster by contacting one of its members at the given address. The operator sends this change to the node

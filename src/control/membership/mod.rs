@@ -26,7 +26,7 @@ use highwater_metadata::image::{DiskId, Endpoint};
 
 /// Maximum number of nodes in a cluster, voters or not.
 pub const NODES_MAX: usize = 1024;
-/// A node without contact with the leader for this long counts as dead, and may be replaced as a voter.
+/// A node counts as dead once the leader has had no contact with it for this long. It may then be replaced as a voter.
 pub const DEAD_AFTER: Duration = Duration::from_secs(30);
 /// A node becomes a voter or the leader only if its last contact with the current leader is at most this old.
 pub const HEARD_WITHIN: Duration = Duration::from_secs(3);
@@ -67,7 +67,7 @@ impl Node {
 /// The input to membership decisions: the current Raft members, pending removals and the target voter count.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct View {
-    /// The leader, which is a member.
+    /// The Raft leader. It must be listed in `nodes`.
     pub leader: NodeId,
     /// All members, both voters and learners.
     pub nodes: BTreeMap<NodeId, Node>,
@@ -80,14 +80,14 @@ pub struct View {
     pub voters: Option<u32>,
     /// Nodes that are to leave the cluster.
     pub leaving: BTreeSet<NodeId>,
-    /// Whether the leader's disk has no space for the log.
+    /// Whether the leader's disk is too full to append to the metadata log.
     pub is_full: bool,
 }
 
 /// One step of a Raft membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Makes exactly these nodes voters and all others learners, in one change of the log's membership.
+    /// Makes exactly these nodes voters and all others learners, in one Raft membership change.
     SetVoters(BTreeSet<NodeId>),
     /// Transfers leadership to this voter, because the current leader is leaving the cluster or its disk is full.
     TransferLeader(NodeId),
@@ -107,7 +107,7 @@ pub enum Obstacle {
         "node {0} is the only one that may vote on metadata; start another one with the role `voter` first"
     )]
     LastVoter(NodeId),
-    /// The node cannot be removed, because the current or the remaining voters have no live majority.
+    /// The node cannot be removed, because the voters lack a live majority now, or would lack one after the removal.
     #[error("without node {0} the voters would have no majority: bring the other voters back first")]
     NoMajority(NodeId),
     /// The node cannot lead, because it is a learner.
@@ -265,7 +265,7 @@ pub fn next(view: &View) -> Option<Step> {
 pub enum Admission {
     /// The node is already a member, at this address.
     Known,
-    /// Add the node to the members of the log, as a learner.
+    /// Add the node to the Raft membership, as a learner.
     Add(Member),
     /// The node is a member whose address has changed.
     Move(Member),
@@ -273,8 +273,9 @@ pub enum Admission {
     Refuse(Refused),
 }
 
-/// Decides whether to admit a joining node. A removed node is refused: with an empty disk, it would have forgotten its
-/// votes and could vote twice in one term. `was_here(id)` returns whether that id has ever been in the cluster.
+/// Decides whether to admit a joining node. A node that was removed is refused. It could come back with an empty disk,
+/// having forgotten its votes, and then vote twice in one term. `was_here(id)` returns whether that id has ever been in
+/// the cluster.
 pub fn admit(
     cluster: ClusterId,
     nodes: &BTreeMap<NodeId, Node>,

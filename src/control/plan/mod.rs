@@ -187,7 +187,8 @@ enum Done {
 }
 
 impl Plan {
-    /// Plans a request. Do not call this with a group, transaction or producer id request: these need no plan.
+    /// Plans a request. Do not pass a request about a group or a transaction, or a request for a new producer id. These
+    /// need no plan.
     pub fn new(request: &Request, basis: &mut Basis<'_>) -> Self {
         let mut plan = Self::of(request);
         match request {
@@ -368,7 +369,7 @@ impl Plan {
         self.slots.iter().all(Option::is_some)
     }
 
-    /// Returns the reply of a complete plan.
+    /// Returns the reply to the request. Every item of the request must already have its result.
     pub fn reply(self) -> Reply {
         let items = self.slots.into_iter().map(|slot| slot.expect("the plan is complete")).collect();
         (self.terms.reply)(Results { items, partitions: self.partitions })
@@ -401,7 +402,7 @@ impl Plan {
     }
 }
 
-/// Packs items of one kind into commands, each small enough for an entry.
+/// Packs items of one kind into commands, each small enough for one entry of the metadata log.
 struct Pack<T> {
     command: fn(Vec<T>) -> Command,
     items: Vec<T>,

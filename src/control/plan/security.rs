@@ -8,8 +8,8 @@ use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::SecurityChange;
 
-/// One metadata log entry may change at most `ENTRY_PARTITIONS_MAX` partitions, so that it is quick to apply. A
-/// DeleteAcls filter counts toward that limit: checking this many ACLs takes about as long as changing one partition.
+/// Checking this many ACLs against a DeleteAcls filter takes about as long as changing one partition. The ratio is used
+/// to count a filter toward `ENTRY_PARTITIONS_MAX`, the limit that keeps a metadata log entry quick to apply.
 const ACLS_PER_PARTITION: usize = 100;
 
 pub(super) fn changes(plan: &mut Plan, changes: &[SecurityChange], image: &Image) {

@@ -19,7 +19,7 @@ pub struct Candidate<'a> {
     pub target: Partitions,
 }
 
-/// Returns the new target of each member. `topics` has the number of partitions of every topic.
+/// Returns the new target assignment of each member. `topics` gives the partition count of every topic.
 pub fn assign(
     assignor: Assignor,
     members: Vec<Candidate<'_>>,

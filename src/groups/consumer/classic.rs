@@ -80,7 +80,7 @@ impl Group {
         })
     }
 
-    /// Whether a joining member shares a protocol with all classic members.
+    /// Whether the joining member offers a protocol that every classic member supports.
     fn supports(&self, join: &Join) -> bool {
         let others = || self.members.values().filter_map(|member| member.kept.classic.as_ref());
         let has = |classic: &ClassicProtocols, name: &str| classic.protocols.iter().any(|(n, _)| n == name);

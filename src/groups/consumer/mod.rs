@@ -616,7 +616,8 @@ impl Group {
         self.unsaved.storing = Some(Box::new(storing));
     }
 
-    /// Completes the in-flight update. If it was not stored, its changes become pending again.
+    /// Handles the outcome of the update that was proposed to the metadata log. If the update was not stored, its
+    /// changes become pending again.
     pub fn on_stored(&mut self, is_stored: bool) {
         let Some(storing) = self.unsaved.storing.take() else { return };
         if !is_stored {

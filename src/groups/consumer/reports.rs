@@ -1,8 +1,8 @@
 //! Tracks the partitions that are assigned to a member but that its heartbeats have not yet reported as owned.
 //!
 //! This module does no I/O. A client reports a new partition only after the application has accepted the assignment.
-//! Until then the client may repeat an older report. That report lacks the partition, so it looks as if the client had
-//! released it. To avoid this confusion, the coordinator revokes a partition only after the member has reported it.
+//! Until then the client may repeat an older report. That report lacks the partition, as if the client had released the
+//! partition. To avoid this confusion, the coordinator revokes a partition only after the member has reported it.
 //!
 //! The coordinator waits for one rebalance timeout at most. It does not wait for a member that has sent no report since
 //! it joined or since the coordinator took over, because that member may never send one.
@@ -15,9 +15,10 @@ use highwater_shards::time::Instant;
 
 #[derive(Debug, Default)]
 pub struct Reports {
-    /// The assigned partitions that no report has listed. `None` until the member's first report.
+    /// The assigned partitions that no heartbeat has yet reported as owned. `None` until the member's first such
+    /// report.
     unreported: Option<BTreeSet<(TopicId, u32)>>,
-    /// The end of the current wait for a report.
+    /// When the coordinator stops waiting for the member to report its partitions as owned.
     wait_until: Option<Instant>,
 }
 
@@ -51,8 +52,8 @@ impl Reports {
         self.unreported.as_ref().is_some_and(|unreported| !unreported.is_empty() || !revoking.is_empty())
     }
 
-    /// Whether the coordinator must wait for the member to report the partitions in `revoking` as owned, before it
-    /// revokes them. A wait that begins now ends at `deadline`.
+    /// Whether the coordinator must delay revoking the partitions in `revoking` until the member has reported them as
+    /// owned. A wait that begins now ends at `deadline`.
     ///
     /// The coordinator waits only for topics for which `is_subscribed` is true. A client does not look up other topics,
     /// so it may never report their partitions.

@@ -41,7 +41,7 @@ pub fn compile(pattern: &str) -> Option<Regex> {
 #[derive(Debug, Default, PartialEq)]
 pub enum Rights {
     /// The permissions are unknown, because the member has not yet sent a heartbeat to this coordinator. If the cluster
-    /// has ACLs, the member may get only the topics that are already in its target assignment.
+    /// has ACLs, a matching topic is allowed only if it is already in the member's target assignment.
     #[default]
     Unknown,
     All,
@@ -108,8 +108,8 @@ impl Topics {
         has_changed
     }
 
-    /// Filters the topics that match the member's regex, and returns those that `rights` permits. Returns `None` if all
-    /// of them are permitted.
+    /// Returns the topics that match the member's regex and that `rights` permits. Returns `None` if `rights` excludes
+    /// none of the matching topics.
     fn restrict(&self, image: &Image, member: &ConsumerMember, rights: &Rights) -> Option<BTreeSet<TopicId>> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
         let may_get = |id: &TopicId| match rights {

@@ -52,7 +52,7 @@ enum Timer {
     Expire,
 }
 
-/// Counts for metrics.
+/// The coordinator's statistics, for metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GroupStats {
     /// Number of groups that this node coordinates now.
@@ -86,14 +86,14 @@ pub struct GroupOffset {
     pub offset: i64,
 }
 
-/// What is waiting for an append to the offsets topic: a request, a group's removal, or nothing.
+/// The request or group removal, if any, that waits for an append to the offsets topic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Waiter {
     /// A client's OffsetCommit request, with its arrival time.
     Commit(AskId, Instant),
     /// A client's request to delete offsets. The request's results are collected in `Coordinator::partial`.
     Delete(AskId),
-    /// A group is being removed. The append deletes its offsets, and then the removal continues.
+    /// The removal of a group. It continues once the append has deleted the group's offsets.
     Remove,
     /// A request to end a transaction by appending a commit or abort marker.
     Marker(AskId),
@@ -105,8 +105,8 @@ enum Waiter {
 struct Fetch {
     ask: AskId,
     index: PartitionIndex,
-    /// The response waits until partition `index` of the offsets topic has completed this many commits in total (see
-    /// [`Slot::ended`]).
+    /// The response waits until [`Slot::ended`] reaches this value. That counter is the number of completed commits in
+    /// partition `index` of the offsets topic.
     after: u64,
     fetch: FetchOffsets,
     requires_stable: bool,
@@ -563,7 +563,7 @@ impl Coordinator {
         Ok(all.collect())
     }
 
-    /// Reports the result of an append to the request or action that waits for it.
+    /// Tells `waiter` the result of the append that it was waiting for.
     fn end(&mut self, group: &str, waiter: Waiter, result: Result<(), GroupError>) {
         match waiter {
             Waiter::Commit(ask, since) => {

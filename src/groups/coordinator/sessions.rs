@@ -1,4 +1,5 @@
-//! Lets members stay in their groups and keep consuming while the coordinator is unavailable. Pure.
+//! This module lets group members stay in their groups and keep consuming while the coordinator is unavailable. It does
+//! no I/O.
 
 use std::time::Duration;
 
@@ -8,8 +9,9 @@ use highwater_shards::time::Instant;
 
 use super::Coordinator;
 
-/// How long a node without a leadership lease answers OffsetFetch with `Loading` before it switches to
-/// `NotCoordinator`. The time counts from the lease's expiry or the last metadata change, whichever is later.
+/// How long a node answers OffsetFetch with `Loading` while it has no leadership lease from the controller. After that
+/// it answers `NotCoordinator`. The time counts from the lease's expiry or the last metadata change, whichever is
+/// later.
 const LEASE_EXPECTED_FOR: Duration = Duration::from_secs(10);
 
 impl Coordinator {
@@ -34,10 +36,10 @@ impl Coordinator {
     /// leadership lease. Such a node answers `Loading` for a while (`LEASE_EXPECTED_FOR`). Then it answers
     /// `NotCoordinator`, so that clients look for another coordinator.
     ///
-    /// A node is normally without a lease for a moment in a controller failover. The new controller first commits
-    /// pending assignments, and only then grants leases. In between, members get their assignments and fetch offsets.
-    /// librdkafka retries if the answer is `Loading`. If the answer were `NotCoordinator`, librdkafka would not consume
-    /// its new partitions until the next rebalance.
+    /// During a controller failover, it is normal for a node to have no lease for a moment. The new controller first
+    /// commits pending assignments, and only then grants leases. In between, members get their assignments and fetch
+    /// offsets. librdkafka retries if the answer is `Loading`. If the answer were `NotCoordinator`, librdkafka would
+    /// not consume its new partitions until the next rebalance.
     pub(super) fn check_fetch(&self, group: &str, leads: bool) -> Result<(), GroupError> {
         let contact = self.lease_until.map_or(self.image_at, |until| until.max(self.image_at));
         if !leads && self.now >= contact + LEASE_EXPECTED_FOR {

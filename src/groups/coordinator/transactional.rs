@@ -1,4 +1,5 @@
-//! Transactional offset commits, transaction markers, and fetches of stable offsets (KIP-447). Pure.
+//! This module handles transactional offset commits, transaction markers, and fetches of stable offsets (KIP-447). It
+//! does no I/O and reads no clock.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Groups with the classic protocol.
+//! Tests of groups that use the classic protocol.
 
 use super::*;
 

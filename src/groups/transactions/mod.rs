@@ -59,7 +59,8 @@ struct Entry {
     entered: u64,
     /// Held replies, each with the version of `txn` that must be stored before the reply is sent.
     held: VecDeque<(u64, AskId, TxnResult)>,
-    /// The requests that wait for the markers to be written. Refusing them would cost the client a retry backoff.
+    /// The requests that wait for the markers to be written. They are kept instead of being refused, which spares the
+    /// client a retry backoff.
     blocked: Vec<(AskId, TxnStep)>,
     marking: Option<Marking>,
 }
@@ -114,7 +115,8 @@ pub struct TxnCoordinator {
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The last value of a counter that numbers both the keys of `entries` and each `Stamp` (a logical timestamp).
+    /// The last number handed out. The keys of `entries` and the serial numbers of `Stamp`s (logical timestamps) both
+    /// come from this counter.
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,
@@ -181,7 +183,8 @@ impl TxnCoordinator {
         self.timers.cancel(Timer::Requests(no));
     }
 
-    /// Returns the slot of a transactional id, if this node leads and has loaded it.
+    /// Returns the partition of `__transaction_state` that stores the transactional id `id`. Fails unless this node
+    /// leads that partition and has loaded it.
     fn check(&self, id: &str) -> Result<PartitionIndex, TxnError> {
         if id.is_empty() || i16::try_from(id.len()).is_err() {
             return Err(TxnError::InvalidRequest);
@@ -224,7 +227,7 @@ impl TxnCoordinator {
     /// Lists the transactional ids of this node that match `filter`.
     ///
     /// # Errors
-    /// Fails if a slot is still loading, or if the filter's pattern is invalid.
+    /// Fails if this node is still loading a partition of `__transaction_state`, or if the filter's pattern is invalid.
     pub fn list(&self, filter: &TxnFilter) -> TxnResult {
         if !self.slots.values().all(Slot::was_read) {
             return Err(TxnError::Loading);

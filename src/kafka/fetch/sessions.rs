@@ -160,8 +160,8 @@ impl Session {
 }
 
 impl Fetch {
-    /// Adds to this request every partition of the session that needs a read. Returns whether the session
-    /// also has parked partitions.
+    /// Adds to this request every partition of the session that needs a read. Returns whether the session also has
+    /// parked partitions, which are waiting for new records.
     pub(super) fn take_due(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, header: &Header) -> bool {
         let due = std::mem::take(&mut kafka.fetch_sessions.of(header).due);
         let session = &kafka.fetch_sessions.by_conn[&header.conn];
@@ -180,8 +180,8 @@ impl Fetch {
         !session.parked.is_empty()
     }
 
-    /// Parks the idle partitions and queues the others for reading. Call this before the
-    /// request's watches are cancelled.
+    /// Parks the idle partitions: they keep their watches (subscriptions to new records) after the request ends. Queues
+    /// the other partitions for reading. Call this before the request's watches are cancelled.
     pub(super) fn park(&mut self, kafka: &mut Kafka, header: &Header) {
         let session = kafka.fetch_sessions.of(header);
         let mut served = Vec::new();

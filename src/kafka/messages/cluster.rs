@@ -1,4 +1,4 @@
-//! DescribeCluster (key 60), DescribeConfigs (32) and IncrementalAlterConfigs (44).
+//! The messages of DescribeCluster (key 60), DescribeConfigs (32) and IncrementalAlterConfigs (44).
 
 use std::sync::Arc;
 

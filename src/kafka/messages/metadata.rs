@@ -1,4 +1,4 @@
-//! Metadata (key 3): nodes, topics, and who leads which partition.
+//! Defines the messages of Metadata (API key 3), which lists the nodes, the topics, and each partition's leader.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! ListOffsets (key 2), DeleteRecords (21), InitProducerId (22) and OffsetForLeaderEpoch (23).
+//! The messages of the Kafka APIs ListOffsets (key 2), DeleteRecords (21), InitProducerId (22) and OffsetForLeaderEpoch
+//! (23).
 
 use super::*;
 

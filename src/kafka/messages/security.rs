@@ -1,4 +1,4 @@
-//! SaslHandshake (key 17), DescribeAcls (29), CreateAcls (30), DeleteAcls (31), SaslAuthenticate (36),
+//! The messages of SaslHandshake (key 17), DescribeAcls (29), CreateAcls (30), DeleteAcls (31), SaslAuthenticate (36),
 //! DescribeUserScramCredentials (50) and AlterUserScramCredentials (51).
 
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! DescribeTopicPartitions (key 75).
+//! Defines the messages of DescribeTopicPartitions (API key 75).
 
 use highwater_shards::ids::TopicId;
 

@@ -1,5 +1,5 @@
-//! AddPartitionsToTxn (key 24), AddOffsetsToTxn (25), EndTxn (26), WriteTxnMarkers (27), TxnOffsetCommit (28),
-//! DescribeProducers (61), DescribeTransactions (65) and ListTransactions (66).
+//! The messages of the Kafka APIs AddPartitionsToTxn (key 24), AddOffsetsToTxn (25), EndTxn (26), WriteTxnMarkers (27),
+//! TxnOffsetCommit (28), DescribeProducers (61), DescribeTransactions (65) and ListTransactions (66).
 
 use super::*;
 

@@ -158,8 +158,8 @@ fn is_outdated(server: &ScramServer, security: &Security) -> bool {
     security.credential(&server.client.user, server.scram) != Some(&server.credential)
 }
 
-/// Drops the connection because the password changed during the login. The client's proof depends on the old salt,
-/// which it has already received. Only a new exchange can verify the new password.
+/// Drops the connection because the password changed during the login. The client has already received the old salt,
+/// and its proof depends on that salt. Only a new exchange can verify the new password.
 fn password_changed() -> Next {
     Next::Drop("the password was changed during the login".to_owned())
 }

@@ -12,8 +12,8 @@ use crate::messages::cluster::{AlterConfigsResource, IncrementalAlterConfigsRequ
 use crate::messages::tests::Random;
 use highwater_metadata::request::{Refusal, Why};
 
-/// Returns a request that changes the settings of one resource. Pass a `resource_type` that cannot be configured to get
-/// a request that is refused without involving the control core.
+/// Returns a request that changes the settings of one resource. If `resource_type` is not configurable, the request is
+/// refused without involving the control core.
 fn alteration(resource_type: i8, name: &str) -> IncrementalAlterConfigsRequest {
     let resource =
         AlterConfigsResource { resource_type, resource_name: name.into(), ..AlterConfigsResource::default() };

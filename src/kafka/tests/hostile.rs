@@ -1,5 +1,6 @@
-//! Tests with frames that no client should send: hostile lengths, truncated and random frames. A session answers,
-//! refuses or closes the connection. It never panics, and never allocates more than a small multiple of what was sent.
+//! Tests with frames that no client should send: hostile lengths, truncated and random frames. A session answers the
+//! frame, refuses it, or closes the connection. The session never panics, and never allocates more than a small
+//! multiple of what was sent.
 
 use super::model::Model;
 use super::*;

@@ -1,4 +1,4 @@
-//! Logins by SASL and by certificate. The tests simulate the node's credential checks.
+//! Tests of logins by SASL and by certificate. The tests simulate the node's credential checks.
 
 use highwater_shards::front::ClientCertificate;
 

@@ -154,7 +154,7 @@ impl Model {
         }
     }
 
-    /// Checks that no watch and no timer is left when no request is under way.
+    /// Checks that no timer is still set and no partition is still watched. Call this when no request is under way.
     pub fn check_idle(&mut self) {
         self.run_ops();
         assert!(self.watches.is_empty(), "watches are left: {:?}", self.watches);

@@ -78,8 +78,8 @@ fn list(request: ListTransactionsRequest) -> (Waiting, TxnRequest) {
     )
 }
 
-/// Starts a WriteTxnMarkers request. Only abort markers are accepted: commit markers come only from transaction
-/// coordinators, over the cluster port.
+/// Starts handling a WriteTxnMarkers request. Only abort markers are accepted: commit markers come only from
+/// transaction coordinators, over the cluster port.
 fn abort(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,

@@ -34,7 +34,7 @@ use crate::request::{CreatedTopic, DeletedTopic, Refusal, Why};
 
 /// Maximum number of topics in a cluster.
 pub const TOPICS_MAX: usize = 100_000;
-/// Maximum number of replicas per node, on average over the nodes of the cluster.
+/// A cluster may hold at most this many replicas, multiplied by its number of nodes.
 pub const REPLICAS_PER_NODE_MAX: usize = 100_000;
 /// Maximum number of partitions of one topic.
 pub const PARTITIONS_PER_TOPIC_MAX: usize = 10_000;
@@ -289,8 +289,8 @@ impl Image {
         Ok(())
     }
 
-    /// Returns the topic's full replica assignment. The node `by` uploaded the first part in earlier `Stage` commands,
-    /// and `rest` is the remainder. The uploaded part is removed from the image, even on error.
+    /// Returns the topic's full replica assignment: the staged part, followed by `rest`. `by` is the node that uploaded
+    /// the staged part in earlier `Stage` commands. That part is removed from the image, even on error.
     fn take_staged_sets(
         &mut self,
         by: NodeId,

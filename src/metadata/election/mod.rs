@@ -40,7 +40,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// Returns a target with the same replicas and ISR as `state`. It requests an election only if a leader is needed.
+    /// Returns a target state with the same replicas and ISR as `state`. This target asks for an election only if the
+    /// partition needs a leader.
     pub fn of(state: &PartitionState) -> Self {
         Self {
             replicas: state.replicas.clone(),
@@ -87,7 +88,7 @@ pub struct Rules<'a> {
 /// Whether a node can lead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fitness {
-    /// The node is removed or fenced, or lacks the leader capability.
+    /// The node is removed or fenced, or is not allowed to lead (`capabilities.leader` is false).
     Unfit,
     /// The node is stopping: it keeps leading partitions that no other node can lead, but gets no new leaderships.
     Leaving,

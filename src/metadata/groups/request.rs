@@ -61,7 +61,8 @@ pub enum GroupRequest {
 }
 
 impl GroupRequest {
-    /// Returns a reply that fails this request with `error`. If the request lists groups, each group gets the error.
+    /// Returns a reply that fails this request with `error`. If the request has a list of group ids, each group gets
+    /// the error.
     pub fn refused(&self, error: GroupError) -> GroupReply {
         match self {
             Self::Join(join) => GroupReply::Join(Err(JoinRefused { error, member: join.member.clone() })),
@@ -259,8 +260,8 @@ pub enum GroupReply {
 }
 
 impl GroupReply {
-    /// Replaces a `Join`, `Sync`, `ConsumerHeartbeat` or `Leave` reply with one that reports `error`. A failed `Join`
-    /// and all other replies stay unchanged. The coordinator calls this when it cannot store a change to the group.
+    /// Replaces a successful `Join` reply, or any `Sync`, `ConsumerHeartbeat` or `Leave` reply, with one that reports
+    /// `error`. Other replies stay unchanged. The coordinator calls this when it cannot store a change to the group.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),
@@ -452,7 +453,8 @@ pub enum GroupError {
     #[error("another member uses this instance id and has not left")]
     UnreleasedInstance,
     /// The member epoch in an OffsetCommit or OffsetFetch request is not the member's current epoch. As an exception, a
-    /// commit with an older epoch is accepted if the member has held all partitions in the commit since that epoch.
+    /// commit with an older epoch is accepted if it names only partitions that the member has held ever since that
+    /// epoch.
     #[error("the member was not assigned the partition in this epoch")]
     StaleEpoch,
     /// The subscription pattern is not a valid regular expression.

@@ -82,7 +82,7 @@ impl Board {
         self.leaders.clone()
     }
 
-    /// Returns the number of replicas on all nodes.
+    /// Returns the total number of replicas, summed over all nodes.
     pub(super) fn total(&self) -> u64 {
         self.total
     }
@@ -174,10 +174,11 @@ impl Board {
     }
 
     /// Returns the nodes or racks that the next partition must use so that the rest still fit. `left` is the number of
-    /// partitions still to place, including the next one.
+    /// partitions still to place, including the next one. `factor` is the replication factor.
     ///
-    /// A node takes at most one replica per partition, so at most `left` of its free slots are usable. The partitions
-    /// fit if all nodes together have at least `left * factor` usable slots. Any slots beyond that are slack.
+    /// A node has one free slot for each replica that it can still take. It takes at most one replica per partition, so
+    /// at most `left` of its free slots are usable. The partitions fit if all nodes together have at least `left *
+    /// factor` usable slots. Any slots beyond that are slack.
     ///
     /// Suppose that a node has `left` usable slots, and the next partition skips it. Only `left - 1` partitions remain,
     /// so one slot is wasted. The next partition may therefore skip only as many such nodes as there are slack slots.
@@ -232,8 +233,8 @@ impl MustTake {
     /// Returns a filter that accepts the nodes allowed to take a partition's next replica. `set` holds the nodes chosen
     /// so far, and `left` is the number of replicas that still need a node.
     ///
-    /// `self.of` marks some nodes or racks, and at least `self.count` replicas must go there. If the later replicas can
-    /// still reach that count without this one, the filter accepts any node. Otherwise it accepts only marked ones.
+    /// At least `self.count` replicas must go to the nodes or racks that `self.of` marks. If all `left` replicas are
+    /// needed to reach that count, the filter accepts only marked nodes or racks. Otherwise it accepts any node.
     pub(super) fn narrows<'a>(
         &'a self,
         board: &'a Board,

@@ -66,8 +66,8 @@ impl Offers {
         }
     }
 
-    /// Returns the shortest chain of leadership handovers, as a list of nodes. The chain starts at `source` and ends at
-    /// a node that leads at least two partitions fewer than `source`.
+    /// Returns the shortest chain of nodes in which each node can hand a leadership to the next. The chain starts at
+    /// `source`. Its last node leads fewer partitions than `source`, by two or more.
     fn chain(&mut self, source: usize, sets: &[Vec<usize>], leads: &[u32]) -> Option<Vec<usize>> {
         let mut from = vec![usize::MAX; leads.len()];
         from[source] = source;

@@ -350,7 +350,7 @@ impl Placement {
 
     /// Moves replicas off the permanently lost nodes in `gone`. Returns the new replica list for each of `partitions`.
     ///
-    /// A new replica comes last in the leader preference order. If no other node can take a replica, it stays in place.
+    /// A new replica comes last in the leader preference order. A replica stays in place if no other node can take it.
     /// `load` counts all replicas that the nodes hold, not only those of `partitions`.
     pub fn refill(
         &self,

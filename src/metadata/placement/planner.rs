@@ -87,8 +87,9 @@ struct Work<'a> {
     board: Board,
     order: Order,
     partitions: &'a [Placed],
-    /// Each partition's replicas, as node indexes. Indexes below `board.len()` refer to nodes that can take replicas.
-    /// Higher indexes refer to `outside`, which lists the nodes that hold replicas but cannot take new ones.
+    /// Each partition's replicas, as node indexes. The nodes that can take replicas are in `board`, and have the
+    /// indexes below `board.len()`. Higher indexes refer to `outside`, which lists the nodes that hold replicas but
+    /// cannot take new ones.
     sets: Vec<Vec<usize>>,
     outside: Vec<NodeId>,
     /// The topic of each partition, as an index into `topic_replicas`.
@@ -376,11 +377,11 @@ impl<'a> Work<'a> {
 /// The replicas that an existing node can give to a joining node.
 #[derive(Default)]
 struct Offers {
-    /// Candidate replicas as `(rack cost, strategy rank, partition)`. Lower is better, and the best candidate is sorted
-    /// last, for `pop`.
+    /// Candidate replicas as `(rack cost, strategy rank, partition)`. Lower is better. The best candidate comes last,
+    /// so that `pop` returns it.
     ///
-    /// To get the rack cost, count the partition's other replicas in the new rack, and subtract those in the old rack.
-    /// A negative cost means that the move improves rack diversity.
+    /// The rack cost is the number of the partition's other replicas in the joining node's rack, minus the number in
+    /// the existing node's rack. A negative cost means that the move improves rack diversity.
     first: Vec<(i64, i64, usize)>,
     /// Partitions set aside because the joining node already has its fair share of their topic. They are used once
     /// `first` is empty.

@@ -139,7 +139,7 @@ impl fmt::Display for Resource<'_> {
 /// A rule that allows or denies a principal one operation on the matching resources. ACLs sort by principal first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Acl {
-    /// `User:NAME`, or `User:*` for every client.
+    /// The user to whom the ACL applies, written as `User:NAME`. `User:*` stands for every client.
     pub principal: String,
     /// The type of the resources.
     pub resource_type: ResourceType,
@@ -174,19 +174,19 @@ impl Acl {
 /// Selects ACLs. A field that is `None` matches every value, so the default selects all.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AclFilter {
-    /// The principal that an ACL must have, compared literally.
+    /// The filter selects only ACLs with this principal, compared literally.
     pub principal: Option<String>,
-    /// The type of the resources.
+    /// The filter selects only ACLs for this type of resource.
     pub resource_type: Option<ResourceType>,
     /// The resource name; `pattern` determines how it is compared.
     pub name: Option<String>,
     /// How `name` is compared.
     pub pattern: PatternFilter,
-    /// The host that an ACL must have, compared literally.
+    /// The filter selects only ACLs with this host, compared literally.
     pub host: Option<String>,
-    /// The operation that an ACL must have. Implied operations do not match.
+    /// The filter selects only ACLs with exactly this operation, not those whose operation merely implies it.
     pub operation: Option<Operation>,
-    /// The permission.
+    /// The filter selects only ACLs with this permission.
     pub permission: Option<Permission>,
 }
 

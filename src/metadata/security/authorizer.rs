@@ -34,7 +34,7 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// Creates the subject for `user`, connected from `host`. If `allow_if_no_acl` is set, the client may use any
+    /// Describes a client that is connected as `user` from `host`. If `allow_if_no_acl` is set, the client may use any
     /// resource that no ACL covers.
     pub fn new(user: &str, host: IpAddr, allow_if_no_acl: bool) -> Self {
         let principal = format!("User:{user}");
@@ -85,7 +85,7 @@ impl Rule {
     }
 }
 
-/// The rules for one resource name or prefix. Both lists are sorted by the principal's hash key.
+/// The rules for one resource name or prefix. Both lists are sorted by a hash of each rule's principal.
 #[derive(Clone, PartialEq, Default)]
 struct Rules {
     literal: Vec<Rule>,

@@ -94,8 +94,8 @@ pub enum SecurityChange {
         name: String,
         /// The user's credentials.
         user: User,
-        /// The new user is created only if none of these users has a password. If the new user is a superuser, the set
-        /// holds all configured superusers. Otherwise it is empty, and the cluster must have no users at all.
+        /// All configured superusers if the new user is one of them, and otherwise empty. The new user is created only
+        /// if no user in this set has a password. With an empty set, it is created only if the cluster has no users.
         superusers: BTreeSet<String>,
     },
 }

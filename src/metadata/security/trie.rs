@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-/// A node of the trie. Keys without a value have `V::default()`.
+/// A node of the trie. If no value was set for the node's key, the node holds `V::default()`.
 #[derive(Clone, Default)]
 pub(super) struct Trie<V> {
     /// The key bytes on the edge from the parent to this node, without the edge's first byte. That byte selects this

@@ -46,7 +46,7 @@ impl Scram {
 pub struct Credential {
     /// The salt of PBKDF2.
     pub salt: Vec<u8>,
-    /// The iterations of PBKDF2, within [`ITERATIONS`].
+    /// The PBKDF2 iteration count. It lies in the range [`ITERATIONS`].
     pub iterations: u32,
     /// SCRAM's `StoredKey`, with which the server verifies the client's proof.
     pub stored_key: Vec<u8>,

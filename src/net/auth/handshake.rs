@@ -82,7 +82,8 @@ pub enum Refusal {
     OtherDisk = 3,
     /// The two nodes have the same node id but different disks.
     SameNodeId = 4,
-    /// The acceptor has reached a limit on inbound connections or waiting streams.
+    /// The acceptor has reached a limit on inbound connections, or its queue of accepted streams or Kafka connections
+    /// is full.
     TooManyConnections = 5,
     /// The peer may not use this kind of connection. Kafka connections and shard-to-shard streams are allowed only
     /// between two different nodes of the same cluster. For a stream, both nodes also check that their metadata lists

@@ -30,9 +30,9 @@
 //! A node accepts a stream only if its committed cluster metadata lists the other node's current incarnation. It also
 //! looks up the other node's registration epoch (like Kafka's broker epoch) in that metadata.
 //!
-//! The hellos also say whether each node can and wants to encrypt (see the `terms` module). If the nodes agree to
-//! encrypt, TLS 1.3 begins on the same socket after the last message, and frames have no tags. Otherwise anybody
-//! between the nodes can read the frames, and can read or change the bytes of a stream.
+//! The hellos also say whether each node supports encryption, and whether it asks for it (see the `terms` module). If
+//! the nodes agree to encrypt, TLS 1.3 begins on the same socket after the last message, and frames have no tags.
+//! Otherwise anybody between the nodes can read the frames, and can read or change the bytes of a stream.
 //!
 //! On a QUIC stream, TLS has already authenticated both ends and prevents replays, so the handshake is shorter. The
 //! dialer sends its hello together with a proof that covers only this hello. The acceptor answers with its own hello,

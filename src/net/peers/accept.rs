@@ -32,7 +32,7 @@ use crate::refusals::Who;
 use crate::stats::add;
 use crate::{BODY_MAX, Class, Incoming, REFUSAL_MAX};
 
-/// How long to wait after `accept` fails, which usually means that no file descriptors are left.
+/// How long to wait after `accept` fails. Such a failure usually means that no file descriptors are left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 const TOO_MANY_CALLS: &str = "the node has too many calls to answer; try again later";
@@ -328,7 +328,8 @@ struct Answerer {
     open: Rc<[Cell<usize>; 3]>,
     /// The [`Charge`] for the request that is still being received in each class, indexed by [`Class`].
     charges: [Option<Charge>; 3],
-    /// The only call kinds to accept, if this is a QUIC stream that began as 0-RTT data; see [`Channel::early_kinds`].
+    /// If this is a QUIC stream that began as 0-RTT data, only these kinds of call are accepted. See
+    /// [`Channel::early_kinds`].
     early_kinds: Option<&'static [u16]>,
 }
 

@@ -46,9 +46,9 @@ impl Credentials {
         Err(HandshakeError::WrongSecret)
     }
 
-    /// Returns this node's key and the rule for verifying the peer, for a TLS session that uses `credential`. The index
-    /// `secret` selects the cluster secret for a derived key. Returns `None` if `credential` requires a certificate and
-    /// this node has none.
+    /// Returns this node's key and the rule for verifying the peer, for a TLS session that uses `credential`. If the
+    /// key is derived from a cluster secret, `secret` is that secret's index in `secrets`. Returns `None` if
+    /// `credential` requires a certificate and this node has none.
     #[cfg(feature = "tls")]
     pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
         Some(match credential {

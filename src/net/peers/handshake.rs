@@ -12,8 +12,8 @@ use crate::auth::{
     PeerIdentity, Purpose, Secret, VERDICT_LEN,
 };
 
-/// The dialer's inputs to a handshake. `me` is the dialer's identity, and `knows` looks up what its metadata records
-/// about another node.
+/// The dialer's inputs to a handshake. `me` is the dialer's identity. `knows` looks up another node in the dialer's
+/// copy of the metadata.
 pub(super) struct Own<'a> {
     pub secret: &'a Secret,
     pub me: PeerIdentity,

@@ -38,7 +38,7 @@ const DIALS_PER_NODE_MAX: usize = 32;
 pub struct Registration {
     /// The node's start counter at the time it registered. Streams to and from any other run of the node are refused.
     pub incarnation: Incarnation,
-    /// The epoch of the registration, comparable to Kafka's broker epoch.
+    /// The epoch of the node's registration. It corresponds to Kafka's broker epoch.
     pub epoch: RegistrationEpoch,
 }
 
@@ -49,8 +49,8 @@ pub struct Stream {
     pub socket: OwnedFd,
     /// The node at the other end.
     pub node: NodeId,
-    /// The epoch of the other node's registration in this node's metadata. That registration is for the same run of the
-    /// other node (its incarnation) that took part in the handshake.
+    /// The other node's registration epoch, taken from this node's metadata. The registration and the handshake came
+    /// from the same run (incarnation) of the other node.
     pub epoch: RegistrationEpoch,
     /// The shard of this node that gets the socket.
     pub local_shard: ShardId,

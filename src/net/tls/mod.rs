@@ -50,7 +50,7 @@ pub(crate) enum Trust {
 }
 
 impl Trust {
-    /// Returns the dialer's settings, without session resumption.
+    /// Returns the TLS settings for the side that opens connections. Session resumption is turned off.
     pub fn client(self, alpn: &[u8]) -> ClientConfig {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])
@@ -67,7 +67,7 @@ impl Trust {
         config
     }
 
-    /// Returns the acceptor's settings, without session resumption.
+    /// Returns the TLS settings for the side that accepts connections. Session resumption is turned off.
     pub fn server(self, alpn: &[u8]) -> ServerConfig {
         let builder = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])

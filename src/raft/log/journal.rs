@@ -1,10 +1,10 @@
 //! The journal is a small write-ahead file in front of the database that stores the Raft log. It makes each batch of
 //! changes durable by writing one record.
 //!
-//! This driver code runs on the log's thread. A record is durable when its write has returned. One pass through the
-//! file is called a round. When the file is full, the round's changes are applied to the database in one transaction.
-//! That transaction also stores the number of the next round, so its commit ends the old round. Opening the journal
-//! returns the changes of the current round.
+//! This module is part of the Raft driver, and runs on the log's thread. A record is durable when its write has
+//! returned. One pass through the file is called a round. When the file is full, the round's changes are applied to the
+//! database in one transaction. That transaction also stores the number of the next round, so its commit ends the old
+//! round. Opening the journal returns the changes of the current round.
 //!
 //! Records use the framing of [`crate::store::record`]. The `owner` field holds the log's disk id, and the body holds
 //! the changes.
@@ -81,8 +81,8 @@ pub(super) fn make(file: &impl StorageBackend, bytes: u64) -> io::Result<()> {
 }
 
 impl Journal {
-    /// Opens the journal and recovers the records of pass number `round`, which are not in the database yet.
-    /// [`Self::changes`] returns their changes.
+    /// Opens the journal and recovers the records of the given `round` (one pass through the file). These records are
+    /// not in the database yet. [`Self::changes`] returns their changes.
     pub fn open(file: Backend, mark: Backend, disk: DiskId, round: u64) -> Result<Self, Failure> {
         let io = |error| Failure::Redb(redb::Error::Io(error));
         let len = usize::try_from(file.len().map_err(io)?).unwrap_or(0) / BLOCK * BLOCK;

@@ -90,8 +90,8 @@ impl OpenLog {
         self.marks.first..next(self.marks.last)
     }
 
-    /// Reads the entries in `range`, while the writer is not running yet. Returns at most [`READ_BYTES_MAX`] bytes of
-    /// entries, but at least one entry.
+    /// Reads the entries in `range`. This is for use before the writer is started. Returns at most [`READ_BYTES_MAX`]
+    /// bytes of entries, but at least one entry.
     pub fn read(&self, range: Range<u64>) -> Result<Vec<LogEntry>, StoreError> {
         self.db.read(range, READ_BYTES_MAX).expect("only its thread takes the database away")
     }
@@ -145,8 +145,8 @@ struct State {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
-    /// Index of the first entry, or the next index to append if the log is empty. Comparing log indexes,
-    /// `purged < first <= last + 1` always holds.
+    /// Index of the first entry, or the next index to append if the log is empty. The indexes always satisfy `purged <
+    /// first <= last + 1`.
     first: u64,
     /// The last entry, or the last purged one if the log is empty. `purged <= last`.
     last: Option<LogId>,

@@ -342,7 +342,7 @@ fn work_that_waits_together_is_flushed_together() {
     });
 }
 
-/// A stand-in for the control loop that only maintains the metadata image.
+/// Stands in for the control loop. This function only maintains the metadata image.
 async fn keep_image(mut events: mpsc::Receiver<Event>) {
     let mut image = Image::default();
     while let Some(event) = events.recv().await {

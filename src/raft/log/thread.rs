@@ -91,7 +91,7 @@ pub struct LogWriter {
 /// Counts of the votes and entries in the writer's current batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Contents {
-    /// Number of writes of the Raft vote in the batch.
+    /// Number of writes in the batch that store a Raft vote.
     pub votes: usize,
     /// Number of log entries that the batch appends.
     pub entries: usize,

@@ -30,8 +30,8 @@ pub(super) fn answer(call: Incoming, members: &Members) {
     call.answer(envelope::seal(MEMBERS, members).into());
 }
 
-/// Asks the other founders whether the group exists. Returns the initial members if it has yet to be bootstrapped, or
-/// `None` if it exists and includes this member.
+/// Asks the other founders whether the group exists. If the group has yet to be bootstrapped, returns its initial
+/// members. Returns `None` if the group exists and includes this member.
 pub(super) async fn agree(peers: &Peers, founders: &BTreeMap<NodeId, HostPort>) -> Result<Option<Members>> {
     let (me, mut logged) = (peers.me(), Vec::new());
     let lost = || {

@@ -39,8 +39,8 @@ use crate::store::folder::{Directory, Folder as _};
 const WAITING_MAX: usize = 65_536;
 /// How long a new member may take to catch up.
 const CATCH_UP_MAX: Duration = Duration::from_secs(600);
-/// The cluster id that all Raft stores use. It keeps a store's members from connecting to the nodes of a Highwater
-/// cluster, even if both use the same secret.
+/// The cluster id that every `Store` uses. It keeps the members of an application's Raft group from connecting to
+/// Highwater nodes, even if both use the same secret.
 const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
 /// Schema of the `member` file, which stores the member's id and its last incarnation.
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
@@ -240,7 +240,7 @@ impl Member {
         }
     }
 
-    /// Proposes one entry with `first` and as many of the waiting proposals as fit.
+    /// Proposes one log entry. It holds the proposal `first`, and as many of the waiting proposals as fit.
     fn propose(&mut self, raft: &Raft, first: Proposal) {
         let (mut flight, mut commands, mut bytes) = (Flight::default(), Vec::new(), 0);
         for proposal in std::iter::once(first)

@@ -16,7 +16,7 @@ pub(super) const COMMANDS: Schema = Schema { name: "commands of a Raft store", k
 /// Maximum size of an encoded state in bytes.
 const STATE_BYTES_MAX: usize = 1 << 31;
 
-/// Completion callback of an operation. The value is type-erased, and the handle downcasts it.
+/// The callback that receives an operation's result. The value is type-erased, so the callback must downcast it.
 pub(super) type Done = Box<dyn FnOnce(Result<&mut dyn Any>) + Send>;
 
 pub(super) trait Erased: Any + Send {

@@ -1,4 +1,4 @@
-//! Tests of stores whose members run in this process and talk over the loopback address.
+//! Tests of `Store`. All members of a Raft group run in this process and talk over the loopback address.
 
 use super::*;
 

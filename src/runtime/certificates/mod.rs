@@ -71,7 +71,7 @@ impl Files {
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS never has one"))]
 struct Loaded {
     tls: Arc<ListenerTls>,
-    /// The same certificate, prepared for connections between nodes. `None` if it is not meant for that use.
+    /// The certificate in `tls`, prepared for connections between nodes. `None` if it is not meant for that use.
     #[cfg(feature = "tls")]
     for_peers: Option<Arc<crate::net::tls::Certificate>>,
     /// The certificate's validity period, in seconds since 1970.
@@ -99,7 +99,7 @@ struct Site {
     indexes: Vec<u8>,
     settings: Tls,
     loaded: Loaded,
-    /// The digest of the certificate files in use. A reload detects changes by comparing it with the files on disk.
+    /// The digest of the certificate files in use. A reload hashes the files on disk again, to see if they changed.
     digest: [u8; 32],
     /// Why the last reload failed.
     failure: Option<String>,
@@ -178,13 +178,13 @@ pub(crate) struct Certificates {
     sender: watch::Sender<Vec<Site>>,
     sites: watch::Receiver<Vec<Site>>,
     interval: Duration,
-    /// The digest of the certificate files that the shards last received for each listen address, by address index.
+    /// Maps the index of each listen address to the digest of the certificate files last sent to the shards.
     handed_out: BTreeMap<u8, [u8; 32]>,
 }
 
 impl Certificates {
-    /// Loads the certificates of all listeners. A program that embeds this node can serve its own protocols, and
-    /// `protocols` is their number. The listeners for these protocols use the `security.tls` certificate.
+    /// Loads the certificates of all listeners. `protocols` is the number of custom protocols that an embedding program
+    /// serves. Their listeners use the `security.tls` certificate.
     pub fn load(config: &Config, protocols: usize) -> Result<Self, String> {
         let (shared, all) = (&config.security.tls, listeners::of_sessions(config));
         let mut sites = Vec::new();
@@ -214,7 +214,7 @@ impl Certificates {
         Ok(Self { sender, sites, interval: shared.reload_interval, handed_out: BTreeMap::new() })
     }
 
-    /// Returns a function that gives the admin port's current certificate, if it has one.
+    /// Returns a function that gives the admin port's current certificate, or `None` if the port has no certificate.
     #[cfg(feature = "metrics")]
     pub fn of_admin(&self) -> impl Fn() -> Option<Arc<ListenerTls>> + use<> {
         let sites = self.sites.clone();

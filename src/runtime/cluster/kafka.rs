@@ -27,7 +27,7 @@ pub(crate) type NodeClient = Client<Box<dyn Transport>>;
 pub enum KafkaRoute {
     /// An open, authenticated connection.
     Stream(KafkaStream),
-    /// The node's plaintext client port. This is the fallback if the node's release lacks internal Kafka connections.
+    /// The node's plaintext client port. It is used if the node runs a release without internal Kafka connections.
     Port(Endpoint),
     /// The node cannot be reached. The field gives the reason.
     Failed(String),

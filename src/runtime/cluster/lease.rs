@@ -24,7 +24,7 @@ pub(super) struct Leases {
     /// Timeout of a lease request, equal to the lease duration. A lease starts when it is requested, so a response
     /// after this timeout could only grant an expired lease.
     answer_time_max: Duration,
-    /// Counts this node's in-flight lease requests.
+    /// The count of this node's in-flight lease requests.
     asked: Slots,
     /// Lease requests from other nodes that await a response.
     calls: BTreeMap<LeaseId, Incoming>,
@@ -47,7 +47,8 @@ impl Cluster {
         Some(Input::RenewLease { standing: standing.filter(|_| status.leader == Some(me)) })
     }
 
-    /// Requests a lease from the metadata leader. If the request is refused or times out, the current lease runs out.
+    /// Requests a lease from the metadata leader. If the request is refused or times out, the current lease is not
+    /// extended.
     pub fn ask_for_lease(&self, leader: NodeId, asking: &Asking, asked: Instant) {
         let (State::Running(running), Some(peers)) = (&self.state, &self.peers) else { return };
         let Some(slot) = running.leases.asked.take(ASKED_MAX) else { return };

@@ -435,7 +435,8 @@ impl Members {
 /// because a member that has just joined may not have answered yet.
 const SILENT_LOOKS: u32 = 8;
 
-/// Counts the checks that found each member unresponsive, so that an outage and its end are each logged once.
+/// Counts, for each member, how many checks in a row have found it unresponsive. The count ensures that an outage and
+/// its end are each logged once.
 #[derive(Default)]
 struct Silences(BTreeMap<NodeId, u32>);
 
@@ -470,12 +471,12 @@ impl Silences {
     }
 }
 
-/// Estimates the length of a peer's silence, if the peer has not responded in this term. `leading` is the time since
-/// this node became the leader, and is the result for most peers.
+/// Estimates how long a peer has been silent, if it has not responded in this term. For most peers the result is
+/// `leading`, the time since this node became the leader. For these peers, pass the same value as `led`.
 ///
-/// `led` equals `leading`, unless the peer is the previous leader. Then `led` is the age of the peer's last message, so
-/// its silence before this term counts too. That extra time is capped at `patience`, the minimum election timeout.
-/// Without the cap, the previous leader would have no time to respond after a long leaderless period.
+/// For the previous leader, `led` is the age of its last message, so that its silence before this term counts too. That
+/// extra time is capped at `patience`, the minimum election timeout. Without the cap, the previous leader would have no
+/// time to respond after a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

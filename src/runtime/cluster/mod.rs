@@ -398,7 +398,7 @@ impl Cluster {
     ///
     /// Call this periodically. Also call it as soon as the metadata leader changes, for two reasons:
     /// - The lease from the old leader must be renewed before it expires.
-    /// - The new leader may already know that its predecessor is dead, and can act on that at once.
+    /// - The new leader may already know that the old one is dead, and can then handle the failure at once.
     pub fn look_and_renew(&mut self, image: &Image) -> Vec<Effect> {
         let mut effects = self.look(image);
         effects.extend(self.renew_lease().map(Effect::Input));

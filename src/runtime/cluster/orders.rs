@@ -20,7 +20,7 @@ const ORDER_TIME_MAX: Duration = Duration::from_secs(20);
 pub struct Order {
     /// The order, in the program's own format.
     pub body: Bytes,
-    /// Receives the program's answer, or the reason why the order did not reach it.
+    /// Receives the main thread's answer, or the reason why the order did not reach that thread.
     pub reply: oneshot::Sender<Result<Bytes, String>>,
 }
 

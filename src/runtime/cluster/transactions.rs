@@ -20,8 +20,8 @@ const RESULT: Schema = Schema { name: "answer about a transaction", kind: 0x0351
 /// Timeout of a transaction call to another node. The receiving node times out slightly earlier.
 const CALL_TIME_MAX: Duration = Duration::from_secs(6);
 
-/// Maximum number of transaction calls in flight to one node. The limit applies once to markers and once to all other
-/// requests. It keeps transaction calls from crowding out Raft calls. Calls over the limit fail and are retried.
+/// Maximum number of transaction calls in flight to one node. Markers are counted separately from all other requests.
+/// The limit keeps transaction calls from crowding out Raft calls. Calls over the limit fail and are retried.
 const CALLS_MAX: usize = 256;
 
 impl Cluster {

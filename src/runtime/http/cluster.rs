@@ -168,8 +168,8 @@ mod tests {
 
     use super::*;
 
-    /// Sends one request from `client` to a node that accepts every
-    /// change. Returns the response and the change that the node got.
+    /// Sends one request from `client` to a fake node. The node accepts every change except the removal of node 8 or 9.
+    /// Returns the response's status and body, and the change that reached the node, if any.
     async fn send(
         client: &str,
         path: &str,

@@ -27,7 +27,7 @@ use crate::metadata::image::Image;
 const HANDSHAKE_RECORD: u8 = 22;
 /// A wrong password is refused after this delay, which slows guessing down.
 const REFUSAL_DELAY: Duration = Duration::from_millis(250);
-/// The paths that anyone may read without a login, like the health checks. The list applies in two cases:
+/// The paths, besides the health checks, that anyone may read without a login. The list applies in two cases:
 /// - `admin.access` is `auto`, and the port has neither TLS nor a login. All other paths are for local clients only.
 /// - The port listens on loopback and requires a login by default (see `Guard::is_loopback_login`).
 const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];

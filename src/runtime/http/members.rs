@@ -77,7 +77,7 @@ fn parse(path: &str, body: Zeroizing<Vec<u8>>) -> Result<KeyChange, String> {
     }
 }
 
-/// Renders the members, keys and counters of gossip as JSON.
+/// Renders the gossip state as JSON: its members, keys and counters.
 pub(super) fn render(snapshot: &Snapshot) -> String {
     let Some(gossip) = &snapshot.gossip else {
         let why = snapshot.forming.as_deref().unwrap_or("this node is standalone");

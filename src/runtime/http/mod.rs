@@ -42,13 +42,13 @@ use operations::Operation;
 const CONNECTIONS_MAX: usize = 32;
 /// At the connection limit, a connection that has been idle for this long is closed, so that health probes get through.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(1);
-/// A connection does not count as idle after a response body of more than this many bytes, because a slow client may
-/// still be reading the response.
+/// If a connection's last response body was larger than this many bytes, the connection does not count as idle. A slow
+/// client may still be reading that response.
 const SENT_AT_ONCE_BYTES: u64 = 64 * 1024;
 /// Maximum size of a request's line and headers, in bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
 const HEADERS_MAX: usize = 64;
-/// Time limit for the headers of a request, and for the next request on a connection that is kept open.
+/// Time limit for receiving a request's headers. It also limits how long an open connection waits for its next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for a connection's first byte and its TLS handshake.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(30);

@@ -3,7 +3,7 @@
 //!
 //! | route | body | effect |
 //! |---|---|---|
-//! | `GET /cluster/layout`, `/cluster/moving` | | lists the nodes, and all partitions or only the moving ones |
+//! | `GET /cluster/layout`, `/cluster/moving` | | lists nodes and partitions; the latter lists only moving partitions |
 //! | `/cluster/drain`, `/cluster/undrain` | `{"node": 3}` | marks the node as drained, or clears the mark |
 //! | `/partitions/reassign` | `[{"topic": "t", "partition": 0, "replicas": [1]}]` | starts moves; `null` cancels |
 //! | `/partitions/elect`, `/partitions/elect-unclean` | `[{"topic": "t", "partition": 0}]` | elects leaders |

@@ -67,7 +67,7 @@ impl Issuer {
         }))
     }
 
-    /// Starts the periodic loads.
+    /// Starts a task that loads the issuer's keys at once, and reloads them periodically.
     pub fn start(self) -> Rc<Self> {
         let issuer = Rc::new(self);
         let own = Rc::clone(&issuer);

@@ -1,5 +1,5 @@
-//! Verifies JSON Web Tokens (RFC 7519) that are signed with RS256 or ES256, against a key set (RFC 7517). This code is
-//! pure.
+//! Verifies JSON Web Tokens (RFC 7519) that are signed with RS256 or ES256, against a key set (RFC 7517). This code
+//! does no I/O.
 
 use std::time::Duration;
 

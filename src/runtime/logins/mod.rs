@@ -60,7 +60,8 @@ impl LoginSetup {
     /// Reads the initial user's file and the OAuth key file, if configured.
     ///
     /// The node later proposes to create the initial user. It does so at every start, because its stored metadata may
-    /// be too stale to show whether that user is needed. The proposal has no effect if the user is not needed.
+    /// be too stale to show whether the cluster still lacks an initial user. If the cluster does not lack one, the
+    /// proposal has no effect.
     pub fn read(config: &Config, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
         let clients = &config.security.clients;
         let file = clients.first_user_file.as_deref();
@@ -96,7 +97,7 @@ fn first_user(path: &Path, superusers: &BTreeSet<String>) -> Result<SecurityChan
 /// Identifies the client session that waits for the result of a login check.
 pub(super) type Asker = (ShardId, ConnId, Token);
 
-/// The checks in progress.
+/// The login checks in progress.
 pub(super) struct Logins {
     checker: Rc<Checker>,
     checks: JoinSet<(Asker, Verdict)>,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Timeout of one update.
+/// Timeout of one update, such as a reload of a token issuer's keys.
 const TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of callers that wait for an update; further callers fail at once. The limit keeps waiters from
 /// crowding out logins that need no update.
@@ -16,7 +16,7 @@ pub(super) struct Refresh {
     /// Minimum time between the beginnings of two updates.
     gap: Duration,
     waiters: Semaphore,
-    /// When the last update began, and its result.
+    /// The start time and the result of the last update that `run` performed.
     last: Mutex<Option<(Instant, Result<(), String>)>>,
 }
 

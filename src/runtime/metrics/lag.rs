@@ -41,8 +41,9 @@ pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
     replicas.filter(|r| is_in_sync(r.partition)).map(|r| (r.partition, r.high_watermark.0)).collect()
 }
 
-/// Returns the high watermarks needed to compute consumer lag. Uses local in-sync replicas where possible, and asks the
-/// leaders of the remaining partitions that have committed offsets. A partition is omitted if its leader times out.
+/// Returns the high watermarks needed to compute consumer lag. They come from local in-sync replicas where possible.
+/// For any other partition with a committed offset, the leader is asked. A partition is omitted if its leader times
+/// out.
 pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>) -> HighWatermarks {
     let (image, mut known) = (&*snapshot.image, local(snapshot));
     let mut missing: BTreeMap<NodeId, Partitions<'_>> = BTreeMap::new();

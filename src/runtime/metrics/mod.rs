@@ -336,8 +336,8 @@ const PARTITION: [Family<PartitionStats>; 3] = [
     gauge("partition_log_end_offset", "The offset of the next record.", |p| p.log_end.0),
 ];
 
-/// Renders all metric families without contacting other nodes. A group's lag on a topic is reported only if this node
-/// has an in-sync replica of every partition for which the group has committed an offset.
+/// Renders all metric families without contacting other nodes. A group's lag on a topic is therefore not always
+/// reported. This node needs an in-sync replica of each of the topic's partitions in which the group has an offset.
 pub(crate) fn render_now(snapshot: &Snapshot) -> String {
     render(snapshot, &ProcessStats::read()) + &lag::render(snapshot, &lag::local(snapshot))
 }
@@ -604,14 +604,14 @@ impl Exposition {
         self.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
     }
 
-    /// Writes the name, kind and help text of a family from a table, and returns the full name of the family.
+    /// Writes the name, kind and help text of a metric family. Returns the name with its `highwater_` prefix.
     fn head<S>(&mut self, family: &Family<S>) -> String {
         let name = format!("highwater_{}", family.name);
         self.family(&name, family.kind, family.help);
         name
     }
 
-    /// Writes families that have a single sample each.
+    /// Writes metric families that have no labels, and so only one sample each.
     fn whole<S>(&mut self, families: &[Family<S>], source: &S) {
         for family in families {
             let name = self.head(family);

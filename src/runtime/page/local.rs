@@ -1,4 +1,4 @@
-//! Answers admin page queries about this node. The page may be served by this node or by another node.
+//! Answers the admin page's queries about this node. A query may come from a page that another node serves.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,9 +20,10 @@ use crate::runtime::{Command, ask};
 
 /// Maximum number of queries in progress. Further ones are refused.
 const QUERIES_MAX: usize = 64;
-/// Limit on the committed offsets in one answer. Once it is reached, further groups are listed without offsets.
+/// Limit on the number of committed offsets in one answer. Once it is reached, further groups are listed without
+/// offsets.
 const OFFSETS_MAX: usize = 20_000;
-/// Maximum number of messages in one answer.
+/// Maximum number of a topic's messages (records) in one answer.
 const MESSAGES_MAX: u64 = 50;
 /// Maximum number of partitions to read when a query asks for the messages of a whole topic.
 const EXCERPTS_MAX: usize = 8;

@@ -1,4 +1,4 @@
-//! The overview: all nodes with their figures, and what is wrong with the cluster.
+//! The admin page's overview, which shows all nodes with their statistics, and any problems of the cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -26,7 +26,7 @@ pub enum State {
     #[default]
     Up,
     Drained,
-    /// The node answers, but is fenced.
+    /// The node answers, but is not serving yet because it is still fenced.
     Starting,
     Stopping,
     /// The node does not answer, but is not fenced yet.

@@ -53,13 +53,13 @@ pub struct CoreFigures {
     pub replicas: usize,
     pub size_bytes: u64,
     pub damaged_batches: u64,
-    /// Rate of records from producers.
+    /// Records appended by producers per second.
     pub records_in: f32,
-    /// Rate of bytes from producers.
+    /// Bytes appended by producers per second.
     pub bytes_in: f32,
-    /// Rate of bytes to consumers.
+    /// Bytes read by consumers per second.
     pub bytes_out: f32,
-    /// Rate of bytes appended to the logs of both leader and follower replicas.
+    /// Bytes appended per second to the logs of both leader and follower replicas.
     pub bytes_written: f32,
     /// Median time from the arrival of an append until the high watermark passes it. Only sampled appends count.
     pub ack_us: Option<u64>,
@@ -70,7 +70,7 @@ pub struct StreamFigures {
     /// The shard at the leader's end of this replication stream.
     pub shard: ShardId,
     pub to: Stream,
-    /// Rate of record bytes to the follower.
+    /// Record bytes sent to the follower per second.
     pub bytes_out: f32,
 }
 

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use crate::config::HostPort;
 
-/// The pause between lookups while all names resolve. After failures the pause grows, up to [`PAUSE_MAX`].
+/// The pause between lookups if the last lookup resolved every name. After failures it grows, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of addresses that are used for one name.

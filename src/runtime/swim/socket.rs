@@ -20,7 +20,7 @@ const RECEIVE_BYTES: usize = 1 << 20;
 /// A bound socket, which gossip may share with QUIC.
 pub(in crate::runtime) struct Port {
     pub udp: UdpSocket,
-    /// This is set once QUIC shares the socket. Gossip then receives its datagrams from here, not from `udp`.
+    /// This is `Some` if QUIC shares the socket. Gossip then receives its datagrams from here, not from `udp`.
     #[cfg(feature = "quic")]
     shared: Option<Arc<SharedSocket>>,
 }
@@ -54,7 +54,7 @@ pub(super) struct Socket {
 /// Binds a socket for [`super::Swim`]. A socket on the IPv6 wildcard address receives IPv4 as well.
 ///
 /// # Errors
-/// When the operating system refuses, for example because the port is taken.
+/// Fails if the operating system refuses, for example because the port is taken.
 pub fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
     let socket = socket2::Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
     if addr.is_ipv6() {

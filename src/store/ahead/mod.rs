@@ -148,8 +148,8 @@ impl<B: StorageBackend> Ahead<B> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a new round at offset 0 of the write-ahead file. All earlier changes must already be durable in the
-    /// database file.
+    /// Starts a new round, that is, a new pass over the write-ahead file from offset 0. All earlier changes must
+    /// already be durable in the database file.
     fn begin_round(&self, state: &mut State) -> io::Result<()> {
         // The new number is higher than that of every round in the file, even of rounds that were cut off.
         state.round = state.round.wrapping_add(1);
@@ -187,9 +187,9 @@ impl<B: StorageBackend> Ahead<B> {
 /// Replays the last round (pass through the write-ahead file) into the database file.
 ///
 /// # Errors
-/// When a flushed record is unreadable. Each round begins with an empty record, which overwrites that of the previous
-/// round. It is too small to be torn by a power failure, so one of the two must be intact. An unreadable first record
-/// therefore counts as damage.
+/// When a flushed record is unreadable. An unreadable first record always counts as damage. Each round begins by
+/// overwriting that record with a new empty one. This write is too small to be torn by a power failure, so either the
+/// old record or the new one must be intact.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

@@ -33,8 +33,8 @@ pub(crate) struct Hello {
     /// Nonces of the pending join requests, oldest first.
     asked: Vec<u128>,
     due: Option<Instant>,
-    /// The sequence number of the last datagram sent to any peer process that has no session yet. A new session counts
-    /// on from here, so that its peer never sees a number twice.
+    /// The sequence number of the last datagram sent to any peer process that has no session yet. A new session
+    /// continues the numbering from this value, so that its peer never sees a number twice.
     number: u64,
     nonces: u64,
     greeted: Vec<Greeted>,

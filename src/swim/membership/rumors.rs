@@ -60,8 +60,8 @@ impl Allowance {
     }
 }
 
-/// Tracks what one datagram's updates have caused so far: how many new members they announced, whether they accused the
-/// local member, and whether the local member has asked the sender for a member's record.
+/// Tracks what one datagram's updates have caused so far: how many new members they announced, whether they claimed
+/// that the local member is not alive, and whether the local member has asked the sender for a member's record.
 #[derive(Default)]
 struct Effects {
     new_members: usize,
@@ -496,8 +496,8 @@ impl Membership {
         self.gossip_due = Some(now + self.config.gossip_interval);
     }
 
-    /// Piggybacks membership updates on the datagram: first any accusation against the receiver, then the updates that
-    /// were sent least often.
+    /// Piggybacks membership updates on the datagram. If the receiver is suspected or declared dead, that update comes
+    /// first. Then come the updates that were sent least often.
     pub(crate) fn add_news(&mut self, peer: Peer, packet: &mut Vec<u8>) {
         let most = self.config.datagram_bytes_max - TAG_BYTES;
         if let Peer::Member(slot) = peer {

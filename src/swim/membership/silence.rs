@@ -20,7 +20,7 @@ const USUAL_INTERVALS: u32 = 2;
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// Silence before this time has already extended the suspicion deadlines, and must not be counted again.
+    /// The time up to which silence has been added to the suspicion deadlines. Earlier silence must not be added again.
     waited: Instant,
 }
 
@@ -62,7 +62,7 @@ impl Membership {
         self.counts_silence() && heard < then && now < heard + self.usual_silence() + self.longest_silence()
     }
 
-    /// Pauses the suspicion timers while this member receives no datagrams, for a limited time.
+    /// Pauses the suspicion timers while this member receives no datagrams. The length of the pause is limited.
     pub(crate) fn notice_silence(&mut self, now: Instant) {
         if !self.counts_silence() {
             return;

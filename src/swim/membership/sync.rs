@@ -8,7 +8,8 @@
 //! - The initiator requests the records that it lacks, and sends the records that the peer lacks.
 //!
 //! Anti-entropy does not tell the peer which members are dead. If the peer lists a member that the local table marks as
-//! dead, that member is notified directly. It can then refute the claim if it is alive.
+//! dead, the initiator tells that member itself that it is considered dead. If the member is alive, it can then refute
+//! the claim.
 
 use std::time::Duration;
 

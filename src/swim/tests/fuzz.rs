@@ -7,8 +7,8 @@ use super::super::identity::{Id, mix};
 use super::super::wire;
 use super::*;
 
-/// Sends correctly sealed datagrams with invalid bodies to one member. Each body is either random bytes, or a recorded
-/// body with parts changed, cut or duplicated.
+/// Sends datagrams to one member. Each has a valid authentication tag but an invalid body. The body is either random
+/// bytes, or a recorded body with parts changed, cut or duplicated.
 pub fn bodies(seeds: Range<u64>) {
     let mut net = Net::joined(3);
     net.run(Duration::from_secs(1));

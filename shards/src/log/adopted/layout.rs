@@ -41,7 +41,7 @@ pub(super) struct Extent {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
     pub(super) header: SegmentHeader,
-    /// The extents. Together they cover every batch in the virtual segment file, without gaps.
+    /// The extents. Together they cover every batch of the segment, without gaps.
     pub(super) extents: Vec<Extent>,
 }
 
@@ -96,7 +96,8 @@ impl Layout {
         SegmentMeta { base: name.base, end, generation: name.generation, bytes, max_timestamp_ms, begun_ms }
     }
 
-    /// Builds an ordinary sparse index file for the virtual segment file that readers see.
+    /// Builds an ordinary sparse index file. Its positions refer to the view: the batches as readers see them, laid out
+    /// like an ordinary segment.
     pub(super) fn index(&self) -> Bytes {
         let name = &self.header.name;
         let (mut builder, seed) = (IndexBuilder::new(), IndexSeed::of(name));

@@ -37,7 +37,7 @@ impl ChunkScan {
     }
 
     /// Scans `window`, a piece of the file that starts at [`Self::position`]. Calls `found` for each batch that belongs
-    /// to the segment. The range passed to `found` says which bytes of the file hold the batch's whole chunk.
+    /// to the segment. `found` also gets the byte range, in the file, of the journal chunk that contains the batch.
     pub fn scan(
         &mut self,
         mut window: Bytes,

@@ -1,9 +1,9 @@
 //! Presents adopted segments (hard-linked journal files) and their indexes as virtual files in the ordinary format. A
 //! *layout* maps byte ranges of the virtual segment file to the journal file. This module does no I/O.
 //!
-//! The journal file is read in *extents*, which are runs of consecutive chunks. One read request may need several disk
-//! reads. These run one after another, all under the request's `OpNo`. Cached extents never become stale, because
-//! adopted segments are immutable.
+//! The journal file consists of chunks, one per journal write. It is read in *extents*, which are runs of consecutive
+//! chunks. One read request may need several disk reads. These run one after another, all under the request's `OpNo`.
+//! Cached extents never become stale, because adopted segments are immutable.
 //!
 //! If a chunk is damaged, the rest of its extent reads as zeros. Every segment reader reports such zeros as damage.
 
@@ -37,8 +37,9 @@ pub(in crate::log) struct Views {
     reads: Map<OpNo, (ViewRead, Awaited)>,
     /// Recently loaded layouts, oldest first.
     layouts: VecDeque<Arc<Layout>>,
-    /// Recently read extents as `(segment, position in the virtual segment file, frames)`, oldest first. They are
-    /// cached because a sequential read resumes in the extent where the previous read ended.
+    /// Recently read extents as `(segment, position, frames)`, oldest first. The position is in the virtual segment
+    /// file that readers see. Extents are cached because a sequential read resumes in the extent where the previous
+    /// read ended.
     cached: VecDeque<(SegmentName, u64, Bytes)>,
     cached_bytes: usize,
 }
@@ -77,7 +78,7 @@ pub(in crate::log) enum Progress {
 
 impl ViewRead {
     /// Adds `bytes` to the result, trimmed to the requested range. `start` is the position of `bytes` in the virtual
-    /// segment file.
+    /// segment file that readers see, not in the journal file.
     fn take(&mut self, start: u64, bytes: &Bytes) {
         let end = self.end.min(start + bytes.len() as u64);
         if self.position < end {
@@ -104,8 +105,8 @@ impl Views {
         }
     }
 
-    /// Starts `op`. If it reads an adopted segment (a hard-linked journal file) or its index, it is served from the
-    /// virtual file. Any other operation passes through unchanged.
+    /// Starts `op`. A read of an adopted segment (a hard-linked journal file), or of such a segment's index, is served
+    /// from the virtual file. Any other operation passes through unchanged.
     pub fn begin(&mut self, op: DiskOp) -> Progress {
         let DiskOp::Read {
             op: number,

@@ -71,7 +71,7 @@ const VERSION: u32 = 2;
 /// field. Its only purpose is to stop older releases from starting: they would delete an adopted segment as an unknown
 /// file.
 const VERSION_ADOPTED: u32 = 3;
-/// The format version of a checkpoint in which a log has transactions.
+/// The format version that a checkpoint needs if any of its logs has transactions.
 const VERSION_TRANSACTIONS: u32 = 4;
 const HEADER_BYTES: usize = 32;
 /// Size in bytes of a record's fixed-length fields, which precede the varints.
@@ -358,8 +358,8 @@ impl Checkpoint {
     }
 }
 
-/// Verifies the CRC in `bytes[at..at + 4]`. Returns the CRC, or `None` if it is wrong. CRCs are chained: each is
-/// computed with the file's previous CRC in its own place. `before` is that previous CRC.
+/// Verifies the CRC in `bytes[at..at + 4]`. Returns the CRC, or `None` if it is wrong. CRCs are chained: the checksum
+/// covers `bytes` with those four bytes replaced by `before`, the previous CRC in the file.
 fn check(bytes: &[u8], at: usize, before: u32) -> Option<u32> {
     let digest_of = |parts: [&[u8]; 3]| {
         let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);

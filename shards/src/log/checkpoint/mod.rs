@@ -37,8 +37,8 @@ pub struct LogState {
     pub partition: PartitionId,
     /// The segments reflect this log's journal entries up to and including this position, and no later entry.
     pub moved: Lsn,
-    /// The fields `high_watermark`, `epochs`, `producers`, `superseded` and `ledger` reflect this log's journal entries
-    /// up to and including this position. It is never before `moved`.
+    /// A journal position, never before `moved`. This log's entries up to and including this position have been applied
+    /// to `high_watermark`, `epochs`, `producers`, `superseded` and `ledger`.
     pub noted: Lsn,
     /// Log start offset; `start <= end`. It may lie inside the first segment.
     pub start: Offset,

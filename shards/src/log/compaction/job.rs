@@ -77,7 +77,7 @@ enum Phase {
     Remove(Failure),
 }
 
-/// How far a pass has read the segments.
+/// The read position of the current pass over the segments.
 #[derive(Debug)]
 struct Source {
     segment: usize,
@@ -88,7 +88,7 @@ struct Source {
     window: Bytes,
     /// Position in the file at which `window` begins.
     window_at: u64,
-    /// Minimum size of the next reads, in bytes. It grows when a frame does not fit into the read buffer.
+    /// Minimum size of each further disk read, in bytes. It grows when a frame does not fit into the read buffer.
     need: usize,
     /// End offset of the last batch that was read.
     end: Offset,
@@ -112,7 +112,7 @@ struct UnderWay {
     expected: u32,
 }
 
-/// The next step of a pass.
+/// The next step of a pass over the segments.
 enum Next {
     Batch(Frame, Bytes),
     Read { len: usize },
@@ -121,8 +121,8 @@ enum Next {
 }
 
 impl Cleaning {
-    /// Creates a compaction job that has no credit yet. If there is no dirty segment that the job may compact, it ends
-    /// at once with `Outcome::Nothing`.
+    /// Creates a compaction job whose byte budget (its credit) is zero. If there is no dirty segment that it may
+    /// compact, the job ends at once with `Outcome::Nothing`.
     ///
     /// # Panics
     /// If the job's segments overlap or are out of order.
@@ -271,7 +271,7 @@ impl Cleaning {
             && (self.credit <= 0 || self.turn == 0)
     }
 
-    /// Cancels the job: it removes its files and then ends with [`Failure::Cancelled`]. Does
+    /// Cancels the job. The job removes the files that it has created, and then ends with [`Failure::Cancelled`]. Does
     /// nothing if the job has ended or failed already.
     pub fn cancel(&mut self) {
         if self.outcome.is_some() || matches!(self.phase, Phase::Remove(_)) {
@@ -347,7 +347,7 @@ impl Cleaning {
         }
     }
 
-    /// Returns the next step of the current pass. A returned batch shares the read buffer's memory.
+    /// Returns the next step of the current pass over the segments. A returned batch shares the read buffer's memory.
     fn next(&mut self) -> Next {
         let segment = self.source_segment();
         let name = self.name(segment);

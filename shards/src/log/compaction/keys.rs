@@ -1,4 +1,4 @@
-//! Maps each key to the offset of its newest record, in a fixed amount of memory. Pure.
+//! Maps each key to the offset of its newest record, in a fixed amount of memory. This module does no I/O.
 
 use siphasher::sip128::{Hash128, SipHasher13};
 

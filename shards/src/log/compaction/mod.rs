@@ -142,7 +142,7 @@ pub struct Done {
     /// The new segments, ordered by base offset. The list may be shorter than `replaced`, because small segments are
     /// merged. It is empty if no batch is left.
     pub by: Vec<SegmentMeta>,
-    /// Offset up to which the log is now compacted. The dirty part of the next job begins at this offset.
+    /// Offset up to which the log is now compacted. The next job treats the log as dirty from this offset on.
     pub cleaned: Offset,
     /// Size of the replaced segments, in bytes.
     pub bytes_in: u64,
@@ -194,7 +194,7 @@ pub enum Damage {
     /// The segment's header is invalid.
     #[error(transparent)]
     Header(#[from] BadHeader),
-    /// A frame, or the batch in it, is invalid.
+    /// A stored batch, or the frame that wraps it in the segment file, is invalid.
     #[error(transparent)]
     Frame(#[from] BadFrame),
     /// The file ends before the segment's recorded size.

@@ -32,7 +32,7 @@ impl Todo {
         }
     }
 
-    /// Returns the bytes that the operation counts against the compaction's rate limit.
+    /// Returns how many bytes the operation reads or writes. They count against the compaction's rate limit.
     pub fn bytes(&self) -> u64 {
         match self {
             Self::Read { len, .. } => u64::from(*len),
@@ -96,7 +96,7 @@ impl Output {
         self.written + self.buffer.len() as u64
     }
 
-    /// Adds the next batch, which takes up the offsets from `base` up to `end`, exclusive.
+    /// Adds the next batch, which covers the offsets `base..end`.
     pub fn add(&mut self, batch: &[u8], base: Offset, end: Offset, max_timestamp_ms: i64) {
         assert!(base >= self.end, "batches come in order");
         if let Some(entry) = self.builder.add(base, self.position(), max_timestamp_ms) {

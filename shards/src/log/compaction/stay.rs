@@ -1,4 +1,4 @@
-//! Decides which records of a batch compaction keeps, and builds the new batch. This module does no I/O.
+//! Decides which records to keep when a batch is compacted, and builds the new batch. This module does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -24,15 +24,15 @@ pub(super) struct Rule {
     pub batch_bytes_max: usize,
     pub ledger: Ledger,
     pub removes_markers: bool,
-    /// The producers that still need a commit or abort marker in the output. The second pass has kept some of their
-    /// transactional records, so it must also keep the marker when it gets there.
+    /// The producers that still need a commit or abort marker in the output. The second pass has kept some records of
+    /// their current transaction, so it must also keep the marker that ends that transaction.
     pub unmarked: BTreeSet<ProducerId>,
 }
 
 /// What happens to a batch in compaction's second pass, which writes the new segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fate {
-    /// The batch is copied unchanged, because this job has nothing to remove from it or rewrite.
+    /// The batch is copied unchanged, because this job does not need to change anything in it.
     AsItIs,
     /// The batch is replaced with its rewritten form in [`Scratch::batch`]. `records` is the new record count.
     Anew { records: u32 },
@@ -119,7 +119,8 @@ impl Rule {
     /// Decides whether to keep, rewrite or remove the batch in `frame`.
     ///
     /// - `header_stays`: the batch's header must be kept even if all its records are removed.
-    /// - `is_behind_whole`: an earlier batch was copied uncompacted, so older values of any key may remain.
+    /// - `is_behind_whole`: this job could not compact an earlier batch, and copied it whole. That batch may still hold
+    ///   an older value of any key.
     pub fn fate(
         &self,
         frame: &Frame,

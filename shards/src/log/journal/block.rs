@@ -12,14 +12,14 @@ use crate::log::disk::SECTOR;
 
 /// Size of a block in bytes. Only a batch that needs more gets a larger block.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// Minimum free space for starting a new chunk in the current block, in bytes. This avoids undersized chunks. A chunk
-/// whose maximum length is below this value needs only that length to be free.
+/// A new chunk starts in the current block only if this many bytes are free, which avoids undersized chunks. If the
+/// chunk's maximum length is smaller, room for that length is enough.
 const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of full blocks that are kept for reuse. Reuse avoids the page faults of a fresh allocation, which
 /// cost more than copying the batches into the block.
 const USED_MAX: usize = 1024;
-/// Number of blocks above which the reuse pool shrinks. Above it, one unreferenced block is freed each time the current
-/// block is replaced.
+/// The reuse pool shrinks while it holds more blocks than this. Each time the current block is replaced, one block that
+/// is no longer in use is freed.
 const FREE_MAX: usize = 32;
 /// Maximum number of blocks that a search of the reuse pool checks, oldest first. If only the oldest block were
 /// checked, a slow reader could prevent all reuse by holding that block.
@@ -31,7 +31,8 @@ pub(super) struct Blocks {
     current: BytesMut,
     /// Size that was requested for the block `current`, in bytes.
     current_bytes: usize,
-    /// The reuse pool: full blocks, oldest first. Each element is an empty `BytesMut` that keeps its block allocated.
+    /// The used-up blocks that wait to be reused, oldest first. All data has been split off each `BytesMut`, so it is
+    /// empty, but it keeps its block allocated.
     used: VecDeque<BytesMut>,
 }
 
@@ -79,7 +80,7 @@ impl Blocks {
         self.current_bytes = bytes;
     }
 
-    /// Takes an unreferenced block from the reuse pool.
+    /// Takes a block from the reuse pool, if it finds one whose bytes are no longer in use.
     fn take_free(&mut self) -> Option<BytesMut> {
         let asked = self.used.len().min(ASKED_MAX);
         let free = (0..asked).find(|&i| self.used[i].try_reclaim(BLOCK_BYTES + SECTOR))?;

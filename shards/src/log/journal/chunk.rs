@@ -19,7 +19,7 @@
 //! | 16 | 8 | journal id, drawn at random when the journal was created |
 //! | 24 | 8 | file number |
 //! | 32 | 8 | number of the oldest file that was still needed when this header was written |
-//! | 40 | 8 | sequence of the file's first chunk |
+//! | 40 | 8 | sequence number of the file's first chunk |
 //! | 48 | 8 | incarnation of the journal that wrote the header |
 //! | 56 | 8 | zero |
 //!
@@ -31,12 +31,12 @@
 //! | 4 | 4 | CRC-32C of the header with this field zero |
 //! | 8 | 4 | length of all entries together, in bytes |
 //! | 12 | 4 | number of entries |
-//! | 16 | 4 | CRC of the last entry, or the chunk's seed if it has no entries |
+//! | 16 | 4 | CRC of the last entry, or the CRC's initial value (the chunk's seed) if there are no entries |
 //! | 20 | 4 | position of the chunk in the file, in sectors |
 //! | 24 | 8 | journal id |
 //! | 32 | 8 | incarnation of the journal that wrote the chunk |
 //! | 40 | 8 | sequence: number of the chunk in the journal, counted from 1 |
-//! | 48 | 8 | highest sequence that was known durable when this chunk was written |
+//! | 48 | 8 | highest sequence number that was known to be durable when this chunk was written |
 //! | 56 | 8 | file number |
 //!
 //! Entry:
@@ -74,7 +74,7 @@ use crate::ids::{Offset, PartitionId, PartitionIndex, ShardId, TopicId};
 use crate::log::Note;
 use crate::log::disk::{FileNo, SECTOR};
 
-/// Maximum length of a chunk in bytes. The configuration is checked against it.
+/// Maximum length of a chunk in bytes. The journal's configuration must not allow longer chunks.
 pub(super) const CHUNK_BYTES_MAX: u64 = i32::MAX as u64;
 
 pub(in crate::log) const CHUNK_HEADER_BYTES: usize = 64;
@@ -128,8 +128,8 @@ pub(super) struct FileHeader {
     pub oldest: FileNo,
     /// Sequence number of the file's first chunk.
     pub first: u64,
-    /// The journal's incarnation, a number that increases with each restart. This is the value that it had when this
-    /// header and the file's first chunk were written.
+    /// The journal's incarnation when this header and the file's first chunk were written. The incarnation is a number
+    /// that increases with each restart.
     pub incarnation: u64,
 }
 

@@ -43,8 +43,8 @@ pub(super) struct Begun {
 
 #[derive(Debug)]
 pub(super) struct FoundFiles {
-    /// The files numbered `oldest` or higher, with their sizes in bytes. The size of a file past the journal's end can
-    /// differ from the configured size.
+    /// The files numbered `oldest` or higher, with their sizes in bytes. Files that come after the end of the journal
+    /// may not have the configured size.
     pub ready: BTreeMap<FileNo, u64>,
     /// The files in `ready` that hold valid chunks, ordered by number.
     pub begun: Vec<Begun>,
@@ -75,8 +75,9 @@ pub(super) struct Files {
     spares: BTreeMap<FileNo, u64>,
     /// Files that hold chunks but whose headers may not be durable yet, ordered by number.
     announced: VecDeque<Begun>,
-    /// The highest `oldest` in any durable file header. Recovery never starts at an earlier file, even without a
-    /// checkpoint. Only spares with a lower number may be recycled or removed.
+    /// Each file header names the oldest file that was still needed. This is the highest such file number in any
+    /// durable header. Recovery never starts at an earlier file, even without a checkpoint. Only spares with a lower
+    /// number may be recycled or removed.
     free_below: FileNo,
     /// File numbers that may already be taken by an unusable file on disk. A new file with such a number must be
     /// created with [`DiskOp::Prepare`], which replaces an existing file. Recycling would not work: it renames a spare,
@@ -169,8 +170,8 @@ impl Files {
         *self.ready.get_mut(&file).expect("a file is adopted before it is released") = UNUSABLE;
     }
 
-    /// Whether the former journal file `file` can come back as a spare after its segment was deleted. The file's number
-    /// must be unused, and there must be room for another spare.
+    /// Whether the journal can take `file` back as a spare. The file was hard-linked as a segment, and that segment has
+    /// been deleted. The file's number must be unused, and there must be room for another spare.
     pub fn wants_back(&self, file: FileNo) -> bool {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
@@ -290,14 +291,15 @@ impl Files {
         }
     }
 
-    /// Returns the oldest spare below `free_below` for which `suits(spare's size, configured file size)` is true.
+    /// Returns the oldest spare that may be recycled or removed, and that `suits` accepts. `suits` gets the spare's
+    /// size and the configured file size.
     fn free_spare(&self, suits: impl Fn(u64, u64) -> bool) -> Option<FileNo> {
         let mut free = self.spares.range(..self.free_below);
         free.find(|&(_, &bytes)| suits(bytes, self.bytes)).map(|(&file, _)| file)
     }
 
-    /// Returns a spare file to remove. A spare of the wrong size comes first. Otherwise the oldest spare is chosen if
-    /// there are too many spares.
+    /// Returns a spare file to remove. If a spare has the wrong size, that one is chosen. If not, and there are too
+    /// many spares, the oldest is chosen.
     fn surplus(&self) -> Option<FileNo> {
         let misfit = self.free_spare(|bytes, full| bytes != full);
         let is_too_many = self.usable_spares() > self.spares_max;
@@ -318,7 +320,7 @@ impl Files {
         self.again_at.is_some()
     }
 
-    /// Returns when to retry creating `wanted`, or `None` if no retry is pending.
+    /// Returns when to retry creating the file `wanted`, or `None` if no retry is pending.
     pub fn make_again_at(&self, wanted: FileNo) -> Option<Instant> {
         self.again_at.filter(|_| self.making.is_none() && self.way_to_make(wanted).is_some())
     }

@@ -145,9 +145,8 @@ impl Journal {
         }
     }
 
-    /// Returns a chunk sequence number during recovery: all chunks up to that number are known to be durable. A power
-    /// failure before the end of recovery may lose later chunks, even if they were replayed. Returns 0 once recovery
-    /// has ended.
+    /// Returns the sequence number up to which recovery knows all chunks to be durable. A power failure before the end
+    /// of recovery may lose later chunks, even if they were replayed. Returns 0 once recovery has ended.
     pub fn replayed_durably(&self) -> u64 {
         match &self.phase {
             Phase::Recovering(recovery) => recovery.confirmed(),
@@ -310,8 +309,8 @@ impl Journal {
         }
     }
 
-    /// Marks a full file that is about to be hard-linked as a segment. The journal later unlinks the file
-    /// instead of recycling it.
+    /// Records that a full journal file is about to become a segment, through a hard link. The journal later unlinks
+    /// the file instead of recycling it.
     pub(super) fn mark_adopted(&mut self, file: FileNo) {
         self.writer.as_mut().expect("a full file has a writer").files.mark_adopted(file);
     }

@@ -27,8 +27,8 @@
 //! them as torn or damaged.
 //!
 //! A crash can also leave chunks after the end of the log that carry the file's current number. These old chunks stay
-//! on disk but must never be replayed. Three rules ensure this, whatever lies between the log's end and an old chunk
-//! (zeros, leftovers or chunks of earlier incarnations):
+//! on disk but must never be replayed. Zeros, leftovers or chunks of earlier incarnations may lie between the log's
+//! end and an old chunk. In all these cases, three rules keep the old chunk from being replayed:
 //! - Recovery scans everything after the end for the headers of old chunks. It then picks a new incarnation that is
 //!   higher than any in these headers, in the file headers or in the checkpoint.
 //! - The new incarnation first writes an empty chunk at the end, the *barrier*, and writes nothing else until the
@@ -117,11 +117,11 @@ pub(super) struct Recovery {
     /// The log's first file and all later journal files, in order of file number. Each is paired with its size in
     /// bytes.
     files: Vec<(FileNo, u64)>,
-    /// Files before the one in which the log begins, with their sizes in bytes.
+    /// The files that precede the log's first file. Each is paired with its size in bytes.
     spares: Vec<(FileNo, u64)>,
     /// Journal files that have a second hard link, for example as a segment.
     linked: Vec<FileNo>,
-    /// The file in which the log begins. It may be missing.
+    /// The number of the file in which the log begins. That file may be missing from the disk.
     first: FileNo,
     /// Files that hold a chunk of the log.
     begun: Vec<Begun>,

@@ -58,8 +58,8 @@ const LAZY_WRITE_BYTES: usize = 256 * 1024;
 /// already be written. Flush time grows with the amount of data, so larger groups would stall producers longer without
 /// adding throughput.
 const GROUP_CHUNKS: usize = 8;
-/// When no new journal file can be created, this many bytes are reserved at the end of the last file. Topic deletion
-/// and retention use the reserve, because they must write a journal entry before they can free disk space.
+/// Bytes at the end of the last journal file that batches may not use while no further file is ready. The reserve is
+/// for topic deletion and retention, which must write a journal entry before they can free disk space.
 const KEPT_FOR_NOTES: u64 = 256 * 1024;
 /// Delay before retrying a write that failed because the disk was full.
 const ROOM_RETRY: Duration = Duration::from_secs(1);
@@ -71,8 +71,9 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// The position and chunk sequence at which this writer started. A later clean checkpoint replaces both.
-    /// `resume_from` returns this pair if none of the files in use holds a durable chunk.
+    /// The position and chunk sequence at which this writer started. When `release` gets a `Resume::Clean`, it stores
+    /// that position and sequence here. `resume_from` returns the pair if none of the files in use holds a durable
+    /// chunk.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
     /// into the file. At position 0, the file's header has to be written first.
@@ -246,8 +247,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether an entry of `need` bytes fits into the existing journal files and still leaves `kept` bytes free. `fits`
-    /// is `true` if the entry would join the open chunk, and `false` if it would start a new chunk.
+    /// Whether the existing journal files have room for an entry of `need` bytes, with `kept` bytes to spare. Pass
+    /// `true` for `fits` if the entry would join the open chunk, and `false` if it would start a new chunk.
     fn has_place(&self, fits: bool, need: usize, kept: u64) -> bool {
         let (at, len) = match &self.open {
             Some(open) if fits => (open.at, open.len + need),
@@ -258,8 +259,8 @@ impl Writer {
             && (self.files.is_ready(FileNo(at.file.0 + 1)) || end + kept <= self.files.size_of(at.file))
     }
 
-    /// Returns where a new chunk of `len` bytes would be written: after the last chunk if it fits into that file,
-    /// otherwise at position 0 of the next file. A write at position 0 begins with the file header.
+    /// Returns where a new chunk of `len` bytes would be written. It goes after the last chunk if that file has room,
+    /// and otherwise at position 0 of the next file. A write at position 0 begins with the file header.
     fn place(&self, len: usize) -> LogPosition {
         let mut at = self.next;
         if let Some(open) = &self.open {
@@ -372,8 +373,8 @@ impl Writer {
         GROUP_CHUNKS * self.config.chunk_bytes_max
     }
 
-    /// Returns the sequence of the chunk at which the total size of `chunks`, counted from the oldest, reaches `bytes`.
-    /// Returns `u64::MAX` if the total stays below `bytes`.
+    /// Adds up the sizes of `chunks`, oldest first, until the total reaches `bytes`. Returns the sequence number of the
+    /// last chunk added, or `u64::MAX` if the total stays below `bytes`.
     fn last_within(&self, bytes: usize) -> u64 {
         let mut sum = 0;
         let last = self.chunks.iter().find(|chunk| {
@@ -448,7 +449,7 @@ impl Writer {
     }
 
     /// Returns the next sync operation of the current group commit. The group's files are synced one at a time, oldest
-    /// first. Returns `None` if the file whose turn it is still waits for some of the group's writes.
+    /// first. Returns `None` while some of the group's writes to the next file are unfinished.
     fn next_sync(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
         let group = self.group?;
         if self.syncing.is_some() {

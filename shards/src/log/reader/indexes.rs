@@ -80,8 +80,8 @@ impl Indexes {
         }
     }
 
-    /// Whether the index of segment `name` is still being loaded by the load with the serial number `wanted`. The
-    /// number tells the current load from earlier, abandoned ones.
+    /// Whether the load with the serial number `wanted` is still in progress for the index of segment `name`. The
+    /// number distinguishes the current load from earlier, abandoned ones.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
         matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
     }
@@ -141,7 +141,7 @@ impl Indexes {
         true
     }
 
-    /// Removes the index entries of the frames at or after `position`.
+    /// Removes the index entries of the batches at or after byte `position` of the segment.
     pub fn truncate(&mut self, name: SegmentName, position: u64) {
         self.change(name, |known| {
             known.index.truncate(position);

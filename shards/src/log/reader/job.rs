@@ -39,7 +39,7 @@ const AHEAD_BYTES_MIN: u64 = INTERVAL_BYTES;
 pub(super) struct Known {
     /// Number of bytes that a non-urgent sequential job currently fetches per disk read.
     pub read_bytes: u32,
-    /// Number of bytes that an urgent sequential job fetches per disk read.
+    /// Number of bytes that an urgent sequential job fetches per disk read. An urgent job does not yield to writes.
     pub urgent_read_bytes: u32,
     pub windows: Windows,
     pub indexes: Indexes,
@@ -78,7 +78,7 @@ pub(super) struct Job {
     /// A suspect index entry that did not point to a frame with the expected offset. Either the entry is wrong or the
     /// frame is damaged.
     doubted: Option<IndexEntry>,
-    /// How often the scan of the current segment restarted because of a wrong `hint`.
+    /// Number of times that the scan of the current segment restarted because the index entry in `hint` was wrong.
     restarts: u32,
     /// End offset of the previous frame, if it is known.
     end_before: Option<Offset>,
@@ -335,8 +335,8 @@ impl Job {
     }
 
     /// Whether the scan has reached the job's end offset (`below`). The job must not look at later frames, because they
-    /// may be missing during recovery: the file can already be truncated before that truncation is replayed from the
-    /// journal.
+    /// may be missing during recovery. The file may already reflect a truncation that has not been replayed from the
+    /// journal yet.
     fn is_through(&mut self) -> bool {
         let is_through = self.end_before.is_some_and(|end| end >= self.below);
         if is_through && self.batches.is_empty() {

@@ -195,29 +195,29 @@ pub struct Done {
 /// Counters of a reader since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReaderStats {
-    /// Reads and searches that were begun.
+    /// Number of reads and searches that were begun.
     pub reads: u64,
     /// Number of urgent reads, which do not yield to writes.
     pub urgent_reads: u64,
     /// Total size of the returned batches, in bytes.
     pub bytes: u64,
-    /// Disk reads that were issued for segments and indexes, including read-ahead.
+    /// Number of disk reads that were issued for segments and indexes, including read-ahead.
     pub disk_reads: u64,
     /// Number of bytes read from disk.
     pub disk_bytes: u64,
-    /// File ranges that were already cached when a read needed them.
+    /// Number of file ranges that were already cached when a read needed them.
     pub window_hits: u64,
-    /// File ranges that were prefetched.
+    /// Number of file ranges that were prefetched.
     pub ahead_reads: u64,
-    /// File ranges that were prefetched and then used by a reader.
+    /// Number of file ranges that were prefetched and then used by a reader.
     pub ahead_hits: u64,
-    /// Reads that continued where an earlier one had ended.
+    /// Number of reads that continued where an earlier one had ended.
     pub cursor_hits: u64,
-    /// Completed attempts to load an index file, successful or not.
+    /// Number of completed attempts to load an index file, successful or not.
     pub index_loads: u64,
-    /// Indexes that were rebuilt because they were missing or at least partly wrong.
+    /// Number of indexes that were rebuilt because they were missing or at least partly wrong.
     pub index_rebuilds: u64,
-    /// Reads and searches that ended with [`ReadFault::Damaged`].
+    /// Number of reads and searches that ended with [`ReadFault::Damaged`].
     pub damaged_batches: u64,
 }
 

@@ -46,7 +46,7 @@ impl Window {
 pub(super) struct Coming {
     pub serial: u64,
     pub len: u32,
-    /// Whether this is a prefetch. A prefetch is charged to the budget before its read completes.
+    /// Whether this is a prefetch. A prefetch counts against the memory budget even before its read completes.
     pub is_ahead: bool,
     pub is_issued: bool,
     pub waiters: Vec<JobId>,
@@ -70,8 +70,8 @@ type Age = (bool, u64);
 pub(super) enum Found {
     /// A cached window holds the requested bytes. The fields are the window's file position and its contents.
     Here(u64, Bytes),
-    /// A disk read is pending for the window at this place. The window either covers the requested bytes or begins at
-    /// the requested position.
+    /// A disk read is pending that covers the requested bytes, or at least begins at the requested position. The field
+    /// identifies the window that is being read.
     Coming(Place),
     Nothing,
 }
@@ -142,7 +142,7 @@ impl Windows {
     }
 
     /// Registers a pending disk read at `place`, with `job` as its first waiter. Replaces any existing window at
-    /// `place`, since the caller has found that it lacks bytes that `job` needs.
+    /// `place`, because the caller has found that this window lacks bytes that `job` needs.
     pub fn expect(&mut self, place: Place, serial: u64, len: u32, job: JobId) {
         self.remove(place);
         let coming = Coming { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
@@ -252,7 +252,8 @@ impl Windows {
     }
 
     /// Evicts windows until `len` more bytes fit into both the total budget and the share of `partition`. Returns
-    /// `false` if it cannot free enough, for example because the next window to evict is a protected prefetch.
+    /// `false` if it cannot free enough, for example because the next window to evict was prefetched recently and is
+    /// still unread.
     fn make_room(&mut self, partition: PartitionId, len: usize) -> bool {
         let len = charge(len);
         if len > self.log_bytes_max {
@@ -280,7 +281,8 @@ impl Windows {
         true
     }
 
-    /// Tries to evict `window`. Returns `false` if `window` is `None` or is an unread prefetch that is still protected.
+    /// Tries to evict `window`. Returns `false` if `window` is `None`, or if it was prefetched recently and is still
+    /// unread.
     fn give_up(&mut self, window: Option<(Age, Place)>) -> bool {
         let Some((age, place)) = window else { return false };
         let Some(Window::Here(here)) = self.all.get(&place) else {

@@ -261,7 +261,7 @@ impl Index {
         self.before(|e| e.timestamp_before_ms < timestamp_ms)
     }
 
-    /// Returns the `position` of the last entry for which `is` returns `true`, or the position of the first frame if
+    /// Returns the `position` of the last entry that matches the predicate `is`, or the position of the first frame if
     /// there is no such entry. As with `partition_point`, all matching entries must precede all others.
     fn before(&self, is: impl Fn(&IndexEntry) -> bool) -> u64 {
         match self.entries.partition_point(is) {

@@ -72,8 +72,8 @@ pub enum Scanned {
     Frame(Frame),
     /// The scanner is at the end of the segment.
     End,
-    /// The scanner's window ends too early. Continue with a window that begins at [`Scanner::position`] and
-    /// holds at least `need` bytes.
+    /// The window (the part of the segment that is in memory) ends too early. Continue with a window that begins at
+    /// [`Scanner::position`] and holds at least `need` bytes.
     Incomplete {
         /// Minimum size of the next window, in bytes.
         need: usize,

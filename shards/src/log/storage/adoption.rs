@@ -34,7 +34,7 @@ use crate::log::segment::format::SegmentHeader;
 use crate::log::{Lsn, Slot};
 use crate::time::Instant;
 
-/// Maximum number of logs that share one journal file as a segment. Each log's batches must fill at least
+/// Maximum number of logs that may hard-link the same journal file as a segment. Each log's batches must fill at least
 /// `1 / SHARES_MAX` of the file. This limits read amplification: a disk read for one log also fetches the other logs'
 /// batches.
 const SHARES_MAX: u64 = 16;
@@ -54,7 +54,8 @@ pub(super) struct Adoptions {
     /// Sequence number of the last chunk in the most recently filled journal file.
     full: u64,
     /// The recent appends as `(chunk sequence number, log, bytes)`, oldest first. Consecutive appends to the same log
-    /// in the same chunk are merged into one entry. A journal file's entries are removed once that file is full.
+    /// in the same chunk are merged into one entry. When a journal file is full, the entries for its chunks are
+    /// removed.
     appended: VecDeque<(u64, Slot, u64)>,
     /// Logs whose segment writes are suspended until they can link a journal file as a segment.
     waiting: Vec<Slot>,
@@ -75,7 +76,8 @@ pub(super) enum Route {
     /// The batch is copied to a segment, along with the log's later batches. The field is the sequence number of the
     /// last journal chunk to copy from.
     Copy(u64),
-    /// The batch waits until its journal file is full, or until the high watermark advances.
+    /// The batch waits so that its journal file can be hard-linked later. The file must first be full, and the log's
+    /// batches in it must be below the high watermark.
     Wait,
     /// The batch's journal file is hard-linked as a segment. The number is an index into `Adoptions::offers`.
     Adopt(usize),
@@ -111,8 +113,8 @@ fn unmoved_in<'a>(log: &'a Log, file: &FilledFile) -> impl DoubleEndedIterator<I
 }
 
 impl Storage {
-    /// Decides, for each newly filled journal file, which logs may hard-link it as a segment. Also resumes segment
-    /// writes for logs that no longer need to wait for such a file.
+    /// Decides, for each newly filled journal file, which logs may hard-link it as a segment. Also resumes the segment
+    /// writes of logs that have stopped waiting for a journal file to fill.
     pub(super) fn step_adoptions(&mut self, noted: &dyn Noted) {
         while let Some(file) = self.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
             self.offer(file);

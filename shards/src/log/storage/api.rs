@@ -140,7 +140,7 @@ pub struct ReadRequest {
 /// The immediate result of [`super::Storage::read`].
 #[derive(Debug)]
 pub enum Found {
-    /// The batches were in memory. They are complete and in order.
+    /// The batches were in memory. Each is a whole batch, and they are in order.
     Memory(Vec<Bytes>),
     /// The batches must be read from disk. [`StorageEvent::Read`] follows, with the same ticket.
     Later,

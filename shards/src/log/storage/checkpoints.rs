@@ -28,16 +28,16 @@ use crate::time::Instant;
 const LOGS_PER_TURN: usize = 256;
 /// This many segments take about as long to encode as one log, so they count as one extra log towards `LOGS_PER_TURN`.
 const SEGMENTS_AS_LOG: usize = 16;
-/// A shard's checkpoints count as cheap if it has at most this many segments. Such a shard checkpoints twice as often
-/// while it turns journal files into segments with hard links, because those segments need no sync.
+/// A shard with at most this many segments checkpoints twice as often while it hard-links journal files as segments.
+/// Its checkpoints are then cheap: there are few segments to record, and the linked ones need no sync.
 const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on a checkpoint's concurrent syncs while the journal has enough room. The limit is low so that journal writes
 /// do not queue behind the syncs. In a test with 10,000 files, a journal flush took 5 times as long with 32 concurrent
 /// syncs, but only 1.5 times as long with 2.
 const SYNCS_AT_EASE: usize = 2;
 /// Interval between checkpoints when the journal is larger than `checkpoint_bytes` but has almost stopped growing.
-/// Normally, growth triggers the next checkpoint. Without this timer, an idle journal would keep the entries that were
-/// appended during the last checkpoint indefinitely.
+/// Normally, growth triggers the next checkpoint. Without this timer, an idle journal would never release the entries
+/// that were appended during the last checkpoint.
 const REST_MAX: Duration = Duration::from_secs(5);
 /// A checkpoint is forced at most this long after compaction replaces a file, because the old file can be removed only
 /// after a checkpoint.
@@ -206,7 +206,7 @@ impl Checkpoints {
         taken.into_iter().flat_map(|name| [FileName::Segment(name), FileName::Index(name)])
     }
 
-    /// Returns when to force a checkpoint, so that files replaced by compaction can be removed.
+    /// Returns the time at which a checkpoint must be forced, so that files replaced by compaction can be removed.
     fn doom_due(&self) -> Option<Instant> {
         self.doomed_since.filter(|_| !self.doomed.is_empty()).map(|since| since + DOOMED_MAX)
     }

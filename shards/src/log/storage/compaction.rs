@@ -30,8 +30,8 @@ use crate::time::Instant;
 /// Number of bytes that a compaction job may read, decompress and write in one time slice, before it yields the core.
 /// Any overrun is deducted from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// The token bucket that limits the compaction rate holds one second's worth of bytes divided by this number, but at
-/// least `SLICE_BYTES`. That is the largest possible burst.
+/// A token bucket limits the compaction rate. Its capacity, the largest possible burst, is the rate in bytes per second
+/// divided by this number. The capacity is never less than `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
 /// Delay before retrying a compaction that had to wait for the log's last stable offset to advance.
 const AGAIN_MS: i64 = 10_000;
@@ -52,8 +52,8 @@ pub(super) struct Compactions {
     /// Maps a log to the segment in which compaction found corruption. A log is not compacted while it contains that
     /// segment.
     damaged: BTreeMap<Slot, SegmentName>,
-    /// Logs that must wait before their files are changed, either for a compaction to end or for the files it replaced
-    /// to be removed.
+    /// Logs whose files must not be changed yet. Each log waits until its compaction has ended, or until the files that
+    /// the compaction replaced have been removed.
     held: Vec<Slot>,
     bandwidth: Bandwidth,
     /// Whether the running job has already received a byte budget in this event loop iteration.
@@ -192,8 +192,8 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Returns an offset below which compaction has removed all aborted records from the log. A checkpoint that is
-    /// encoded after this call refers to no segment with aborted records below that offset.
+    /// Returns an offset below which compaction has removed all aborted records from the log. In any checkpoint encoded
+    /// after this call, the segments are also free of aborted records below that offset.
     pub fn compacted_before(&self, slot: Slot) -> Offset {
         // A pending truncation may lower `cleaned`.
         let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());
@@ -457,11 +457,11 @@ impl Storage {
         }
     }
 
-    /// Whether applying this journal entry ([`Note`]) removes or truncates segments.
+    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. Such an entry must wait until the
+    /// files that a compaction replaced have been removed.
     ///
-    /// The result is always `true` for a truncation, even one that changes no segment. This makes the truncation wait
-    /// while files that compaction has replaced are being removed. Otherwise a segment created after the truncation
-    /// could get the same name as one of those files.
+    /// The result is always `true` for a truncation, even one that changes no segment. If the truncation did not wait,
+    /// a segment created after it could get the same name as one of those files.
     pub(super) fn changes_segments(&self, slot: Slot, note: Note) -> bool {
         match note {
             Note::Started { start } => {

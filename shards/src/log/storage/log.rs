@@ -1,8 +1,8 @@
-//! The state of one log: its segments, its recent batches in memory,
-//! and the journal entries that are not applied to the segments yet.
+//! The state of one log: its segments, its recent batches in memory, and the journal entries that are not applied to
+//! the segments yet.
 //!
 //! The shard's `Storage` owns each `Log`. A `Log` performs no disk operations: it only tracks pending work and records
-//! the results. An idle log uses memory only for that struct and its list of segments.
+//! the results. An idle log uses memory only for the `Log` struct and its list of segments.
 
 use std::collections::VecDeque;
 
@@ -81,8 +81,9 @@ pub(super) struct Log {
     /// Whether the log was dropped while the journal could not accept the [`Note::Dropped`] entry. Lookups skip such a
     /// log, and the entry is appended later.
     pub is_hidden: bool,
-    /// Number of truncations and deletions ([`Note`]) applied to the log's files. A checkpoint may find a file missing
-    /// when it syncs the log. If this count has changed in the meantime, the file may have been removed on purpose.
+    /// Number of truncations and deletions ([`Note`]) applied to the log's files. A checkpoint saves this count before
+    /// it syncs the log. If a file is then missing and the count has changed, the file may have been removed on
+    /// purpose.
     pub changes: u32,
     /// Number of the last checkpoint that includes the log, or 0 if there is none.
     pub checkpointed: u64,
@@ -103,8 +104,8 @@ pub(super) struct TailBatch {
     pub bytes: Bytes,
 }
 
-/// A journal entry that truncates the log, advances its start offset or deletes it. The entry is not applied to the
-/// segments yet.
+/// A journal entry that is not applied to the segments yet. It truncates the log, advances the log start offset or
+/// deletes the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingNote {
     pub lsn: Lsn,
@@ -113,8 +114,8 @@ pub(super) struct PendingNote {
 
 /// How far the journal has been applied to a log's segments.
 ///
-/// All entries up to `lsn` are applied. A later entry can already have been applied only if it advances the log start
-/// offset; see [`Log::early_start`]. Recovery can safely apply such an entry a second time.
+/// All entries up to `lsn` are applied. Later entries are not, with one exception: an entry that advances the log start
+/// offset may be applied early (see [`Log::early_start`]). Recovery can safely apply such an entry a second time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moved {
     pub lsn: Lsn,
@@ -190,9 +191,9 @@ impl Log {
             && self.cleaned == Offset::ZERO
     }
 
-    /// Whether enough batches have accumulated to write them to a segment: `move_bytes` or the segment size, whichever
-    /// is smaller. Using the segment size lets small segments roll promptly. That matters because only closed segments
-    /// can be compacted or deleted.
+    /// Whether enough batches have accumulated to write them to a segment. The threshold is `move_bytes` or the segment
+    /// size, whichever is smaller, so that small segments roll promptly. That matters because only closed segments can
+    /// be compacted or deleted.
     pub fn is_worth_a_move(&self, move_bytes: u64) -> bool {
         self.unmoved_bytes >= move_bytes.min(u64::from(self.config.segment_bytes))
     }
@@ -236,7 +237,7 @@ impl Log {
         matches!(first.note, Note::Started { start } if start <= self.moved.end).then_some(*first)
     }
 
-    /// Returns the base offset of the oldest batch in memory, or the log end offset if there is none. Reads use the
+    /// Returns the base offset of the oldest batch in memory, or the log end offset if there is none. A read uses the
     /// segments only below this offset. At or above it, the segment files may still hold records that were truncated.
     pub fn tail_base(&self) -> Offset {
         self.tail.front().map_or(self.end, |batch| batch.base)
@@ -259,8 +260,8 @@ impl Log {
         self.tail.push_back(TailBatch { max_timestamp_ms: timestamp_ms.max(before), timestamp_ms, ..batch });
     }
 
-    /// Truncates the log in memory, advances its start offset or deletes it, as `note` says. Returns the size in bytes
-    /// of the removed batches that were not yet written to a segment.
+    /// Applies `note` in memory: truncates the log, advances the log start offset or deletes the log. Returns the size
+    /// in bytes of the removed batches that were not yet written to a segment.
     pub fn note(&mut self, lsn: Lsn, note: Note) -> u64 {
         assert!(lsn >= self.last, "entries of a log ascend");
         self.last = lsn;

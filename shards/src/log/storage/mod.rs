@@ -133,12 +133,12 @@ pub struct Storage {
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
-    /// Queue of segments to delete whose files are hard links to journal files. Each file is handed back to the journal
+    /// Segments that wait to be deleted and are hard links to journal files. Each file is handed back to the journal
     /// for reuse, or else removed. Only the head of the queue has a disk operation in flight.
     returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
-    /// Queue of follow-up disk reads for segments that are hard-linked journal files. The `views` field reads such
-    /// segments, and may need several disk reads for one request.
+    /// Queue of the follow-up disk reads that `views` has asked for. `views` serves reads of segments that are
+    /// hard-linked journal files, and may need several disk reads for one request.
     view_reads: VecDeque<DiskOp>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
     expiries: BTreeSet<(i64, Slot)>,
@@ -168,7 +168,7 @@ enum Stop {
     Dropping,
     /// The journal is being flushed.
     Flushing,
-    /// The remaining entries are being applied to the segments, and a clean checkpoint is being made.
+    /// The remaining journal entries are being applied to the segments, and the final checkpoint is being made.
     Settling,
 }
 

@@ -25,7 +25,7 @@ use crate::log::{Lsn, Note, Slot};
 
 /// Number of bytes per disk read when scanning a segment to find where to truncate it.
 pub(super) const SEEK_BYTES: usize = 256 * 1024;
-/// Normally, the files of at most this many logs are worked on at a time. The limit is low so that the work does not
+/// Normally, at most this many logs have their files updated at a time. The limit is low so that the updates do not
 /// delay urgent operations on the disk or on this core. A higher limit applies during recovery and when segment writes
 /// must catch up.
 const WORKS_AT_EASE: usize = 4;
@@ -63,7 +63,7 @@ impl Storage {
         }
     }
 
-    /// Begins work on the files of as many logs as the limits allow.
+    /// Starts pending file updates, such as segment writes and truncations, for as many logs as the limits allow.
     pub(super) fn begin_works(&mut self, noted: &dyn Noted) {
         if self.no_space_until.is_some() || !self.can_move() {
             return;
@@ -124,7 +124,7 @@ impl Storage {
         }
     }
 
-    /// Begins the next piece of work on a log that has none in progress.
+    /// Begins the next task on a log's files. The log must have no task in progress.
     fn begin(&mut self, slot: Slot, noted: &dyn Noted) {
         while self.begin_one(slot, noted) {}
         self.rekey(slot);

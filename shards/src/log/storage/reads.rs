@@ -30,8 +30,8 @@ struct Pending {
 
 #[derive(Clone, Copy, Debug)]
 enum What {
-    /// The caller asked for batches. Segments are read only below the `Offset`. It is the lower of the request's
-    /// `below` and the first offset that was in memory when the read began.
+    /// The caller asked for batches. The second field is the offset at which reading from segments stops. That offset
+    /// is the lower of the request's `below` and the first offset that was in memory when the read began.
     Read(ReadRequest, Offset),
     Find(Find),
 }

@@ -291,8 +291,8 @@ impl Storage {
         }
     }
 
-    /// Truncates a rebuilt log if its segments overlap the journal. The log then ends where its first batch in the
-    /// journal starts.
+    /// Truncates a log that was rebuilt from its segments, if they overlap the journal. Afterwards the log ends at the
+    /// offset where the journal's first batch for this log starts.
     ///
     /// Call this for every replayed batch, with the batch's base offset in `base`. Returns `true` for the first batch
     /// of a rebuilt log. For any other batch, does nothing and returns `false`.
@@ -403,15 +403,15 @@ impl Storage {
         self.events.push_back(StorageEvent::Recovered(Box::new(report)));
     }
 
-    /// Whether a dropped partition may have a folder left over from an earlier run. This is the case unless its log has
-    /// been created again, or its folder is already being removed.
+    /// Whether a dropped partition may have a folder left over from an earlier run. Returns `false` only if the
+    /// partition's log has been created again, or the folder is already being removed.
     fn is_ghost(&self, partition: &PartitionId) -> bool {
         self.slot(*partition).is_none() && !self.removing.contains_key(partition)
     }
 
-    /// Queues a [`Note::Dropped`] for a partition that was deleted before the restart. That note may be missing,
-    /// because the journal may have been full at the time of the deletion. The note is written before any other append.
-    /// Once it is durable, the partition's folder is removed.
+    /// Queues a [`Note::Dropped`] for a partition that was deleted before the restart. The original note may never have
+    /// been written, because the journal may have been full at the time of the deletion. The new note is written before
+    /// any other append. Once it is durable, the partition's folder is removed.
     ///
     /// Without the note, a rebuild after losing the checkpoint would bring the deleted log back. If the partition had
     /// been recreated, the rebuild would also append the new log's entries to the deleted log.
@@ -445,8 +445,9 @@ impl Storage {
         self.flushed = self.flushed.max(sealed);
     }
 
-    /// Returns each log that has an offset gap, with the offset to truncate it to, and reports the damage as an error.
-    /// If the configuration does not allow losing records, stops the shard with a fatal error and returns `None`.
+    /// Returns each log that has an offset gap, with the offset to truncate it to. Emits an error message for each. If
+    /// the configuration does not allow losing records, a gap instead stops the shard with a fatal error, and the
+    /// result is `None`.
     fn judge(&mut self, holes: &BTreeMap<Slot, Vec<Hole>>) -> Option<Vec<(Slot, Offset)>> {
         let mut damaged = Vec::new();
         for (&slot, holes) in holes {

@@ -18,7 +18,8 @@ use crate::time::Instant;
 const AGAIN_MS: i64 = 10_000;
 
 /// Timestamps that are ahead of the clock by more than this are ignored. A producer may send microseconds instead of
-/// milliseconds. Without this limit, the segment with its records would never expire, nor would any later segment.
+/// milliseconds, which dates its records far in the future. Without this limit, the segment that holds such a record
+/// would never expire, nor would any later segment.
 const AHEAD_MS_MAX: i64 = 60 * 60 * 1000;
 
 /// The current monotonic and wall-clock times. Both are needed, because the wall clock may be set while the node runs.

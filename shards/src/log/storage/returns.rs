@@ -13,7 +13,7 @@ use super::{Storage, UnderWay};
 use crate::log::Slot;
 use crate::log::disk::{DiskEvent, DiskOp, FileName, FileNo, SECTOR, SegmentName};
 
-/// The current step in returning a deleted segment's file to the journal.
+/// The file of a deleted segment is given back to the journal in steps. This is the current step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ReturnStep {
     ReadHeader,

@@ -358,7 +358,7 @@ impl Storage {
     }
 
     /// Whether a pending truncation or deletion ([`Note`]) removes the records just before `end`. If so, those records
-    /// may already be missing from the files: the node may have applied that `Note` once already, before it restarted.
+    /// may be missing from the files already, because the node may have applied the same change before it restarted.
     pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
@@ -375,7 +375,7 @@ impl Storage {
         self.parked.push(slot);
     }
 
-    /// Suspends the work on the log until [`Self::resume_work`] is called.
+    /// Suspends the work on the log's files until [`Self::resume_work`] is called.
     pub(super) fn wait(&mut self, slot: Slot) {
         self.log_mut(slot).expect("the caller found it").work = Some(Box::new(Work::Wait));
         self.rekey(slot);
@@ -493,7 +493,7 @@ impl Storage {
         self.reconsider(slot);
     }
 
-    /// Applies the update `then` to the log's in-memory state. Call this once the changes to the log's files are
+    /// Updates the log's in-memory state as `then` describes. Call this once the changes to the log's files are
     /// complete.
     pub(super) fn amended(&mut self, slot: Slot, then: Then) {
         let is_clean = self.is_clean_start;
@@ -586,7 +586,7 @@ impl Storage {
     }
 
     /// Removes a deleted log from memory, whether or not its folder could be removed. If the folder remains, the log
-    /// may reappear when a later start has no usable checkpoint and rebuilds the logs from their segments.
+    /// may reappear after a restart, if the node has no usable checkpoint and rebuilds the logs from their segments.
     fn on_gone(&mut self, slot: Slot) {
         let _ = self.take_work(slot);
         if let Some(key) = self.log_mut(slot).and_then(|log| log.key.take()) {
@@ -600,9 +600,9 @@ impl Storage {
         self.folder_removed(log.partition);
     }
 
-    /// Resumes the next log that was waiting for the partition's folder to be removed. A partition that was deleted and
-    /// recreated repeatedly can have several old logs, which are removed one at a time. The partition's current log is
-    /// resumed after the last of them.
+    /// Call this when the partition's folder has been removed. It resumes the next log that waits for this. A partition
+    /// that was deleted and recreated repeatedly can have several old logs, which are removed one at a time. The
+    /// partition's current log is resumed after the last of them.
     pub(super) fn folder_removed(&mut self, partition: PartitionId) {
         let Some(removing) = self.removing.get_mut(&partition) else { return };
         removing.logs.pop_front();

@@ -23,7 +23,7 @@ pub(super) enum Work {
     /// Batches are being written to the active segment or to a new one, or their journal file is being
     /// hard-linked as a segment.
     Move(Move),
-    /// The folder is being listed.
+    /// The files in the log's folder are being listed.
     List,
     /// The index of the active segment is being read.
     LoadIndex,
@@ -88,8 +88,8 @@ pub(super) struct Amend {
 pub(super) enum Amendment {
     Remove(FileName),
     Cut(FileName, u64),
-    /// Removes a segment that is a hard-linked journal file. Once no segment links to the file, it returns to the
-    /// journal, which may recycle it.
+    /// Removes a segment that is a hard-linked journal file. Once no segment links to the file, the journal gets the
+    /// file back and may recycle it.
     Return(SegmentName),
     /// Creates an [`end_mark`], an empty file that records where a hard-linked journal file logically ends.
     MarkEnd(SegmentName),
@@ -100,12 +100,12 @@ pub(super) enum Amendment {
 
 /// Parses the name of an *end mark*, or returns `None` if `file` is not one. `bytes` is the file's size.
 ///
-/// A segment that is a hard-linked journal file cannot be physically truncated. Instead, an end mark records where the
-/// segment ends, in case the log must be rebuilt without a checkpoint. The mark is an empty index file, named after the
-/// segment's generation and new end offset.
+/// A segment that is a hard-linked journal file cannot be shortened on disk. If the log is truncated within such a
+/// segment, an end mark records the new end, in case the log must be rebuilt without a checkpoint. The mark is an empty
+/// index file, named after the segment's generation and new end offset.
 ///
-/// Such a segment is truncated only when committed records are lost, as in an unclean election. The mark is kept until
-/// the folder is deleted, because a removed segment may reappear after a crash.
+/// This happens only when committed records are lost, as in an unclean election. The mark is kept until the partition's
+/// folder is deleted, because a removed segment may reappear after a crash.
 pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
     match file {
         FileName::Index(name) if name.is_adopted() && bytes == 0 => Some(name),

@@ -57,7 +57,8 @@ impl Gather {
         }
     }
 
-    /// Whether another frame fits within the limit on parts per vectored write. One part is reserved for `buffer`.
+    /// Whether the write can take another frame without exceeding its limit on parts. One part is reserved for the
+    /// bytes that remain in `buffer` at the end.
     fn has_room(&self) -> bool {
         self.parts.len() + 3 <= PUT_PARTS_MAX
     }
@@ -70,7 +71,7 @@ impl Gather {
     }
 }
 
-/// Returns the write that appends the active segment's pending index entries, before the segment is rolled.
+/// Returns the write that appends the active segment's pending index entries. Call it before the segment is rolled.
 pub(super) fn close_index(log: &Log) -> Option<Put> {
     let IndexState::Known(index) = &log.index else { return None };
     let last = log.segments.last().filter(|_| log.is_growing)?;

@@ -226,7 +226,7 @@ impl InSync {
         self.replicas.iter().any(|r| r.node != self.this)
     }
 
-    /// Whether `node` has already subscribed under a later broker epoch than `registration`.
+    /// Whether the broker epoch `registration` is outdated, because `node` has already subscribed under a newer one.
     pub fn is_stale(&self, node: NodeId, registration: RegistrationEpoch) -> bool {
         self.replicas.iter().any(|r| r.node == node && r.registration > Some(registration))
     }
@@ -354,7 +354,7 @@ impl InSync {
     }
 
     /// If the ISR should change, returns the new ISR and records it as the pending proposal. A replica is added once it
-    /// has reached the offsets that `bar` requires (rule R7). Lagging followers are removed, but only if `lag_max` is
+    /// has reached the threshold offsets in `bar` (rule R7). Lagging followers are removed, but only if `lag_max` is
     /// given.
     pub fn propose_isr(
         &mut self,

@@ -20,7 +20,7 @@ use crate::reactor::mailbox::Doorbell;
 pub struct Relay {
     /// The substitute waker, which writes to the eventfd and is safe to use on other threads.
     foreign: Waker,
-    /// The waker of the waiting task, which never leaves this thread.
+    /// The real waker of the waiting task. This waker never leaves the thread.
     local: Rc<Cell<Option<Waker>>>,
 }
 

@@ -140,7 +140,7 @@ pub(super) struct Conn {
     pub dirty: bool,
     /// The last time at which bytes were received or sent.
     pub moved_at: Instant,
-    /// The process limits its client connections, and each one holds a permit. A peer connection has `None`.
+    /// The permit that counts this connection toward the process's limit on client connections. `None` for a peer.
     pub _place: Option<Place>,
 }
 
@@ -332,7 +332,7 @@ impl Conn {
     ///
     /// Returns the number of bytes to report as sent:
     /// - Without TLS, the bytes that the direct system call wrote.
-    /// - With TLS, the plaintext bytes of all records that were fully sent since the last call.
+    /// - With TLS, the plaintext bytes of all TLS records that were fully sent since the last call.
     pub fn start_send(&mut self, ring: &mut Ring, may_at_once: bool) -> usize {
         let tag = self.tag(Kind::Send);
         let socket = self.socket.as_fd();

@@ -129,10 +129,10 @@ impl<M: Machine> Driver<M> {
     }
 
     /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported after the operations
-    /// are cancelled, and a failure before they are.
+    /// are cancelled. A failure is reported first.
     ///
-    /// Returns whether all operations have ended. If not, the kernel may
-    /// still use this driver's memory, so the driver must not be dropped.
+    /// Returns whether all operations have ended. If not, the kernel may still use this driver's memory, so the driver
+    /// must not be dropped.
     pub fn finish(&mut self, exit: ShardExit, report: impl FnOnce(ShardExit)) -> bool {
         match exit {
             ShardExit::Stopped => {
@@ -330,8 +330,8 @@ impl<M: Machine> Driver<M> {
         unsafe { self.ring.push(opcode::Read::new(fd, count, 8).build(), Tag::EVENTFD) };
     }
 
-    /// Cancels every operation in flight and waits until it has completed, because the
-    /// kernel may use its memory until then. Returns whether all operations have ended.
+    /// Cancels all operations in flight and waits for them to end, because the kernel may use their memory until then.
+    /// The wait is limited to `TEARDOWN_MAX`. Returns whether all operations have ended.
     fn tear_down(&mut self) -> bool {
         let deadline = clock::now() + TEARDOWN_MAX;
         self.listeners.stop(&mut self.ring);

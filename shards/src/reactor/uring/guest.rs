@@ -34,8 +34,8 @@ pub(crate) struct Guest<M: Machine> {
 }
 
 impl<M: Machine> Guest<M> {
-    /// Runs a shard until it ends. The shard awaits `rung()` whenever it yields to the executor. That callback must
-    /// wait until the shard's wake-up eventfd is readable, and then read the eventfd.
+    /// Runs a shard until it ends. The callback `rung` must wait until the shard's wake-up eventfd is readable, and
+    /// then read the eventfd. The shard awaits this callback whenever it yields to the executor.
     pub async fn run(start: Start<M>, rung: impl AsyncFn()) {
         let doorbell = Arc::clone(&start.mail.doorbell);
         let set_up = start.set_up(Sleep::InExecutor).and_then(|resources| {
@@ -101,7 +101,8 @@ impl<M: Machine> Drop for Guest<M> {
     }
 }
 
-/// The io_uring timeouts in flight. They are never cancelled; a stale timeout only costs an idle event loop iteration.
+/// The io_uring timeouts in flight. They are never cancelled. A timeout that is no longer needed only wakes the event
+/// loop once for nothing.
 #[derive(Default)]
 struct Alarms {
     /// The expiry times, in descending order.

@@ -62,7 +62,7 @@ impl Intake {
     }
 
     /// Stops counting the requests that the shard has dropped. Returns the table indexes of the connections that may
-    /// try again.
+    /// now try again to reserve memory.
     pub fn freed(&mut self) -> impl Iterator<Item = u32> + use<> {
         self.delivered.retain(|frame| !frame.is_unique());
         let has_room = self.taken() < self.bytes_max;

@@ -150,8 +150,8 @@ impl<F: Front> Post<F> {
         self.counters.overflowed += u64::from(!self.to_control.overflow.is_empty());
     }
 
-    /// Calls `each` with every received message. One call takes at most a full mailbox from each sender, so that one
-    /// busy sender cannot keep this core from its other work.
+    /// Calls `each` with every received message. Takes no more messages from a sender than its mailbox can hold, so
+    /// that one busy sender cannot keep this core from its other work.
     pub fn drain(&mut self, mut each: impl FnMut(Came<F>)) {
         for ring in &self.from_shards {
             for mail in std::iter::from_fn(|| ring.pop()).take(ring.slots()) {

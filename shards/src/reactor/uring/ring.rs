@@ -1,7 +1,7 @@
 //! One core's io_uring: sets it up for the running kernel, submits operations and reaps their completions.
 //!
-//! A ring belongs to one shard core, and knows nothing of connections or files. Each operation carries a [`Tag`]
-//! that identifies its owner. The owner keeps the operation's memory alive until the last completion was reaped.
+//! A ring belongs to one shard core, and knows nothing of connections or files. Each operation carries a [`Tag`] that
+//! identifies its owner. The owner keeps the operation's memory alive until its last completion has been reaped.
 
 #![expect(unsafe_code, reason = "driver: submission entries carry raw addresses")]
 
@@ -175,7 +175,7 @@ pub fn check_host() -> Result<(), StartError> {
 }
 
 impl Ring {
-    /// Sets up a ring for the calling thread, which alone may use it.
+    /// Sets up a ring. Only the calling thread may use it.
     ///
     /// # Errors
     ///
@@ -206,8 +206,8 @@ impl Ring {
     ///
     /// # Safety
     ///
-    /// All memory that `entry` points to must stay valid until the operation's last completion
-    /// was reaped. Until then, nobody else may touch the memory that the operation writes to.
+    /// All memory that `entry` points to must stay valid until the operation's last completion has been reaped. Until
+    /// then, nobody else may touch the memory that the operation writes to.
     pub unsafe fn push(&mut self, entry: squeue::Entry, tag: Tag) {
         let entry = entry.user_data(tag.to_bits());
         // SAFETY: the caller answers for the entry's memory.

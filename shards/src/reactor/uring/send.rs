@@ -34,10 +34,10 @@ const PARTS_MAX: usize = 1024;
 /// Adjacent parts of fewer bytes than this are coalesced.
 const SMALL: usize = 4096;
 
-/// Maximum size of a coalesced part, in bytes.
+/// Small parts are copied together into one buffer. This is the maximum size of that buffer, in bytes.
 const RUN: usize = 64 * 1024;
 
-/// The largest number of bytes that are sent immediately by a system call. Larger sends go through io_uring: they
+/// A send of up to this many bytes may bypass io_uring and be made at once. Larger sends go through io_uring: they
 /// often fill the socket, and the extra event loop iteration is cheap compared with copying the data.
 const AT_ONCE_MAX: usize = 16 * 1024;
 
@@ -103,8 +103,8 @@ impl SendQueue {
         taken
     }
 
-    /// Sends the parts in `flying` by a system call. Returns the number of bytes that the kernel accepted. On an
-    /// error it returns 0, and the following io_uring send reports the error.
+    /// Sends the parts in `flying` directly, without io_uring. Returns the number of bytes that the kernel accepted. On
+    /// an error it returns 0, and the following io_uring send reports the error.
     fn send_now(&mut self, socket: BorrowedFd<'_>) -> usize {
         let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
         let fd = socket.as_raw_fd();
@@ -265,7 +265,7 @@ mod tests {
             Self::of(near.into(), far.into())
         }
 
-        /// Makes a TCP connection over loopback, where a nearly full socket may accept only a part of a send.
+        /// Makes a TCP connection over loopback. A TCP socket that is nearly full may accept only a part of a send.
         fn tcp() -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

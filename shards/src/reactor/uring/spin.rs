@@ -31,9 +31,9 @@ pub enum Spin {
 }
 
 const BUDGET: Duration = Duration::from_micros(50);
-/// The lowest value of `Spinner::price`.
+/// The fewest credits that a core can be required to have before it spins; see `Spinner::price`.
 const PRICE_MIN: u16 = 4;
-/// The highest value of `Spinner::price`.
+/// The most credits that a core can be required to have before it spins; see `Spinner::price`.
 const PRICE_MAX: u16 = 1024;
 
 /// The thread counts as preempted if two consecutive clock readings are further apart than this.
@@ -47,9 +47,10 @@ pub(super) struct Spinner {
     spin: Spin,
     /// Whether the process has more cores than shards. If not, `Spin::Auto` never spins.
     spare_core: bool,
-    /// The core's credits, at most `price`. A park shorter than `BUDGET` adds one, and any other park removes one.
+    /// The credits that the core has earned toward spinning, at most `price`. It gains one each time it parks for less
+    /// than `BUDGET`, and loses one for any other park.
     credit: u16,
-    /// With `Spin::Auto`, the core spins only while it has this many credits.
+    /// The value that `credit` must have for the core to spin with `Spin::Auto`.
     price: u16,
     paused_until: Instant,
     pub spins: u64,

@@ -1,8 +1,8 @@
 //! The thread of one shard: it pins itself, sets the shard up, waits until all shards are set up, and runs the loop
 //! until the shard stops.
 //!
-//! All memory of the shard is allocated on this thread after it was pinned, so that the memory is local to the core's
-//! NUMA node.
+//! This thread pins itself before it allocates any of the shard's memory, so that all of that memory is local to the
+//! core's NUMA node.
 
 use std::mem::ManuallyDrop;
 use std::os::fd::{OwnedFd, RawFd};

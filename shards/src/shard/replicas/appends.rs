@@ -276,7 +276,8 @@ impl Replicas {
         }
     }
 
-    /// Wakes the pending fetch requests, because this replica may no longer serve them.
+    /// Wakes the pending fetch requests. Call this when the replica loses its leadership or its lease, because it might
+    /// be unable to serve them from then on.
     pub fn wake_watchers(&mut self, slot: Slot) {
         let Some(partition) = self.partitions.get_mut(slot) else { return };
         for to in partition.waiters.take_watches() {

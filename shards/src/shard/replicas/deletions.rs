@@ -53,8 +53,8 @@ impl Replicas {
         self.finish_deletions();
     }
 
-    /// Answers the deletions that are durable on this node and known to every in-sync
-    /// follower. If this replica does not lead any more, they are answered with an error.
+    /// Answers each waiting deletion that is durable on this node and known to every in-sync follower. Any deletion for
+    /// a partition that this node no longer leads is answered with an error.
     pub fn finish_deletions(&mut self) {
         if self.deletions.is_empty() {
             return;

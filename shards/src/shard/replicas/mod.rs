@@ -74,10 +74,10 @@ pub struct Replicas {
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     excess: Excess,
-    /// The time of the current event loop iteration, and the value that `excess` had when the iteration began.
+    /// The time at which the current event loop iteration began, and the value of the field `excess` at that time.
     ///
-    /// `excess` counts decompressed bytes beyond what an ordinary compression ratio would yield. If `excess` grows too
-    /// much in one iteration, appends that need decompression are refused until the next iteration.
+    /// That field counts decompressed bytes beyond what an ordinary compression ratio would yield. If it grows too much
+    /// in one iteration, appends that need decompression are refused until the next iteration.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,
@@ -91,7 +91,7 @@ pub struct Replicas {
     pub progressed: Vec<Slot>,
     /// Undelivered answers to this shard's sessions.
     pub answers: VecDeque<(ConnId, Token, Answer)>,
-    /// Answers to sessions of other shards.
+    /// The answers that must be sent to sessions on other shards.
     pub mail: VecDeque<(ShardId, ShardMail)>,
     pub stats: ShardStats,
     pub tracer: tracer::Tracer,

@@ -109,7 +109,8 @@ mod tests {
     use super::*;
     use crate::batch::BatchBuilder;
 
-    /// Searches a log that has one batch per timestamp in `log`. Returns `(largest timestamp, number of lookups)`.
+    /// Searches for the largest timestamp in `log`, where each element is the timestamp of one batch. `believed_ms` is
+    /// the upper bound that the search starts from. Returns `(largest timestamp, number of lookups)`.
     fn largest(log: &[i64], believed_ms: i64) -> (Option<i64>, u32) {
         let mut search = Search::largest(believed_ms, Offset(0));
         while let Some(at_ms) = search.question() {

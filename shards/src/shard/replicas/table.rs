@@ -67,8 +67,8 @@ impl Partitions {
         }
     }
 
-    /// Pops the oldest append that a journal flush up to `upto` has made durable, and returns its `(slot, end offset)`.
-    /// Call this until it returns `None`.
+    /// Pops the oldest append if it is now durable, and returns its `(slot, end offset)`. `upto` says how far the
+    /// journal is flushed. Call this until it returns `None`.
     pub fn pop_flushed(&mut self, upto: Marker) -> Option<(Slot, Offset)> {
         let &(marker, slot, end) = self.flushing.front()?;
         if marker > upto {
@@ -78,7 +78,7 @@ impl Partitions {
         Some((slot, end))
     }
 
-    /// Handles a truncation of the log in `slot` to `end`. Lowers the end offsets of its unflushed appends to at most
+    /// Call this when the log in `slot` is truncated. It caps the end offsets of the log's unflushed appends at the new
     /// `end`, so that a later flush does not report truncated records as durable.
     pub fn forget_flushing(&mut self, slot: Slot, end: Offset) {
         for (_, _, flushing) in self.flushing.iter_mut().filter(|(_, s, _)| *s == slot) {

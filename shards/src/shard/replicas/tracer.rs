@@ -23,8 +23,8 @@ pub struct Tracer {
     /// An append is traced only if it is written to the log during `from..until`.
     from: Instant,
     until: Instant,
-    /// The reply address and arrival time of the last append that left the queue. Appends wait in that queue for
-    /// journal space, and this field lets a trace include the wait.
+    /// Appends may wait in a queue for journal space. This is the reply address and arrival time of the last append
+    /// that left that queue. It lets a trace include the wait.
     dequeued: Option<(ReplyTo, Instant)>,
     running: Option<Running>,
     /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.
@@ -101,7 +101,8 @@ impl Tracer {
         }
     }
 
-    /// Notes when the leader has flushed the traced append, and finishes the trace once that append is committed.
+    /// Records the time at which the leader flushed the traced append. Finishes the trace once that append is
+    /// committed.
     pub fn on_progress(&mut self, now: Instant, slot: Slot, partition: &Partition) {
         let Some(running) = self.running.as_mut().filter(|running| running.slot == slot) else { return };
         let elapsed_us = micros(now - running.arrived);
@@ -113,7 +114,7 @@ impl Tracer {
         }
     }
 
-    /// Drops the running trace if it belongs to the replica in `slot`, which no longer leads.
+    /// Drops the running trace if it belongs to the replica in `slot`. Call this when that replica stops leading.
     pub fn abandon(&mut self, slot: Slot) {
         self.running.take_if(|running| running.slot == slot);
     }

@@ -17,23 +17,24 @@ use crate::time::Instant;
 use crate::transaction::ledger::Entry;
 use crate::transaction::{Claim, Producer, Stamp, Verification, Write};
 
-/// Time after which an unanswered verification is requested again.
+/// How long to wait for the transaction coordinator's answer before asking again.
 const RETRY: Duration = Duration::from_millis(200);
-/// The longest time that a batch waits for verification, even if its request has a later deadline.
+/// The longest time that a batch waits for its transaction to be verified, even if its request has a later deadline.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Memory limit for the batches that wait for verification. Further batches are refused with `Overloaded`.
+/// Memory limit for the batches that wait for the coordinator to verify their transaction. Further batches are refused
+/// with `Overloaded`.
 const BYTES_MAX: usize = 64 << 20;
 /// Approximate memory overhead of a waiting batch, excluding its bytes and its transactional id.
 const OVERHEAD_BYTES: usize = 512;
 
-/// The appends that wait for verification.
+/// The appends that wait for the coordinator to verify their transaction.
 #[derive(Debug, Default)]
 pub struct Unverified {
     by_number: BTreeMap<u64, Parked>,
     numbers: BTreeMap<(PartitionId, Producer), u64>,
     last_number: u64,
     bytes: usize,
-    /// Verification requests that have not been sent to the control core yet.
+    /// Requests to verify a transaction, which have not been sent to the control core yet.
     pub requests: Vec<Verification>,
 }
 
@@ -48,8 +49,8 @@ struct Parked {
 }
 
 impl Replicas {
-    /// Returns the operation if it can run now. A transactional append that needs verification is queued instead, and
-    /// the result is `None`.
+    /// Returns the operation if it can run now. A transactional append may have to wait until the coordinator confirms
+    /// that the partition belongs to the transaction. Such an append is queued, and the result is `None`.
     #[inline]
     pub fn verify(&mut self, to: ReplyTo, partition: PartitionId, op: Op) -> Option<Op> {
         match op {
@@ -98,7 +99,8 @@ impl Replicas {
         parked.appends
     }
 
-    /// Applies the coordinator's answer to a verification. Returns the appends to run again, in order.
+    /// Applies the coordinator's answer on whether a partition belongs to a producer's transaction. Returns the appends
+    /// that waited for this answer. The caller must run them again, in order.
     pub fn on_verified(
         &mut self,
         number: u64,
@@ -120,8 +122,8 @@ impl Replicas {
         Some((partition, appends))
     }
 
-    /// Retries an unanswered verification. Fails the waiting appends instead if they have timed out or leadership was
-    /// lost.
+    /// Asks the coordinator again to verify a transaction, because no answer has come. If the waiting appends have
+    /// timed out or leadership was lost, it fails them instead.
     pub(super) fn on_verification_overdue(&mut self, number: u64) {
         let parked = &self.unverified.by_number[&number];
         let error = if self.is_lease_over() || self.leading_epoch(parked.request.partition) != parked.epoch {

@@ -64,7 +64,7 @@ mod tests {
     use crate::log::checkpoint::LogState;
     use crate::time::Instant;
 
-    /// Returns a batch of two records as a log stores it.
+    /// Returns a two-record batch in the form in which a log stores it.
     fn stored(base: u64, epoch: u32) -> Bytes {
         let mut out = BytesMut::new();
         let batch = BatchBuilder::new().record(1, None, None).record(2, None, None).build();

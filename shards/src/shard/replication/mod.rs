@@ -50,13 +50,13 @@ enum Timer {
     Link(NodeId, ShardId),
     /// Retries appending replicated records that the log could not accept.
     Stalled,
-    /// Sends the high watermark updates that are still pending, because no records were sent that could carry them.
+    /// Sends the pending high watermark updates. An update stays pending while there are no records to send it with.
     News,
-    /// Followers outside the ISR may be sent more records.
+    /// Resumes sending records to followers outside the ISR.
     CatchUp,
-    /// Throttled followers may be sent more records.
+    /// Resumes sending records to throttled followers.
     Throttle,
-    /// The ISRs must be checked for followers that lag.
+    /// Checks the ISRs for followers that lag.
     Lag,
 }
 

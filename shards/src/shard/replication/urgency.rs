@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::ids::Offset;
 use crate::time::Instant;
 
-/// The shortest time between two changes of a follower's urgency.
+/// The shortest time between two changes of a follower's catch-up priority (its "urgency").
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The highest catch-up priority. At this level, sixteen times the normal number of bytes may be in flight.
 const URGENCY_MAX: u8 = 4;

@@ -111,7 +111,7 @@ impl Cluster {
         self.tell_nodes();
     }
 
-    /// Sends all shards the nodes' registrations and fencing states.
+    /// Tells every shard which nodes are registered and which are fenced.
     pub fn tell_nodes(&mut self) {
         let peer = |(&node, &epoch): (&NodeId, &RegistrationEpoch)| PeerNode {
             node,

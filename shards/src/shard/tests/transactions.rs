@@ -1,4 +1,5 @@
-//! Tests of transactions in partitions. The test plays the coordinator. The first letter of a record is its key.
+//! Tests of transactions in partitions. The test plays the coordinator. A record's key is the first letter of its
+//! value.
 
 use super::cluster::*;
 use super::*;

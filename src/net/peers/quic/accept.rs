@@ -1,6 +1,6 @@
 //! Accepts QUIC connections and their streams.
 //!
-//! Runs on the control core's thread.
+//! This module runs on the control core's thread.
 
 use std::io;
 use std::net::IpAddr;

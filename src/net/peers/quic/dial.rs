@@ -1,6 +1,6 @@
 //! Opens QUIC connections and streams to the peers that are known to offer QUIC.
 //!
-//! Runs on the control core's thread.
+//! This module runs on the control core's thread.
 
 use std::cell::Cell;
 use std::io;
@@ -53,7 +53,7 @@ pub(super) struct Route {
     blocked_until: Cell<Option<Instant>>,
 }
 
-/// A guard that records on drop whether an attempt to open a stream succeeded. A cancelled attempt counts as a failure.
+/// An attempt to open a stream. Dropping it records the outcome, so a cancelled attempt counts as a failure.
 struct Attempt<'a> {
     quic: &'a Quic,
     route: &'a Rc<Route>,

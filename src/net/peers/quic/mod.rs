@@ -1,8 +1,8 @@
 //! Calls over QUIC: one connection to each peer, with one stream for each class of calls.
 //!
-//! Runs on the control core's thread. A node learns from a handshake over TCP that a peer offers QUIC, and falls back
-//! to TCP whenever QUIC fails. A cluster can therefore switch transports one node at a time. Each stream begins with a
-//! shortened node handshake (see [`crate::auth`]) and then carries the same frames as a TCP connection.
+//! This code runs on the control core's thread. A node learns from a handshake over TCP that a peer offers QUIC, and
+//! falls back to TCP whenever QUIC fails. A cluster can therefore switch transports one node at a time. Each stream
+//! begins with a shortened node handshake (see [`crate::auth`]) and then carries the same frames as a TCP connection.
 //!
 //! The `socket` module shares the UDP port with gossip, and `token` filters out dialers that lack the cluster secret.
 //! `dial` and `accept` implement the two ends of a connection.
@@ -58,8 +58,8 @@ pub(super) struct Quic {
     routes: RefCell<BTreeMap<(String, u16), Rc<Route>>>,
     /// The connections that this node has opened. Closed ones are removed when the next is added.
     dialed: RefCell<Vec<(PeerIdentity, Connection)>>,
-    /// The QUIC server settings. They depend on which cluster secret and which kind of TLS key the connecting node
-    /// uses. Each entry has its own cache of resumable TLS sessions.
+    /// The QUIC server settings, with one entry for each combination of cluster secret and kind of TLS key that
+    /// connecting nodes have used. Each entry has its own cache of resumable TLS sessions.
     servers: RefCell<BTreeMap<Token, Arc<quinn::ServerConfig>>>,
     tasks: [AbortHandle; 2],
 }

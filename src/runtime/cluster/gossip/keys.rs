@@ -77,8 +77,8 @@ pub(super) struct KeyFile {
     path: PathBuf,
     /// SHA-256 of the key that is derived from the cluster's secret.
     origin: [u8; 32],
-    /// The key derived from the cluster secret. Until the file exists, this is the only key in the ring. `None` once
-    /// the file exists.
+    /// The key derived from the cluster secret. Until the key file is first written, the ring has no other key. From
+    /// then on, this field is `None`.
     only: Option<Box<Key>>,
 }
 
@@ -105,7 +105,8 @@ pub(super) enum KeysError {
 }
 
 impl KeyFile {
-    /// Like [`Self::open`], but during a rotation of the cluster secret the ring also holds the second secret's key.
+    /// Like [`Self::open`], but also handles a rotation of the cluster secret. Two secrets are configured during a
+    /// rotation, and the returned keyring then holds keys for both.
     pub(super) fn open_with(
         path: PathBuf,
         cluster: &str,
@@ -185,8 +186,8 @@ impl KeyFile {
         &self.path
     }
 
-    /// Writes the keys of `ring` to the file. If a key was just added to `ring`, the caller must also pass it as `new`,
-    /// because the bytes of the keys are not taken from `ring`.
+    /// Writes the keys of `ring` to the file. `ring` supplies only the key numbers; the bytes come from the keys that
+    /// are already stored. So if a key was just added to `ring`, the caller must also pass it as `new`.
     pub(super) fn keep(&mut self, ring: &Keyring, new: Option<Key>) -> Result<(), KeysError> {
         let mut known = match &self.only {
             Some(only) => vec![Key::clone(only)],
@@ -269,7 +270,7 @@ fn put_hex(out: &mut String, bytes: &[u8; 32]) {
     }
 }
 
-/// Parses the key file. An error is the number of the first wrong line, counted from 1.
+/// Parses the key file. On failure, returns the number of the first invalid line, counted from 1.
 fn parse(bytes: &[u8]) -> Result<Contents, usize> {
     let text = std::str::from_utf8(bytes).map_err(|_| 1_usize)?;
     let text = text.strip_suffix(END).ok_or(text.lines().count().max(1))?;

@@ -1,4 +1,4 @@
-//! Encodes and parses a log's transaction state in a checkpoint. Pure.
+//! Encodes and parses a log's transaction state in a checkpoint. This module is pure.
 //!
 //! The first field, `forgotten`, is a log offset. Aborted transactions that ended before this offset are no longer
 //! tracked. Four lists follow, each preceded by its length:

@@ -42,8 +42,8 @@ impl File {
 #[derive(Clone, Debug)]
 pub struct InFlight {
     pub op: DiskOp,
-    /// The number (`Layer::no`) of the newest completed write at the time this operation was submitted. If this
-    /// operation is a sync, it makes its file's writes up to that number durable.
+    /// Used only if this operation is a sync, which makes its file's writes durable up to this number (`Layer::no`). It
+    /// is the number of the newest write that had completed when the operation was submitted.
     covers: u64,
 }
 
@@ -191,8 +191,9 @@ impl Disk {
         }
     }
 
-    /// Simulates a crash during an unsynced write of `bytes` over the old content, `below`. Returns what is on disk
-    /// afterwards, or `None` if the write is lost. If the write is torn, each sector is new, partly new or still old.
+    /// Simulates a crash during an unsynced write of `bytes`. `below` is the old content that the write replaces.
+    /// Returns what is on disk afterwards, or `None` if the write is lost. If the write is torn, each sector is new,
+    /// partly new or still old.
     fn torn(random: &mut Random, below: &[u8], bytes: &Bytes) -> Option<Bytes> {
         match random.below(4) {
             0 => None,

@@ -75,7 +75,7 @@ pub struct Rig {
     pub saved: Option<Saved>,
     /// Whether the journal will restart without the checkpoint.
     pub is_checkpoint_lost: bool,
-    /// Sequence of the oldest chunk that was not released.
+    /// Sequence number of the oldest chunk that the journal must keep. Older chunks were released for reuse.
     pub released: u64,
     /// Number of bytes read from disk since the last restart.
     pub read_bytes: u64,

@@ -167,8 +167,9 @@ fn script(rig: &mut Rig, done_max: u64, after: &dyn Fn(&mut Rig)) -> bool {
 }
 
 /// Runs `script` repeatedly, with a later crash each time. The first run crashes after 1 disk operation, and each
-/// further run gets `stride` more. Stops once the script finishes before the crash. Returns the last crash point, which
-/// is roughly the script's number of disk operations. The script calls `after` at the end of each of its rounds.
+/// further run crashes `stride` operations later. Stops once the script finishes before the crash. Returns the last
+/// crash point, which is roughly the script's number of disk operations. The script calls `after` at the end of each of
+/// its rounds.
 fn crash_everywhere(seed: u64, stride: u64, after: &dyn Fn(&mut Rig)) -> u64 {
     let mut at = 1;
     loop {
@@ -267,7 +268,7 @@ fn files_of(rig: &Rig, index: u32) -> Vec<FileName> {
 }
 
 /// Returns the segments in the log's folder, including those replaced by compaction. A replaced segment stays on disk
-/// until a checkpoint no longer names it.
+/// until there is a new checkpoint that does not reference it.
 fn segments_on_disk(rig: &Rig, index: u32) -> Vec<SegmentName> {
     let segment = |file| if let FileName::Segment(name) = file { Some(name) } else { None };
     files_of(rig, index).into_iter().filter_map(segment).collect()

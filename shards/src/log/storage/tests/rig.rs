@@ -144,7 +144,7 @@ impl Rig {
         }
     }
 
-    /// Creates a log and completes its recovery.
+    /// Creates a rig and runs the log's recovery to completion.
     pub fn started(seed: u64) -> Self {
         let mut rig = Self::new(seed);
         rig.recover();

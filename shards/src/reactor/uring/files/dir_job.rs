@@ -114,7 +114,7 @@ impl DirJob {
     }
 
     /// Whether this job is background work, which may have to wait in a queue. All other jobs must start at once,
-    /// because they hold up the journal.
+    /// because the journal waits for them.
     pub fn is_slow(&self) -> bool {
         matches!(self.task, Task::SyncFolder { .. } | Task::Remove { .. } | Task::RemoveFolder { .. })
     }

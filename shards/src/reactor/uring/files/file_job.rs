@@ -89,7 +89,8 @@ impl FileJob {
         self.is_name_gone |= self.stage != Stage::Act && is_gone(self.file);
     }
 
-    /// Whether this job is background work, which may have to wait in a queue. All jobs except reads are.
+    /// Whether this job is background work, which may have to wait in a queue. Every job except a read is background
+    /// work.
     pub fn is_slow(&self) -> bool {
         !matches!(self.act, Act::Read(_))
     }

@@ -42,7 +42,7 @@ pub(super) use partitions::Partitions;
 use prepare::{Prepare, Zeros};
 use read::Read;
 
-/// Maximum size of one write or read, in bytes. A larger request is a bug in the log.
+/// Maximum size of one write or read, in bytes. A larger request is a bug in the caller.
 const TRANSFER_MAX: usize = 1 << 30;
 
 /// Maximum number of background operations in flight. The limit is smaller than [`super::ring::WORKERS_MAX`], so that a
@@ -121,7 +121,7 @@ pub(super) struct Files {
     /// Jobs that wait for the next flush of the `partitions` directory.
     above_next: Vec<u32>,
     stopping: bool,
-    /// Events for the state machine, in the order of completion.
+    /// Events for the shard to handle, in the order of completion.
     pub events: Vec<DiskEvent>,
     pub counters: FileCounters,
     #[cfg(feature = "fault-injection")]

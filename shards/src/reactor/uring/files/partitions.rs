@@ -194,12 +194,13 @@ impl Partitions {
         Some(Flush { file, fd: Rc::clone(&open.fd), changes: open.changes })
     }
 
-    /// Completes a flush that the log requested, and returns the result to report. The result is an error if this
-    /// flush failed, or if an earlier eviction flush of the file failed.
+    /// Completes a flush that the log requested, and returns the result to report. The result is an error if this flush
+    /// failed, or if an earlier eviction flush of the file failed. An eviction flush runs before a dirty file is closed
+    /// because too many files are open ([`Self::next_leaving`]).
     ///
-    /// Returns `None` if this flush succeeded while an eviction flush ([`Self::next_leaving`]) is still in flight. That
-    /// success proves nothing: the kernel reports a failed write only once, possibly to the eviction flush. The caller
-    /// must then flush the file again.
+    /// Returns `None` if this flush succeeded while an eviction flush is still in flight. That success proves nothing:
+    /// the kernel reports a failed write only once, possibly to the eviction flush. The caller must then flush the file
+    /// again.
     pub(super) fn flushed(
         &mut self,
         flush: &Flush,

@@ -1,7 +1,7 @@
 //! Runs the TLS handshakes of a shard's connections, and closes connections whose certificates are no longer valid.
 //!
-//! Public-key operations take 0.1 to 1 ms, so each event loop iteration advances at most one handshake. The state
-//! machine learns of a connection only after its handshake has succeeded.
+//! Public-key operations take 0.1 to 1 ms, so each event loop iteration advances at most one handshake. The shard's
+//! state machine learns of a connection only after its handshake has succeeded.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -35,7 +35,8 @@ pub(super) struct Handshakes {
     pub listeners: BTreeMap<u8, Arc<ListenerTls>>,
     /// Connections that wait for a step of their handshake, or for another check of their certificate.
     pub queue: VecDeque<ConnId>,
-    /// Each connection's handshake timeout or next certificate expiry check, by connection table index.
+    /// When each connection's handshake times out, or when its certificate is next checked for expiry. The key is the
+    /// connection's index in the connection table.
     pub deadlines: TimerTable<u32>,
     logged: BTreeMap<String, LogLimit>,
 }
@@ -56,7 +57,7 @@ impl Links {
         self.handshakes.queue.extend(clients.map(|conn| conn.id));
     }
 
-    /// Reports a new connection to the state machine. A TLS connection is reported only after its handshake.
+    /// Reports a new connection to the shard's state machine. A TLS connection is reported only after its handshake.
     pub(super) fn announce(&mut self, now: Instant, id: ConnId, opened: Event, tls: Option<Box<Layer>>) {
         let Some((slot, conn)) = self.find(id).filter(|_| tls.is_some()) else {
             return self.events.push(opened);
@@ -65,8 +66,8 @@ impl Links {
         self.handshakes.deadlines.set(slot, now + HANDSHAKE_MAX);
     }
 
-    /// Advances the handshake or certificate check of the first queued connection. Then closes the connections whose
-    /// handshake has timed out or whose certificate has expired.
+    /// Takes the first queued connection, and advances its handshake or its certificate check. Then closes the
+    /// connections whose handshake has timed out or whose certificate has expired.
     pub(super) fn advance_handshakes(&mut self, ring: &mut Ring, now: Instant) {
         if let Some((slot, _)) = self.handshakes.queue.pop_front().and_then(|id| self.find(id)) {
             if let Err(broken) = self.step(now, slot) {
@@ -134,7 +135,7 @@ impl Links {
         if has_ended { Err(Broken::Ended) } else { Ok(()) }
     }
 
-    /// Counts a TLS failure and logs it, at most once a minute for each cause.
+    /// Counts a TLS failure and logs it. Each cause is logged at most once a minute.
     pub(super) fn log_failure(&mut self, now: Instant, slot: u32, why: &str) {
         let conn = self.slots[slot as usize].conn.as_ref().expect("only a connection fails");
         self.counters.tls_failures += 1;

@@ -1,5 +1,5 @@
 //! All connections of one shard, to clients and to shards of other nodes. This module splits received bytes into frames
-//! for the state machine, sends the state machine's output, and closes connections.
+//! for the shard's logic (its *state machine*), sends the state machine's output, and closes connections.
 //!
 //! The connections belong to one shard core. A connection has at most one receive and one send in flight, and is freed
 //! only when both have completed. So an operation never outlives the memory that it uses.
@@ -138,8 +138,8 @@ pub(super) struct Links {
     places: Arc<Places>,
     /// The name of the protocol that clients should speak, for log messages.
     protocol: &'static str,
-    /// Rate limits for logging clients that use the wrong protocol. The key is the protocol that the client appears to
-    /// speak.
+    /// Rate limits for the log messages about clients that use the wrong protocol. The key is the protocol that the
+    /// client appears to speak.
     strangers: BTreeMap<&'static str, LogLimit>,
     full: LogLimit,
     slots: Vec<Slot>,
@@ -152,7 +152,7 @@ pub(super) struct Links {
     handshakes: Handshakes,
     /// Table indexes of the connections that [`Self::flush`] has to handle.
     dirty: Vec<u32>,
-    /// Events for the state machine, in order.
+    /// Events for the shard to handle, in order.
     pub events: Vec<Event>,
     pub counters: LinkCounters,
 }

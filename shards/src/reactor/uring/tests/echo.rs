@@ -348,8 +348,8 @@ impl Running {
         panic!("waited in vain for: {what}");
     }
 
-    /// Returns the next message that `shard` sends to the control core. Sleeps on the control core's doorbell until a
-    /// message arrives.
+    /// Returns the next message that `shard` sends to the control core. Until a message arrives, it sleeps on the
+    /// eventfd that wakes the control core.
     pub fn recv(&mut self, shard: usize) -> ToControl<String> {
         loop {
             if let Some(message) = self.link(shard).recv() {

@@ -107,7 +107,7 @@ pub(super) struct Inbox {
     pub frames: Frames,
     /// The records that the log could not accept yet. They must be appended before `frames` are handled.
     stalled: Option<Records>,
-    /// The number of received record bytes for which the leader has not yet been granted new flow-control credit.
+    /// Bytes of records that were received and not yet returned to the leader as flow-control credit.
     consumed: u32,
     /// Partitions whose acknowledgements are deferred because the stream has too many unsent bytes.
     pub late_acks: Vec<Slot>,
@@ -179,8 +179,8 @@ impl Replication {
         Duration::from_nanos(nanos - self.random() % (nanos / 2))
     }
 
-    /// Ends a partition's subscription and resubscribes after a backoff. If `at_once` is set, there is no backoff,
-    /// unless too many subscriptions have failed in a row.
+    /// Ends a partition's subscription and resubscribes after a backoff. `at_once` skips the backoff, but only for the
+    /// first `MENDS_MAX` failures in a row.
     fn resubscribe(&mut self, slot: Slot, at_once: bool) {
         let following = &mut self.following;
         let Some(followed) = following.followed.get_mut(&slot) else { return };
@@ -205,7 +205,7 @@ impl Replication {
         following.busy.insert(id);
     }
 
-    /// Processes the links in `busy`: dials them, sends their pending subscriptions, and closes unused links.
+    /// Does the pending work of each link in the `busy` set: dials it, sends its subscriptions, or closes it if unused.
     pub(super) fn work_links(&mut self, replicas: &mut Replicas) {
         if replicas.is_stopping {
             self.following.busy.clear();

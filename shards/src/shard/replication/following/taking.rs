@@ -101,11 +101,11 @@ impl Replication {
         }
     }
 
-    /// Returns flow-control credit to the leader, once enough has accumulated to be worth a message.
+    /// Sends flow-control credit back to the leader, once enough has accumulated to be worth a message.
     ///
-    /// While the log is under load, 1/[`CATCH_UP_SHARE`] of the flow-control window is withheld. The leader normally
-    /// sends catch-up traffic only while less than that fraction of the window is in use. It therefore sends less to
-    /// replicas outside the ISR. In-sync replicas can still use the rest of the window.
+    /// While the log is under load, this follower withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. To the
+    /// leader, that part appears to be in use. The leader normally sends to replicas outside the ISR only while less
+    /// than that part is in use, so it now sends them less. In-sync replicas can still use the rest of the window.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
