@@ -1,4 +1,4 @@
-//! A broker with a protocol of its own: three processes, each with a node inside. Any one of them may die.
+//! A broker with a custom protocol: three processes, each of which embeds a node. Any one of them may die.
 //!
 //! ```sh
 //! cargo build --release --example broker
@@ -7,9 +7,9 @@
 //! target/release/examples/broker follow 100000
 //! ```
 //!
-//! Clients send lines. `publish KEY VALUE` is answered with `at PARTITION OFFSET` once the record is on a second node, and
-//! `follow` with all records from the first one on. The last argument of each command may be another first port than 7000,
-//! and `BROKER_DATA` another folder than `broker-data`.
+//! The protocol is line-based. `publish KEY VALUE` is answered with `at PARTITION OFFSET` once the record is on a
+//! second node. `follow` is answered with all records, beginning with the first. Each shell command takes the base port
+//! as an optional last argument (default 7000). `BROKER_DATA` sets the data folder (default `broker-data`).
 
 #![expect(clippy::disallowed_methods, reason = "a program with threads of its own")]
 
@@ -46,7 +46,7 @@ fn main() -> Done {
     }
 }
 
-/// Node 1 listens for clients on `port` and for the other nodes on `port` + 3, node 2 on the next ones, and so on.
+/// Returns the loopback address of `node`: node 1 gets `port`, node 2 gets `port + 1`, and so on.
 fn address(port: u16, node: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port + node - 1))
 }
@@ -141,7 +141,8 @@ fn connect(port: u16) -> TcpStream {
     }
 }
 
-/// Publishes numbers until each is acknowledged. One that was under way when a node died may be there twice.
+/// Publishes the numbers `0..count`, and retries each until it is acknowledged. A number that was in flight when a node
+/// died may be stored twice.
 fn publish(count: usize, port: u16) -> Done {
     let mut todo: VecDeque<usize> = (0..count).collect();
     while !todo.is_empty() {
@@ -169,7 +170,7 @@ fn publish(count: usize, port: u16) -> Done {
     Ok(())
 }
 
-/// Reads until all numbers were seen.
+/// Reads the topic until it has seen `count` distinct numbers.
 fn follow(count: usize, port: u16) -> Done {
     let mut seen = BTreeSet::new();
     let mut stream = connect(port);

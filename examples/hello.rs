@@ -1,4 +1,4 @@
-//! The first program of README.md: a node inside of this process, a record in, and the record out again.
+//! The first program of README.md: starts an embedded node, publishes a record and reads it back.
 
 use highwater::{Config, Engine, Record, Result, Start, Topic};
 

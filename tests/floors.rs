@@ -19,8 +19,8 @@ struct Package {
     modules: &'static [(&'static str, Floor)],
     /// The modules that are crates of their own, each with the name by which others import it.
     crates: &'static [(&'static str, &'static str)],
-    /// Exceptions for modules on the same floor: the module may import the path beside it, and
-    /// everything below that path.
+    /// Exceptions that allow imports within a floor. In each pair, the module may import the path and everything below
+    /// it.
     siblings: &'static [(&'static str, &'static [&'static str])],
 }
 

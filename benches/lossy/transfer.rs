@@ -14,9 +14,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
 
-/// The default of `cluster.replication.stream_credit_bytes`. quinn's own window would limit it to 200 Mbit/s at 50 ms.
+/// Flow-control window, equal to the default of `cluster.replication.stream_credit_bytes`. quinn's default window would
+/// limit the transfer to 200 Mbit/s at a round-trip time of 50 ms.
 const WINDOW_BYTES: u32 = 16 << 20;
-/// Slow start is not measured.
+/// Time before the measurement begins, so that slow start is left out.
 const WARM_UP: Duration = Duration::from_secs(3);
 
 fn main() -> Result<()> {

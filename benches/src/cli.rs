@@ -135,7 +135,7 @@ pub struct RunArgs {
 
 #[derive(Clone, Debug, Args)]
 pub struct OutputArgs {
-    /// Folder for latency.hlog, summary.json and report.html [default: ./bench-results/TIME]
+    /// Folder for latency.hlog, summary.json and report.html [default: ./bench-results/TIME-MODE]
     #[arg(long, short = 'o', conflicts_with = "no_files")]
     pub out: Option<PathBuf>,
     /// Write no files

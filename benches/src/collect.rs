@@ -147,7 +147,7 @@ impl Total {
     }
 }
 
-/// Collects the workers' intervals until every worker has reported a second.
+/// Adds up the workers' intervals for each second of the run, and holds each sum until all workers have reported it.
 struct Desk {
     /// The incomplete seconds, keyed by their start in nanoseconds.
     open: BTreeMap<u64, Second>,

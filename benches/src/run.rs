@@ -325,8 +325,8 @@ fn wire_bytes(bytes: usize) -> i32 {
     i32::try_from(bytes).unwrap_or(i32::MAX)
 }
 
-/// Waits until the log has grown by all acknowledged records, for at most [`GROWTH_PATIENCE`]. Returns both numbers, or
-/// `None` if the broker does not answer.
+/// Waits until the log has grown by the number of acknowledged records, for at most [`GROWTH_PATIENCE`]. Returns the
+/// growth and that number, or `None` if the broker does not answer.
 fn watch_growth(
     directory: &Directory,
     leaders: &BTreeMap<i32, SocketAddr>,

@@ -17,7 +17,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 static TLS: OnceLock<(Arc<ClientConfig>, Option<ServerName<'static>>)> = OnceLock::new();
 
-/// Makes all later connections use TLS. The brokers' certificates must have `name`, or else their IP addresses.
+/// Makes all later connections use TLS. Each broker's certificate must be valid for `name`, or for the broker's IP
+/// address if `name` is `None`.
 pub fn use_tls(ca_file: &Path, name: Option<String>) -> Result<()> {
     let mut roots = RootCertStore::empty();
     for ca in
@@ -34,8 +35,9 @@ pub fn use_tls(ca_file: &Path, name: Option<String>) -> Result<()> {
     Ok(())
 }
 
-/// Behaves like its TCP socket, blocking or not: a short read means that the socket is empty, and a write succeeds
-/// when the kernel has the bytes. After `WouldBlock`, the next write must begin with the same bytes.
+/// A TCP socket with optional TLS, blocking or non-blocking. It behaves like plain TCP in both cases: a short read
+/// means that the socket is empty, and a write succeeds once the kernel has the bytes. After `WouldBlock`, the next
+/// write must begin with the same bytes.
 pub struct Socket {
     pub tcp: TcpStream,
     tls: Option<Box<Tls>>,
@@ -68,7 +70,7 @@ impl Socket {
         })
     }
 
-    /// Encrypts ahead of the next write, which must begin with the same bytes.
+    /// Encrypts `parts` in advance, without sending them. The next write must begin with the same bytes.
     pub fn encrypt(&mut self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         if let Some(tls) = self.tls.as_mut().filter(|tls| tls.writing == 0) {
             tls.writing = tls.session.writer().write_vectored(parts)?;

@@ -1,10 +1,10 @@
 //! `tls-cost`: measures what TLS adds to the latency of one record in flight.
 //!
-//! A shared machine changes its speed by more than that within a second, so separate runs cannot show it. Here a TLS
-//! and a plain connection take short turns, and both see the same machine.
+//! On a shared machine, latency varies within a second by more than TLS adds, so separate runs cannot show the cost. A
+//! TLS connection and a plain connection therefore take short turns, under the same conditions.
 //!
-//! Each connection has two rows. The first is what a producer sees. The second, "on the wire", leaves out the client's
-//! own encryption: it runs from sending the encrypted request until the first byte of the answer.
+//! The output has two rows per connection. The first is the latency that a producer sees. The second, "on the wire",
+//! leaves out the client's own encryption: it runs from sending the encrypted request until the answer's first byte.
 
 use std::io::{IoSlice, Read as _, Write as _};
 use std::net::TcpStream;
@@ -71,7 +71,8 @@ pub fn measure(args: &TlsCostArgs) -> Result<Vec<FloorRow>> {
     Ok(rows.collect())
 }
 
-/// Sends the request and reads its answer. Returns the whole time, and the time on the wire.
+/// Sends the request and reads its answer. Returns the total time, and the time from sending the encrypted request
+/// until the answer's first byte.
 fn call(socket: &mut Socket, request: &[u8]) -> Result<[Duration; 2]> {
     let began = Instant::now();
     socket.encrypt(&[IoSlice::new(request)])?;

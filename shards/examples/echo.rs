@@ -56,8 +56,9 @@ impl Machine for Echo {
 
 const CORE: usize = 0;
 
-/// Pins the calling thread, which runs the clients, to all cores but the server's, or to all cores if `yes` is
-/// false. The latter is necessary before a server starts, because the server counts the cores that it may use.
+/// Pins the calling thread, which runs the clients. If `yes` is true, the thread may use every core except the
+/// server's. Otherwise it may use all cores. Pass false before starting a server, because the server counts the cores
+/// that it may use.
 fn clients_on_other_cores(yes: bool) {
     pin(&(usize::from(yes)..CORES.with(|cores| *cores).max(2)).collect::<Vec<_>>());
 }
@@ -194,8 +195,8 @@ struct Row {
 }
 
 impl Row {
-    /// Keeps the best values of several rounds. On a machine that
-    /// does other work too, these say most about the program.
+    /// Keeps the better of each value in `self` and `other`. On a shared machine, the best values are the least
+    /// distorted by other work.
     fn keep_best_of(&mut self, other: &Row) {
         self.rate = self.rate.max(other.rate);
         self.cpu_us = self.cpu_us.min(other.cpu_us);

@@ -76,8 +76,8 @@ pub enum Op {
         bytes_max: u32,
         /// Whether the first batch is returned even if it alone is larger than `bytes_max`.
         first_batch_whole: bool,
-        /// The shard starts a long poll (a *watch*) if the read returns fewer bytes than this and nothing more is
-        /// readable; 0 disables long polling. The read is answered either way. The watch fires once, when more records
+        /// Threshold for long polling; 0 disables it. If the read returns fewer bytes than this and nothing more is
+        /// readable, the shard answers the read and also registers a *watch*. The watch fires once, when more records
         /// are available or this replica stops serving the partition. The session then gets an [`Answer::Readable`]
         /// with this read's token.
         watch_below_bytes: u32,
@@ -447,8 +447,8 @@ pub enum FromControl<V, R> {
     Verified {
         /// The [`Verification::number`] of each request.
         numbers: Vec<u64>,
-        /// The result is a logical timestamp on success, or else the error to return to the producer. The timestamp
-        /// tells the leader whether the verification is newer than the producer's last transaction marker.
+        /// A logical timestamp on success, or else the error to return to the producer. The timestamp tells the leader
+        /// whether the verification is newer than the producer's last transaction marker.
         verdict: Result<Stamp, PartitionError>,
     },
     /// Renews the leadership lease. Once the lease expires, the shard refuses operations as if it were not the leader

@@ -144,8 +144,8 @@ enum State {
 #[derive(Clone, Copy, Debug)]
 struct Lane {
     state: State,
-    /// Number of calls to [`Consumer::seek`] and `rest` for this partition. Each request carries this count, so that
-    /// the consumer can ignore responses to requests from before the latest call.
+    /// How often this partition was repositioned ([`Consumer::seek`]) or paused (`Consumer::rest`). Each request
+    /// carries the current count, so that the consumer can recognize and ignore outdated responses.
     changes: u32,
 }
 
@@ -260,7 +260,8 @@ impl Consumer {
         }
     }
 
-    /// Requests a partition's next records, or its start offset if that is still unresolved.
+    /// Requests a partition's next records. If the offset at which to start reading is not known yet, requests that
+    /// offset instead.
     fn ask(&mut self, index: usize) {
         let Lane { state, changes } = &mut self.lanes[index];
         let partition = u32::try_from(index).expect("partitions are few");

@@ -1,4 +1,4 @@
-//! The API handles of one engine, such as its producers and consumers, share the state in this module.
+//! State shared by the API handles of one engine, such as its producers and consumers.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

@@ -181,7 +181,8 @@ impl AclArgs {
         Ok(acls)
     }
 
-    /// Returns the cluster's ACLs that match the flags. `fits` decides whether an ACL matches a resource name.
+    /// Returns the cluster's ACLs that match the flags. The callback `fits` tests whether an ACL matches a resource
+    /// name.
     fn find(
         &self,
         client: &mut Connection,

@@ -29,9 +29,11 @@ impl Words for AdminAccess {
 }
 
 impl Config {
-    /// Returns `admin.access`, with `Auto` resolved where possible. On a loopback address `Auto` becomes `Open`,
-    /// though the admin server may still require a password there. On other addresses it becomes `Login` if
-    /// Kafka clients use TLS, SASL or ACLs. Otherwise it stays `Auto`, which limits what remote hosts may read.
+    /// Returns `admin.access`, with `Auto` resolved where possible:
+    ///
+    /// - On a loopback address, `Auto` becomes `Open`. The admin server may still require a password.
+    /// - On any other address, `Auto` becomes `Login` if Kafka clients use TLS, SASL or ACLs.
+    /// - Otherwise `Auto` is returned unchanged. It limits what remote hosts may read.
     pub fn admin_access(&self) -> AdminAccess {
         let protects_clients = self.security.clients.acls
             || self.security.tls.files.cert_file.is_some()

@@ -140,9 +140,8 @@ impl Config {
         out.extend(self.on_core_ports(&["kafka.core_port_first", "cluster.cluster_addr"], peers));
     }
 
-    /// Checks for a port conflict under `routing: core`, where each shard has its own port. Returns a
-    /// contradiction if the port of `addr` is in the range reserved for shards. `keys[0]` is the configuration key
-    /// that sets the start of the range, and `keys[1]` is the key that sets `addr`.
+    /// Returns a configuration error if `addr` uses one of the ports that `routing: core` reserves for the shards.
+    /// `keys` names two configuration keys: the key for the first reserved port, and the key for `addr`.
     pub(super) fn on_core_ports(&self, keys: &'static [&str; 2], addr: SocketAddr) -> Option<Contradiction> {
         let ([of_first, of_addr], first) = (keys, self.kafka.core_port_first);
         let is_taken = (first..first + SHARDS_MAX).contains(&u32::from(addr.port()));

@@ -41,8 +41,8 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// Divides the node's memory over `shards` shards. `allows` is the memory limit of the host or container; a
-    /// configured `memory_bytes` overrides it.
+    /// Divides the node's memory among `shards` shards. The parameter `allows` is the memory limit of the host or
+    /// container. It is used only if `memory_bytes` is not configured.
     pub fn plan(config: &Config, allows: Option<u64>, shards: usize) -> Self {
         let allowed = config.memory_bytes.or(allows).unwrap_or(u64::MAX);
         let shards = u64::try_from(shards.max(1)).unwrap_or(u64::MAX);

@@ -194,9 +194,8 @@ pub struct Replication {
     /// Maximum number of record bytes in flight on one replication stream. A stream runs from a leader's shard to
     /// a follower's shard.
     pub stream_credit_bytes: u64,
-    /// Limit on the total rate at which out-of-sync replicas fetch from this node, in bytes per second. `None`
-    /// means no fixed limit: out-of-sync replicas get the bandwidth that in-sync replicas leave unused. Their
-    /// share is raised while their lag is not shrinking.
+    /// Limit on the total rate at which out-of-sync replicas fetch from this node, in bytes per second. With
+    /// `None`, they get the bandwidth that in-sync replicas leave unused, and more if they are not catching up.
     pub catch_up_bytes_per_second: Option<u64>,
 }
 
@@ -274,7 +273,7 @@ pub struct TopicDefaults {
     pub replication_factor: u32,
     /// Minimum ISR size for accepting a produce request with `acks=all`.
     pub isr_min: u32,
-    /// Whether a produce with `acks=all` waits for the in-sync replicas to flush.
+    /// Whether a produce request with `acks=all` waits for the in-sync replicas to flush to disk.
     pub durability: Durability,
     /// Size in bytes of the largest record batch that a producer may send.
     pub batch_bytes_max: u64,
@@ -319,8 +318,8 @@ pub struct Cores {
     /// Number of shards if `shards` is not set. `None` means the number of usable cores, minus one for the control
     /// thread. A CPU quota can lower that number.
     pub shard_count: Option<u32>,
-    /// Whether threads are pinned to cores. With `None`, threads are pinned if the host has a dedicated core for
-    /// each one. If `control` or `shards` is set, they are pinned even if other processes may share the cores.
+    /// Whether threads are pinned to cores. `None` pins them if each thread can have a dedicated core. `None` also
+    /// pins them if `control` or `shards` is set, even if other processes may share those cores.
     pub pin: Option<bool>,
     /// How long an idle shard busy-polls before it sleeps. With zero, it never polls. With `None`, it polls only
     /// if polling has recently found work.

@@ -2,7 +2,7 @@
 //! value as text.
 //!
 //! A shape knows its bounds and can describe the valid values. Every error message therefore has the same form:
-//! "must be EXPECTED, found FOUND". This module is pure and runs once, at startup.
+//! "must be EXPECTED, found FOUND". This module is pure.
 
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -77,8 +77,8 @@ impl Raw {
         }
     }
 
-    /// Returns the items of a list, or of a text such as `[a, b]` or `a,b`. An
-    /// empty list has no items. Returns `None` if the value is missing or nested.
+    /// Returns the items of a list. The list may also be given as text, such as `[a, b]` or `a,b`. Returns `None`
+    /// if the value is missing, is a section, or is a nested list.
     pub fn items(&self) -> Option<Vec<&str>> {
         match self {
             Self::List(items) => Some(items.iter().map(|item| item.trim()).collect()),

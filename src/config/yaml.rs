@@ -1,8 +1,8 @@
 //! Parses a YAML file into a small tree that remembers the line of every key and value.
 //!
-//! This module runs once, before any core starts, and opens no files. A hostile file cannot use much time or
-//! memory: the text is limited to [`FILE_BYTES_MAX`] bytes, and the number of keys and values is limited too.
-//! Anchors are never resolved, because they allow exponential expansion.
+//! This module opens no files. A hostile file cannot use much time or memory: the text is limited to
+//! [`FILE_BYTES_MAX`] bytes, and the number of keys and values is limited too. Anchors are never resolved, because
+//! they allow exponential expansion.
 //!
 //! Types are never guessed: a scalar stays text until it is parsed as the type that its key expects.
 

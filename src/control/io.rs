@@ -59,7 +59,8 @@ pub enum Input {
         /// The commands to apply to the metadata.
         entry: Entry,
     },
-    /// A proposal failed: its entry is not in the log and never will be. For the one exception, see [`Input::Image`].
+    /// A proposal failed: its entry is not in the log and never will be. The one exception is a proposal that was in
+    /// flight when a snapshot was installed; see [`Input::Image`].
     ProposalFailed {
         /// The id from the [`Output::Propose`] that failed.
         proposal: ProposalId,
@@ -107,7 +108,7 @@ pub enum Input {
     },
     /// The id of the cluster that this node formed or joined; sent once, before any entry is committed.
     ClusterId(Arc<str>),
-    /// A gossip hint about a node's liveness. A hint alone triggers no decision.
+    /// A gossip report about a node's liveness. It is only a hint: the control core never acts on gossip alone.
     Hint(Hint),
     /// Time since the Raft leader's last contact with each node. Only the leader's driver sends this input:
     /// periodically, and soon after gossip reports a node dead.

@@ -51,8 +51,9 @@ const LEASE_FACTOR: u32 = 5;
 pub struct Times {
     /// Duration of a granted lease, measured from the request.
     pub lease: Duration,
-    /// How recent the controller's contact must be for it to grant a lease. A quorum and the requesting node must each
-    /// have acknowledged a Raft message that the controller sent at most this long ago.
+    /// Maximum age of the controller's last contact with a quorum, and with the node that requests a lease. If either
+    /// contact is older, the lease is refused. The age counts from when the controller sent the newest Raft message
+    /// that was acknowledged.
     pub word_age_max: Duration,
 }
 
@@ -68,7 +69,7 @@ impl Times {
     }
 }
 
-/// Identifies the kind of call that asks the Raft leader for a lease. The response is one byte: 1 if granted.
+/// The RPC type for requesting a lease from the Raft leader. The response is one byte: 1 if granted.
 pub const CALL_LEASE: u16 = 0x0304;
 
 const ASKING: Schema = Schema { name: "request for a lease", kind: CALL_LEASE, schema: 1 };
@@ -110,7 +111,8 @@ pub struct Standing {
     pub heard_age: Duration,
 }
 
-/// Whether the controller may grant the lease. `is_being_fenced` is true if it has begun to fence the requesting node.
+/// Whether the controller may grant the lease. `is_being_fenced` is true if the controller has begun to fence the
+/// requesting node.
 pub fn may_grant(
     image: &Image,
     times: Times,

@@ -10,8 +10,8 @@ pub const ITEMS_MAX: usize = 10_000;
 /// Maximum number of partitions that one request may create, summed over its topics. A topic that would exceed the
 /// limit is refused.
 pub const PARTITIONS_PER_REQUEST_MAX: usize = 10_000;
-/// Maximum length of an entry of the metadata log, in bytes. A
-/// longer one would hold up the heartbeats of the Raft group.
+/// Size limit for batching commands into one metadata log entry, in bytes. A longer entry would hold up the Raft
+/// heartbeats. A single group change may exceed this limit.
 pub const ENTRY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of partitions changed by one metadata log entry. This keeps the time to apply an entry within a few
 /// milliseconds.
@@ -40,15 +40,15 @@ pub const LEADER_WAIT: Duration = Duration::from_secs(4);
 pub const RETRY_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff after a failed proposal.
 pub const RETRY_MAX: Duration = Duration::from_secs(5);
-/// The next metadata log entry is delayed to batch more requests only if the previous entry held at least this many
-/// requests (see `core/gather.rs`).
+/// A metadata log entry is delayed to batch more requests only if the previous entry held at least this many requests
+/// (see `core/gather.rs`).
 pub const GATHER_MIN: usize = 8;
 /// Once this many requests are queued, the next entry is proposed without a batching delay.
 pub const GATHER_ENOUGH: usize = 256;
 /// Maximum time by which a metadata log entry is delayed to batch more requests.
 pub const GATHER_MAX: Duration = Duration::from_millis(1);
-/// If a batching delay ends before enough requests have arrived, the following entries are proposed without a delay.
-/// This is the maximum number of entries that skip the delay after one such timeout.
+/// Maximum number of metadata log entries that are proposed without a batching delay after such a delay has timed out.
+/// The number starts at one and doubles with each timeout in a row.
 pub const GATHER_SKIPS_MAX: u32 = 1024;
 /// Maximum number of metadata deltas in flight to the shards. Further changes are merged into one delta.
 pub const DELTAS_MAX: usize = 16;

@@ -168,8 +168,8 @@ impl Liveness {
         }
     }
 
-    /// Removes and returns the nodes to fence with the next proposal, and records each fence in the node's history. A
-    /// fence is recorded only now, because until this call [`Self::on_heard`] may still revoke the decision.
+    /// Removes and returns the nodes to fence with the next proposal, and records each fence in the node's history.
+    /// Until this call, [`Self::on_heard`] may still revoke a decision, so no fence is recorded earlier.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");
@@ -193,7 +193,7 @@ impl Liveness {
         self.nodes.values_mut().for_each(|known| known.not_before = None);
     }
 
-    /// Discards all decisions, because the leadership of the metadata log has changed.
+    /// Discards all pending decisions to fence nodes. Call this when the metadata log's leader changes.
     pub fn stop_deciding(&mut self) {
         self.decided.clear();
         self.on_failed();

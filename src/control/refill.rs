@@ -63,7 +63,7 @@ impl Refill {
         }
     }
 
-    /// Schedules another pass over all partitions, unless there are no removed nodes to move replicas from.
+    /// Schedules another pass over all partitions, if there are removed nodes to move replicas from.
     pub fn restart(&mut self) {
         self.next = (!self.gone.is_empty()).then(TopicId::default);
     }

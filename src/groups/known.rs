@@ -19,8 +19,8 @@ pub struct Known {
     pub is_storing: bool,
     /// Whether the group changed protocol after the in-flight proposal was made.
     was_converted: bool,
-    /// The replies that are held until the group's next proposal to the metadata log commits. When that proposal is
-    /// made, they move to `after_storing`, which holds the replies for the proposal in flight.
+    /// The replies that must wait until the group's next metadata log proposal commits. They move to `after_storing`
+    /// once that proposal is in flight.
     pub after_store: Vec<(AskId, GroupReply)>,
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
@@ -55,8 +55,8 @@ impl Known {
         self.was_converted |= self.is_storing;
     }
 
-    /// Completes the in-flight proposal and releases the replies that waited for it. Returns `true` unless the group
-    /// has changed protocol since the proposal. On `true`, the caller must pass `result` on to `self.group`.
+    /// Completes the in-flight proposal and releases the replies that waited for it. Returns whether the caller must
+    /// pass `result` on to `self.group`. This is `false` if the group has changed protocol since the proposal.
     pub fn on_stored(
         &mut self,
         result: Result<(), GroupError>,

@@ -48,7 +48,7 @@ pub enum Txn {
     /// The changes belong to the producer's open transaction. The transaction coordinator has confirmed that this
     /// partition is part of the transaction, and the `Stamp` is the logical time of that confirmation.
     Pending(Producer, Stamp),
-    /// The commit ends the transaction. It appends only the transaction marker, and has no changes.
+    /// This `Commit` ends the transaction with a commit or abort marker. It has no changes.
     End(Ending),
 }
 
@@ -138,8 +138,8 @@ impl<W, R: Record> Slot<W, R> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
     }
 
-    /// Removes and returns all commits, unless an operation is in flight. The `ended` counter grows by the number of
-    /// removed commits.
+    /// Removes and returns all pending commits, and counts them as completed in `ended`. Does nothing while a shard
+    /// operation is in flight.
     pub fn abandon(&mut self) -> Vec<Commit<W, R>> {
         if self.asked.is_some() {
             return Vec::new();
@@ -318,7 +318,7 @@ pub fn led_by(
     led.map(|(index, state)| (index, (topic.partition_id(index), state.leader_epoch))).collect()
 }
 
-/// The upper bound on the partition index of a slot. The number of a shard operation encodes that index:
+/// The exclusive upper bound on a slot's partition index. Each shard operation has a number that encodes the index:
 /// `number = sequence * SLOT_NUMBERS + partition index`.
 pub const SLOT_NUMBERS: u64 = 1 << 20;
 

@@ -55,9 +55,9 @@ impl<E: Element> Asking<E> {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
 
-    /// Adds `element` to the response. `question` is the change that the client requested for this element. It is
-    /// appended to `questions`, the list for the control core. If `question` is an error or the client is over its
-    /// mutation quota, `element` gets an error and `questions` is unchanged.
+    /// Adds `element` to the response, and appends its requested change (`question`) to the list for the control core
+    /// (`questions`). If `question` is an error or the client is over its mutation quota, `element` gets an error and
+    /// nothing is appended.
     pub fn put<Q>(
         &mut self,
         kafka: &mut Kafka,
@@ -79,7 +79,7 @@ impl<E: Element> Asking<E> {
         self.elements.push(element);
     }
 
-    /// Adds an element that is complete.
+    /// Adds a response element that needs no result from the control core.
     pub fn put_known(&mut self, element: E) {
         self.elements.push(element);
     }

@@ -34,9 +34,10 @@ impl CutOff {
         self.from = Some(until + GRACE);
     }
 
-    /// Whether to close the connection to `peer` instead of answering its request. `first_lookup` is when the
-    /// connection sent its first Metadata or FindCoordinator request since the node was cut off from the controller.
-    /// The caller stores this time, and this method updates it.
+    /// Whether to close the connection to `peer` instead of answering its request.
+    ///
+    /// `first_lookup` is the time of the connection's first Metadata or FindCoordinator request since the node lost
+    /// contact with the controller. The caller stores this time, and this method updates it.
     pub fn sends_away(
         &mut self,
         now: Instant,

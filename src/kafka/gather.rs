@@ -59,8 +59,8 @@ pub(super) trait Gather: Call {
     fn response(topics: impl Iterator<Item = (String, Vec<Self::Item>)>) -> Self::Response;
 }
 
-/// The node's state, the request and a partition's topic. [`Gather::question`] uses them to choose the operation for
-/// that partition.
+/// The context in which [`Gather::question`] chooses a partition's operation: the node's state, the request header and
+/// the partition's topic.
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
     pub kafka: &'a Kafka,

@@ -104,13 +104,13 @@ pub struct Kafka {
 }
 
 impl Kafka {
-    /// Counts an error, and returns its code for the response.
+    /// Adds an error to the statistics, and returns its code for the response.
     pub(super) fn error_code(&mut self, header: &Header, code: ErrorCode) -> i16 {
         self.stats.error(header.api, code);
         code.wire()
     }
 
-    /// Counts a refusal, and returns its error code and message for the response.
+    /// Adds a refusal to the error statistics, and returns its error code and message for the response.
     pub(super) fn refuse(&mut self, header: &Header, refusal: Refusal) -> (i16, Option<String>) {
         let (code, message) = refused(refusal);
         (self.error_code(header, code), message)
@@ -174,8 +174,8 @@ pub(super) struct Header {
     pub is_over_quota: bool,
 }
 
-/// Number of low bits in a [`Token`] that say which of a request's partitions the token stands for. The high bits hold
-/// the request number. The session uses both to match a shard's reply to the request.
+/// Number of low bits of a [`Token`] that hold a partition's position within its request. The high bits hold the
+/// request number. The session uses both to match a shard's reply to the request.
 const PART_BITS: u32 = 20;
 const PART_MASK: u64 = (1 << PART_BITS) - 1;
 /// Mask for the request number in a [`Token`]. Request numbers wrap to 0 after this value.

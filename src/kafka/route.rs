@@ -139,7 +139,7 @@ const SHARDS_PER_NODE: i32 = 1024;
 #[derive(Clone, Copy, Debug)]
 pub struct Brokers<'i> {
     pub image: &'i Image,
-    /// The local node. A partition's owning shard is known only for replicas on this node.
+    /// This node's id. The metadata tells which shard owns a replica only for the replicas on this node.
     pub this: NodeId,
 }
 
@@ -160,7 +160,8 @@ impl Brokers<'_> {
         by_node.into_iter().chain((0..).zip(by_core).map(move |(shard, at)| (shard_broker(id, shard), at)))
     }
 
-    /// Whether `node` has a listener with the same name as `listener`.
+    /// Whether `node` has a listener with the same name as `listener`. Every node has the inter-node listener. A
+    /// node without named listeners has the default listener.
     pub fn listens(node: &NodeInfo, listener: &Listener) -> bool {
         *listener == listener::NODES
             || (node.listeners.is_empty() && listener.name == listener::DEFAULT.name)

@@ -164,9 +164,8 @@ impl Front for Kafka {
         self.cut_off.on_lease(until);
     }
 
-    /// Whether requests can be handled now. Requests wait as long as none of the cluster's nodes can serve clients.
-    /// Otherwise a client would get an empty list of brokers, and some clients then take minutes to retry. If the
-    /// metadata has no nodes at all, there is no cluster to wait for, so requests do not wait.
+    /// Whether requests can be handled now. Requests wait while the cluster has nodes but none can serve clients. An
+    /// answer at that time would list no brokers, and some clients then take minutes to retry.
     fn is_ready(&self, view: &Self::View) -> bool {
         view.nodes.is_empty() || Brokers { image: view, this: self.config.node }.controller().is_some()
     }

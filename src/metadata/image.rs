@@ -259,7 +259,8 @@ pub struct PartitionState {
     /// Eligible leader replicas (KIP-966), which can be elected when the ISR is empty. They are a subset of `replicas`,
     /// disjoint from `isr`.
     pub elr: Vec<NodeId>,
-    /// The node that was the leader when the ISR became empty; `None` while there is a leader.
+    /// The node that was the leader when the ISR became empty, or the last in-sync replica if there was no leader then.
+    /// `None` while there is a leader.
     pub last_leader: Option<NodeId>,
     /// Whether the leader may lack acknowledged records, as after an unclean election. The flag is cleared when the
     /// leader first proposes an ISR.

@@ -306,7 +306,7 @@ pub enum Why {
     InvalidAssignment,
     /// A setting is unknown or unsupported, or its value is not allowed.
     InvalidConfig,
-    /// The request is malformed or not allowed for a reason that no other variant covers.
+    /// The request is malformed or not allowed, and no more specific variant applies.
     InvalidRequest,
     /// A limit was reached, such as the number of topics in a cluster. The message says which.
     LimitReached,
@@ -318,7 +318,8 @@ pub enum Why {
     NoController,
     /// The request was based on outdated metadata. Read the metadata again, then retry.
     Conflict,
-    /// A replica cannot join the ISR because its node is fenced, stopping or removed, or has a new registration epoch.
+    /// A replica cannot join the ISR because its node is fenced, stopping or removed, or has registered again since the
+    /// partition leader heard from it.
     IneligibleNode,
     /// The node is not registered in the cluster.
     UnknownNode,

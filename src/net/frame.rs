@@ -24,7 +24,7 @@ use super::{BODY_MAX, Class};
 
 /// Maximum length of a frame with its header and its tag, in bytes.
 pub const FRAME_MAX: usize = 64 * 1024;
-/// Maximum length of a chunk, in bytes.
+/// Maximum length of a chunk (the part of a message body that one frame carries), in bytes.
 pub const CHUNK_MAX: usize = FRAME_MAX - FRAME_OVERHEAD;
 pub const FRAME_OVERHEAD: usize = HEADER_LEN + TAG_LEN;
 const HEADER_LEN: usize = 24;

@@ -16,7 +16,7 @@ const ADDRESSES_MAX: usize = 1024;
 pub enum Who {
     Inbound(IpAddr),
     Outbound(SocketAddr),
-    /// All addresses beyond the first [`ADDRESSES_MAX`]. Their log lines share one rate limit.
+    /// Any new address while [`ADDRESSES_MAX`] others are being rate-limited. All such addresses share one rate limit.
     Rest,
 }
 

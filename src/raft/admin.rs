@@ -101,7 +101,7 @@ pub struct Status {
     /// For each member, how long ago the leader sent the newest message that the member has acknowledged. Members that
     /// never responded are omitted. The map is empty unless this node is the leader.
     pub silent: BTreeMap<NodeId, Duration>,
-    /// The last leader that this node heard from, and how long ago that was. That leader is never this node itself.
+    /// The last leader other than this node that this node heard from, and how long ago that was.
     pub predecessor: Option<(NodeId, Duration)>,
     /// How long ago this node sent the newest message that a quorum has acknowledged. It is `None` unless this node is
     /// the leader.

@@ -93,8 +93,8 @@ const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
 const SUCCESSION_TRIES: u32 = 10;
-/// After a leader has died, each candidate waits for its turn to start an election. This is the number of turns.
-/// Together, the turns span one heartbeat interval.
+/// Number of time slots over which candidates stagger their elections after the leader has died. Together, the slots
+/// span one heartbeat interval.
 const SUCCESSION_TURNS: u32 = 4;
 
 /// Configuration of the Raft group on this node. The durations must be the same on all nodes.
@@ -469,7 +469,7 @@ impl Raft {
         }
     }
 
-    /// Runs for leader in place of `gone`, a leader that is reported dead. The election starts as soon as the old
+    /// Starts an election to replace the leader `gone`, which is reported dead. The election starts as soon as that
     /// leader's lease expires on this node, without the usual random delay. A pre-vote comes first, so a leader that
     /// still reaches a majority is not disturbed.
     ///
@@ -636,9 +636,9 @@ fn clock() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Returns `named`, the leader that openraft reports, if this node's `vote` is committed and is for that leader.
-/// Otherwise returns `None`. openraft reports a new leader before this node's vote is durable. Until the vote is
-/// durable, `vote` may be from an earlier term.
+/// Returns the leader that openraft reports (`named`), but only if this node's `vote` is a committed vote for that
+/// leader. The check is needed because openraft reports a new leader before this node's vote is durable. Until then,
+/// `vote` may be from an earlier term.
 fn leader_in(vote: &types::Vote, named: Option<u64>) -> Option<u64> {
     named.filter(|named| vote.committed && vote.leader_id.voted_for == *named)
 }

@@ -19,9 +19,8 @@ use super::RaftError;
 use super::machine::Machine;
 use super::types::{DiskId, LogId, Tag, Vote};
 
-/// The leader notifies a member that has lost entries that it had acknowledged. This is the minimum time between two
-/// such notices to one member. The leader logs a warning with each notice. The member stops when notified, unless its
-/// release is too old to understand the notice.
+/// Minimum time between two notices that tell the same member that it has lost acknowledged entries. The leader logs a
+/// warning with each notice. The member stops when notified, unless its release is too old to understand the notice.
 const TELL_EVERY: Duration = Duration::from_secs(60);
 
 /// Identifies a member by node id and disk id. A node with a replacement disk starts with an empty log, so the old
@@ -57,8 +56,8 @@ impl Acknowledged {
         Some(stored.last)
     }
 
-    /// Whether the leader should now tell this member that the member has lost entries that it had acknowledged.
-    /// Returns true at most once per [`TELL_EVERY`].
+    /// Whether the leader should now notify `member` of its loss of acknowledged entries. Returns true at most once per
+    /// [`TELL_EVERY`].
     pub fn is_to_be_told(&self, member: Disk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };
@@ -75,8 +74,8 @@ impl Acknowledged {
 pub(super) struct OwnIncarnation {
     pub node: NodeId,
     pub incarnation: u64,
-    /// The sequence numbers of this process start at `first + 1`. The value is random, so that a process started from a
-    /// copy of the data directory uses different numbers even if it has the same incarnation.
+    /// A random base for this process's sequence numbers, which start at `first + 1`. A process started from a copy of
+    /// the data directory therefore uses different numbers, even if it has the same incarnation.
     first: u64,
     last: Cell<u64>,
 }

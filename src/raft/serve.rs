@@ -64,9 +64,9 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Marks a snapshot transfer as done if openraft accepted the snapshot. `vote` is the sender's vote and `mine` is
-    /// this node's; they are equal if the snapshot was accepted. A refused transfer is not marked, because the sender
-    /// may be re-elected and resend the snapshot.
+    /// Marks a snapshot transfer as done if openraft accepted the snapshot. It did so if the sender's `vote` equals
+    /// this node's vote, `mine`. A refused transfer is not marked, because the sender may be re-elected and resend the
+    /// snapshot.
     fn finish(&mut self, from: NodeId, transfer: u64, vote: Vote, mine: Vote) {
         self.done = (mine == vote).then_some((from, transfer, vote));
     }

@@ -28,7 +28,7 @@ pub const PRE_VOTE: u16 = 0x0103;
 pub const SNAPSHOT_CHUNK: u16 = 0x0104;
 /// Call kind of a leadership transfer to another voter.
 pub const TRANSFER_LEADER: u16 = 0x0105;
-/// Call kind with which the leader tells a member that the member has lost entries that it had acknowledged.
+/// Call kind of the leader's notice to a member that has lost acknowledged entries.
 pub const OLDER_COPY: u16 = 0x0106;
 /// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;

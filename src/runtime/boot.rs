@@ -39,8 +39,8 @@ use crate::store::{self, Identity, StoreConfig};
 /// Maximum number of protocols that an embedding program can add to a node.
 const PROTOCOLS_MAX: usize = 100;
 
-/// Chooses the CPU cores for the node's threads, according to the `cores` configuration. Other nodes see the cores
-/// chosen for pinning as taken until the returned `CoreClaims` is dropped.
+/// Chooses the CPU cores for the node's threads, according to the `cores` configuration. The returned `CoreClaims`
+/// marks the pinned cores as taken for other nodes on this host, until it is dropped.
 pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
     let (host, mut claims) = Host::detect();
     let plan = CorePlan::resolve(&loaded.config.cores, &host)
@@ -55,7 +55,7 @@ pub struct Addresses {
     /// The Kafka address that all shards share. This is the PLAINTEXT listener's address, or the first listener's if
     /// there is no PLAINTEXT listener.
     pub clients: Option<SocketAddr>,
-    /// The address of each shard, if clients connect directly to the cores. Otherwise empty.
+    /// Each shard's own Kafka address. Empty unless `kafka.routing` is `core`.
     pub shards: Vec<SocketAddr>,
     /// The address on which this node accepts connections from other nodes.
     pub peers: Option<SocketAddr>,

@@ -52,7 +52,7 @@ const BATCH_MAX: usize = 256;
 const GROUP_BATCH_MAX: usize = 32;
 /// Maximum number of queued messages for the group coordinator. Further messages stay in the shards' ring buffers.
 const GROUP_QUEUE_MAX: usize = 4096;
-/// A shard is given no new connections to or from other nodes while this many messages wait to be delivered to it.
+/// Number of undelivered messages to a shard at which the shard stops getting new connections to or from other nodes.
 const STREAMS_BACKLOG_MAX: usize = 1024;
 /// Delay before retrying a send to a shard whose ring buffer was full.
 const RING_RETRY: Duration = Duration::from_millis(1);

@@ -156,7 +156,7 @@ pub struct Fronts {
     /// The number of Kafka listeners. They have the lowest listener indexes. The other listeners serve the embedding
     /// program's protocols.
     kafka_listeners: u8,
-    /// The protocols of the embedding program. Those that listen on an address come before the in-process protocol.
+    /// The protocols of the embedding program. Protocols with a listen address come before the in-process protocol.
     own: Vec<Box<dyn Own>>,
     /// The index in `own` of the in-process protocol. That protocol's only client is the embedding program.
     inside: Option<usize>,

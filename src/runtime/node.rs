@@ -245,8 +245,8 @@ pub enum NodeError {
         /// The data directory.
         path: PathBuf,
     },
-    /// The node found in an earlier run that its data directory is an outdated copy. The field is the error message
-    /// from that run.
+    /// An earlier run of this node detected that the data directory is an outdated copy. The field is that run's error
+    /// message.
     #[error("{0}")]
     OlderCopy(String),
     /// The control core's thread panicked, which is a bug.

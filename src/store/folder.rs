@@ -17,8 +17,8 @@ use rustix::io::Errno;
 
 use super::direct::DirectFile;
 
-/// A database's main file is flushed each time this many bytes have been written to its write-ahead file. Opening the
-/// database replays up to this many bytes.
+/// Number of bytes written to a database's write-ahead file between two flushes of its main file. Opening the database
+/// replays up to this many bytes.
 pub const ROUND_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Size in bytes of a new Raft journal, the write-ahead file of the database that stores the Raft log. When the journal

@@ -24,10 +24,9 @@ pub struct Identity {
     pub disk: DiskId,
     /// The nodes that formed the cluster, or empty if this node formed it alone.
     pub founders: Founders,
-    /// The registration epoch (Kafka's broker epoch) that the node had when it last shut down cleanly, with all data
-    /// flushed. The value proves that clean shutdown (rule R27 in `shards/README.md`). It stays valid, even across
-    /// restarts, until the node next registers with the controller, because an unregistered node changes no partition
-    /// data.
+    /// The node's registration epoch (Kafka's broker epoch) at its last clean shutdown, when all data was flushed. The
+    /// node uses it as proof of that shutdown (rule R27 in `shards/README.md`). The proof stays valid across restarts
+    /// until the node next registers with the controller, because an unregistered node changes no partition data.
     pub clean_stop: Option<RegistrationEpoch>,
 }
 

@@ -57,8 +57,8 @@ pub struct StoreConfig {
     pub data_dir: PathBuf,
     /// The configured node id. A store that belongs to another node is refused.
     pub node: NodeId,
-    /// The configured cluster id. If it is `None`, an existing store keeps the id it has. A store without an id gets a
-    /// random one on a standalone node, and stays without one otherwise (see the field `forms`).
+    /// The configured cluster id. If it is `None`, an existing store keeps the id it has. A store that still has no id
+    /// gets a random id, unless `forms` is true.
     pub cluster_id: Option<String>,
     /// Random bytes from which a standalone node generates its cluster id.
     pub entropy: [u8; 16],

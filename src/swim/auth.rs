@@ -59,8 +59,8 @@ pub enum Reject {
     Tag,
     /// The datagram is a replay, or is older than the replay window.
     Replay,
-    /// The datagram could be a replay from an earlier run of the sender. To rule that out, the sender's current process
-    /// must first send back (echo) a challenge from this member, and it has not done so yet.
+    /// The sender's current process has not yet echoed a handshake challenge from this member. The datagram could
+    /// therefore be a replay from an earlier run of the sender.
     UnknownBoot,
     /// The datagram is authentic, but its body cannot be decoded.
     Malformed,
@@ -164,7 +164,8 @@ pub(super) fn open<'a>(
     })
 }
 
-/// The receiver of a datagram. The receiver's identity is an input to the tag, so no other member accepts the datagram.
+/// The receiver of a datagram. For `One`, the authentication tag covers the receiver's identity, so no other member
+/// accepts the datagram. `Any` is for join requests.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum To {
     One { id: Id, boot: u64, number: u64 },

@@ -150,7 +150,7 @@ pub struct SwimStats {
     pub refutations: u64,
     /// Times that this member restarted a suspicion timer, because it received a datagram from the suspect.
     pub vetoes: u64,
-    /// Times that this member heard outdated news about a member, and so queued that member's current state for gossip.
+    /// Times that this member queued a member's current state for gossip, to correct an outdated update.
     pub reassertions: u64,
     /// Times that this member marked another as dead, after a local suspicion timeout or through gossip.
     pub deaths: u64,

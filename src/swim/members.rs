@@ -213,8 +213,8 @@ impl Members {
         }
     }
 
-    /// Returns the time of the oldest tombstone. A tombstone records that a member died or left. That member may have
-    /// become live again since.
+    /// Returns the time of the oldest tombstone (a record that a member died or left). The tombstone may be stale,
+    /// because its member may be live again.
     pub(super) fn oldest_tombstone(&self) -> Option<Instant> {
         self.tombstones.front().map(|(since, _, _)| *since)
     }

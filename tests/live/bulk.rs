@@ -1,4 +1,5 @@
-//! Bulk is written once: adopted journal files survive a kill and another number of shards, and can be inspected.
+//! Tests journal files that are adopted as segments, so that bulk data is written only once. They must survive a kill
+//! and a change of the shard count, and `log inspect` must be able to check them.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;

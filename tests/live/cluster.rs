@@ -300,7 +300,7 @@ fn the_id_of_a_removed_node_is_refused_with_an_empty_disk_too() {
     assert_eq!(ids(&view, "members", |_| true), BTreeSet::from([1, 2]));
 }
 
-/// Returns the number of partitions that lack an in-sync replica, summed over these nodes.
+/// Returns the number of under-replicated partitions, summed over these nodes.
 fn under_replicated(homes: &[&Home]) -> u64 {
     let of = |home: &&Home| {
         let metrics = http_get(home.admin, "/metrics").map(|(_, body)| body).unwrap_or_default();

@@ -184,7 +184,7 @@ fn a_full_disk_refuses_produces_and_loses_nothing_acked() {
     disk.unmount();
 }
 
-/// Returns the size of all files in the folders of this folder.
+/// Returns the total size of the files in the direct subfolders of `folder`.
 fn bytes_in(folder: &Path) -> u64 {
     let folders = fs::read_dir(folder).unwrap().flatten();
     // One may be removed meanwhile.
@@ -198,7 +198,7 @@ fn a_node_starts_without_a_free_byte_and_deleting_a_topic_makes_room() {
     delete_on_a_full_disk(Home::new("brimful").small_journal(), &[("segment.bytes", "4194304")]);
 }
 
-/// An adopted file frees its space once a checkpoint has released it from the journal.
+/// A journal file that was adopted as a segment frees its space only after a checkpoint releases it from the journal.
 #[test]
 fn deleting_a_topic_of_adopted_files_makes_room_too() {
     delete_on_a_full_disk(

@@ -1,4 +1,5 @@
-//! Writes the table of APIs in `src/kafka/README.md` from the code, and fails if the file has another one.
+//! Generates the table of APIs from the code, and fails if the table in `src/kafka/README.md` differs. With
+//! `UPDATE_MANUAL` set, rewrites that table instead.
 
 use std::fs;
 use std::path::Path;

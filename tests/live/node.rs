@@ -35,7 +35,7 @@ pub fn free_port() -> u16 {
     free_ports(1)
 }
 
-/// Removes the developer's own settings from a command, so that they do not reach the node under test.
+/// Removes inherited `HIGHWATER_*` environment variables from a command, so that they do not reach the node under test.
 pub fn without_own_settings(command: &mut Command) {
     for (key, _) in std::env::vars_os() {
         if key.to_string_lossy().starts_with("HIGHWATER_") {

@@ -149,8 +149,7 @@ pub fn change(topic: &str, value: u64) -> IncrementalAlterConfigsRequest {
     IncrementalAlterConfigsRequest::default().with_resources(vec![resource])
 }
 
-/// Prints a line to the stream directly, because other output of a passing test is not shown.
-/// The times are worth knowing.
+/// Writes a line, such as a measured time, directly to stderr. The test harness hides other output of a passing test.
 fn tell(text: &str) {
     std::io::stderr().write_all(format!("{text}\n").as_bytes()).unwrap();
 }

@@ -15,7 +15,8 @@ use crate::replication::{Cluster, LANES, TOPIC, under_load, wait_in_sync};
 
 const SECRET: &str = "a secret of the live tests";
 const NEW_SECRET: &str = "the new secret of the live tests";
-/// A topic, a key, a value, a group, and the metadata that every node gossips.
+/// Strings that encryption must hide from the network: a topic, a key, a value, a group, and the metadata that every
+/// node gossips.
 const PRIVATE: [&str; 5] = [
     "payroll-topic",
     "employee-4711",
@@ -77,7 +78,7 @@ fn write_and_read(nodes: &[Engine; 3]) {
     member.leave().wait().unwrap();
 }
 
-/// Sends a node again what the other nodes have sent it.
+/// Replays to a node the captured traffic that the other nodes sent it.
 fn replay(capture: &Capture, node: &Engine, at: SocketAddr) {
     let count = |name| sum(&node.metrics().wait().unwrap(), name);
     for (_, bytes) in

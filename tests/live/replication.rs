@@ -2,9 +2,8 @@
 //! killed with kill -9, paused and restarted, and links are cut. No acked record may be lost, and no record
 //! that a consumer saw may vanish.
 //!
-//! `HIGHWATER_TORTURE_SECONDS` is how long the faults last (default 20), and half of it over QUIC.
-//! Links are only cut if the system
-//! allows network namespaces.
+//! `HIGHWATER_TORTURE_SECONDS` is how long the faults last (default 20). The QUIC test runs for half that time. Links
+//! are only cut if the system allows network namespaces.
 
 use std::collections::BTreeMap;
 use std::io;

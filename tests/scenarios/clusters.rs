@@ -54,8 +54,8 @@ fn a_clean_stop_counts_after_a_life_that_was_not_registered() {
     }
 }
 
-/// A node is paused right after it has told its shards to stop, and for longer than they may take. They must still
-/// get their time to flush.
+/// A node is paused right after it has told its shards to stop, and the pause outlasts their time limit for stopping.
+/// The shards must still get their time to flush.
 #[test]
 fn a_node_that_is_paused_while_it_stops_flushes_when_it_runs_again() {
     let ms = Duration::from_millis;

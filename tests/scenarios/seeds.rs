@@ -1,4 +1,4 @@
-//! Runs some random seeds of the simulator, whose binary runs them by the thousand.
+//! Runs a few random seeds of the simulator. The simulator's own binary runs thousands.
 
 use highwater_sim::run::{Job, Node};
 

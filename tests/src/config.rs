@@ -12,8 +12,8 @@ pub use crate::features::Features;
 use crate::rng::Rng;
 use crate::world::Fault;
 
-/// Maximum pause between two large reads beside writes. It is far
-/// shorter than a client's wait, so a read that nobody woke is noticed.
+/// Maximum pause between two large disk reads that yield to writes. It is far shorter than a client's fetch wait, so
+/// the checkers can still notice a waiting fetch that the shard failed to wake.
 pub const READ_PAUSE_MAX: Duration = Duration::from_micros(200);
 /// Maximum number of requests that a consumer has open.
 pub const PIPELINE_MAX: u32 = 3;
@@ -181,8 +181,8 @@ impl Config {
         if self.features.stall { self.fault_lasts.end / 4 } else { Duration::ZERO }
     }
 
-    /// Returns the longest time that a read of a single node may take until its
-    /// answer of `bytes` bytes has arrived, if it need not wait for records.
+    /// Returns the longest time from sending a read to a single node until its answer of `bytes` bytes has arrived.
+    /// Assumes that the read need not wait for records.
     pub fn read_max(&self, bytes: usize) -> Duration {
         // Any step may take up to ten times its usual maximum.
         let longest = |range: &Range<Duration>| range.end * 10;

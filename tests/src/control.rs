@@ -66,7 +66,7 @@ enum Change {
 }
 
 impl<W: Wire> Plane<W> for ScriptedControl {
-    /// The faults of this partition end.
+    /// The partition whose faults end when the event fires.
     type Event = PartitionId;
     type Judge = Checkers;
 

@@ -120,7 +120,7 @@ impl Features {
         ..Self::ALL
     };
 
-    /// What may happen in a cluster, under control planes that decide themselves.
+    /// The features of a cluster run. Its control planes are real, so scripted changes of the metadata are off.
     pub const OF_CLUSTER: Self = Self {
         idempotent: false,
         topics: false,

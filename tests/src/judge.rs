@@ -1,5 +1,5 @@
-//! What the clients and the simulation tell whoever judges the nodes. The judge of a
-//! single node is [`crate::checkers::Checkers`], that of a cluster [`crate::cluster::judge::ClusterCheckers`].
+//! The interface through which the clients and the simulation report to the invariant checkers. It is implemented by
+//! [`crate::checkers::Checkers`] for a single node, and by [`crate::cluster::judge::ClusterCheckers`] for a cluster.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -23,10 +23,10 @@ use crate::world::Counts;
 /// What clients had heard when a call was sent. The answer must not fall behind that.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known {
-    /// For a single node.
+    /// For a single node: the high watermarks that clients had heard of.
     pub floor: Floor,
-    /// For a cluster: the lowest valid high watermark in a leader's answer, as far as the node that gets the call must
-    /// know it. `led` is the partition's latest leader epoch, if the node had been seen to lead in that epoch.
+    /// For a cluster: the lowest high watermark that the called node may return as a leader. `led` is the partition's
+    /// latest leader epoch, if the node had been seen to lead in that epoch.
     pub least: u64,
     pub led: Option<LeaderEpoch>,
 }
@@ -44,7 +44,7 @@ pub trait Judge: Debug {
     /// Returns the checker of the metadata revisions that sessions show to clients.
     fn revisions(&mut self) -> &mut Revisions;
 
-    /// Notes the circumstances in which a batch is made.
+    /// Adds the current state of the run, such as the node's incarnation, to the parameters of a new batch.
     fn on_wanted(&self, _: &mut Wanted) {}
 
     fn on_sent(&mut self, _: Uid) {}

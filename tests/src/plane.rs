@@ -40,7 +40,7 @@ pub struct Cx<'a, W: Wire, P: Plane<W>> {
 pub trait Plane<W: Wire>: Sized + 'static {
     /// Something that happens to the control planes later.
     type Event;
-    /// Who judges the nodes. Only the control planes know what they promise.
+    /// The checkers for the nodes. The control planes choose the type, because the guarantees depend on them.
     type Judge: Judge;
 
     fn new(config: &Config) -> Self;
@@ -94,7 +94,7 @@ pub trait Plane<W: Wire>: Sized + 'static {
         true
     }
 
-    /// Whether every replica is in sync, on nodes that serve.
+    /// Whether all nodes serve and all replicas are in sync.
     fn is_whole(&self) -> bool {
         true
     }

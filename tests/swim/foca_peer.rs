@@ -67,7 +67,8 @@ impl rand::TryRng for Entropy {
 #[derive(Default)]
 struct Heard {
     now: Instant,
-    /// Whether the member's own suspicion timer has just expired, so that a death is reported by this member.
+    /// Whether foca is handling the expiry of this member's own suspicion timer. A death reported meanwhile was
+    /// declared by this member.
     by_us: bool,
     sent: (u64, u64),
     did: VecDeque<Did>,

@@ -74,7 +74,7 @@ pub struct False {
     pub at_origin: usize,
     /// How often any member considered a healthy one dead.
     pub any: usize,
-    /// How many cases of `any` happened at a healthy member.
+    /// How many of the false deaths counted in `any` were reported by a healthy member.
     pub at_healthy: usize,
 }
 

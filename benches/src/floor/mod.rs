@@ -1,5 +1,5 @@
-//! Measures what the disk and the loopback network of this machine can do without a broker. These floors are the least
-//! that any broker on the machine has to pay.
+//! Measures what the disk and the loopback network of this machine can do without a broker. The results are called
+//! *floors*, because no broker on the machine can avoid these costs.
 
 pub mod disk;
 pub mod echo;

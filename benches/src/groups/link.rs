@@ -18,7 +18,7 @@ use crate::load::{SECOND, WireError};
 
 /// The request timeout of Kafka's clients.
 const TIMEOUT_NS: u64 = 30 * SECOND;
-/// A broker that does not say soon where a coordinator is may be dead, and another one can be asked.
+/// Timeout of FindCoordinator. It is short because a silent broker may be dead, and another broker can be asked.
 const LOOKUP_TIMEOUT_NS: u64 = 3 * SECOND;
 const INBOX_BYTES: usize = 4 << 10;
 
@@ -74,8 +74,9 @@ impl Link {
         }
     }
 
-    /// Connects unless the link is open. The events of its socket carry the number `token`. This does not wait: requests
-    /// stay in the outbox until the connection is there, and a connection that fails shows when it is read.
+    /// Starts a non-blocking connect, unless the link is already open. The socket's epoll events carry `token`.
+    /// Requests stay in the outbox until the connection is established. If connecting fails later, a read reports the
+    /// error.
     pub fn open(&mut self, poller: &OwnedFd, token: u64) -> io::Result<()> {
         if self.stream.is_some() {
             return Ok(());

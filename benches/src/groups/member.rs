@@ -30,7 +30,7 @@ pub enum Outcome {
         host: String,
         port: i32,
     },
-    /// An error after which clients go on. The member sends the request again where that makes sense.
+    /// A non-fatal error code. The member retries the request if it is still needed.
     Error(i16),
 }
 
@@ -59,10 +59,10 @@ pub struct Member {
     is_committing: bool,
     /// End of the pause after an error. No request is sent before this time.
     resume_ns: u64,
-    /// Heartbeats are due at this time of each interval. The members' times are spread over the interval, as those of
-    /// independent clients are.
+    /// Offset of this member's heartbeats within the heartbeat interval. The offsets of all members are spread over the
+    /// interval, to imitate independent clients.
     heartbeat_offset_ns: u64,
-    /// When the next heartbeat is due, or the one in flight was.
+    /// Due time of the heartbeat in flight, or of the next heartbeat if none is in flight.
     pub heartbeat_due_ns: u64,
     /// The commit that is in flight or has to be sent again.
     pub commit: Option<Ticket>,
@@ -74,7 +74,7 @@ pub struct Member {
     timer_ns: Option<u64>,
     /// How often the member was told to join again.
     pub rejoins: u64,
-    /// The first loss of its coordinator.
+    /// The first outage of the member's coordinator, if there was one.
     pub outage: Option<Outage>,
 }
 
@@ -122,7 +122,8 @@ impl Member {
         self.is_stable() && self.link.is_some() && !self.is_committing && now_ns >= self.resume_ns
     }
 
-    /// Returns the time for which the worker has to set a timer, unless it has done so already.
+    /// Returns the time for which the worker must set a new timer. Returns `None` if the member needs no timer, or if
+    /// its current timer expires early enough.
     pub fn next_timer(&mut self, now_ns: u64) -> Option<u64> {
         let wake_ns = match self.phase {
             _ if now_ns < self.resume_ns => self.resume_ns,
@@ -136,7 +137,7 @@ impl Member {
         Some(wake_ns)
     }
 
-    /// Handles a timer that has expired. Returns false if an earlier one has replaced it.
+    /// Handles an expired timer. Returns false if the timer is stale, because another timer has replaced it.
     pub fn on_timer(&mut self, timer_ns: u64) -> bool {
         let is_current = self.timer_ns == Some(timer_ns);
         if is_current {

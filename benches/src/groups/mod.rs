@@ -35,11 +35,12 @@ use crate::report::{Files, note};
 use crate::units::grouped;
 
 const CLIENT_ID: &str = "highwater-bench";
-/// Number of connections that idle members share if each is alone in its group. Members of one group cannot share one:
-/// a broker answers the requests of a connection in turn, and JoinGroup only when all members have joined.
+/// Number of connections that idle members share if each member is alone in its group. Members of the same group cannot
+/// share a connection: a broker answers a connection's requests in order, and holds back a JoinGroup answer until all
+/// members have joined.
 const SHARED_CONNECTIONS: usize = 2000;
 const MEMBERS_MAX: usize = 100_000;
-/// A member must send several heartbeats within its session of 45 s.
+/// Longest heartbeat interval allowed. Several heartbeats must fit into the session timeout of 45 s.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(15);
 const JOIN_PATIENCE: Duration = Duration::from_secs(180);
 const POLL_PAUSE: Duration = Duration::from_millis(20);
@@ -47,7 +48,7 @@ const IDLE_WATCH: Duration = Duration::from_secs(2);
 const DRAIN_NS: u64 = 5_000_000_000;
 const TIMEOUT_NS: u64 = 30_000_000_000;
 
-/// What a member sends.
+/// The APIs that a group member uses.
 const APIS: [ApiKey; 6] = [
     ApiKey::FindCoordinator,
     ApiKey::JoinGroup,
@@ -109,7 +110,7 @@ struct Start {
     stable: Vec<AtomicUsize>,
     /// The last error that a member was answered with.
     last_error: AtomicI16,
-    /// When the load begins, and its plan.
+    /// The start time of the load in ns, and the workers' settings. Set once all members have joined.
     plan: OnceLock<(u64, Plan)>,
     abort: Arc<AtomicBool>,
 }
@@ -221,8 +222,8 @@ fn unix_ms() -> u64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-/// Starts the client threads, and deals the members out to them. The groups have new names in each run, so that no member
-/// waits for those of a run that was interrupted.
+/// Starts the client threads and distributes the members among them. Each run uses new group names, so that a rebalance
+/// never waits for members left over from an interrupted run.
 fn start_workers(
     args: &GroupsArgs,
     setup: &Arc<Setup>,

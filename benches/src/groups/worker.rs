@@ -30,17 +30,17 @@ const HOUSEKEEPING_NS: u64 = 50_000_000;
 /// How long the worker waits at the end until all its members have left their groups.
 const LEAVE_NS: u64 = 2 * SECOND;
 const EVENTS_MAX: usize = 256;
-/// Stands for the members in the key of the connection that looks for coordinators.
+/// Takes the place of the lane number in the `routes` key of a connection that is used for FindCoordinator.
 const LOOKUP: usize = usize::MAX;
 
-/// The load while the run is measured.
+/// A worker's state while it generates load, after all members have joined.
 struct Load {
     plan: Plan,
     source: Source,
     recorder: Recorder,
 }
 
-/// What the members of one worker went through during the load.
+/// The rejoins and coordinator outages of one worker's members during the load.
 #[derive(Debug, Default)]
 pub struct Fates {
     pub rejoins: u64,
@@ -54,14 +54,14 @@ pub struct Worker {
     clock: RunClock,
     members: Vec<Member>,
     links: Vec<Link>,
-    /// Index of each connection. Its key is the broker's address, and the member's index modulo `lanes`.
+    /// Maps `(broker address, lane)` to an index into `links`. A member's lane is its index modulo `lanes`.
     routes: BTreeMap<(SocketAddr, usize), usize>,
-    /// Number of connections to a broker that has all the coordinators.
+    /// Maximum number of coordinator connections that this worker opens to one broker.
     lanes: usize,
     /// Which of the bootstrap brokers is asked for coordinators.
     broker: usize,
     poller: OwnedFd,
-    /// When members have to be served even without an answer.
+    /// Pending timers as `(expiry time in ns, member index)`, earliest first.
     timers: BinaryHeap<Reverse<(u64, usize)>>,
     next_housekeeping_ns: u64,
     load: Option<Load>,
@@ -93,8 +93,8 @@ impl Worker {
         })
     }
 
-    /// Joins all members, then waits for the other workers and for the plan, and carries the load.
-    /// Fails if the members could not join. A failure under load goes to the collector.
+    /// Joins all members to their groups, waits until the other workers are ready too, and then generates the load.
+    /// Fails if the members could not join. Later failures are reported to the collector instead.
     pub fn run(mut self, notes: Sender<Note>) -> Result<Fates, WireError> {
         // With the kernel's default timer slack, requests would be sent up to 50 us late.
         let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
@@ -149,7 +149,8 @@ impl Worker {
         now >= end_ns && load.source.owed() == 0 && self.members.iter().all(is_settled)
     }
 
-    /// Returns the due time of the member's measured request that was due within the window and is not answered yet.
+    /// Returns the due time of the member's unanswered commit, if any. In an idle run, returns the due time of its next
+    /// or unanswered heartbeat instead, if that time is before `end_ns`.
     fn open_since(&self, member: &Member, end_ns: u64) -> Option<u64> {
         if self.setup.is_idle {
             Some(member.heartbeat_due_ns).filter(|due| *due < end_ns)
@@ -188,7 +189,7 @@ impl Worker {
         }
     }
 
-    /// Reads the clock, and ends the intervals that are over.
+    /// Returns the current time, after sending all finished measurement intervals to the collector.
     fn now(&mut self) -> u64 {
         let now = self.clock.now();
         if let Some(load) = &mut self.load {
@@ -309,7 +310,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Returns an open connection, or `None` if the broker refuses it.
+    /// Opens the connection for `address` and `lane` if necessary, and returns its index in `links`. Returns `None` if
+    /// the attempt to connect fails at once.
     fn open(&mut self, address: SocketAddr, lane: usize) -> Result<Option<usize>, WireError> {
         let links = &mut self.links;
         let link = *self.routes.entry((address, lane)).or_insert_with(|| {

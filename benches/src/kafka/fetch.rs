@@ -34,7 +34,7 @@ pub struct Position {
     pub partition: i32,
     /// Offset of the next record to read: `next_offset <= end_offset`.
     pub next_offset: i64,
-    /// First offset that is not read any more. `i64::MAX` means that reading follows the log without end.
+    /// Offset at which reading stops (exclusive). `i64::MAX` means that reading follows the log without end.
     pub end_offset: i64,
 }
 

@@ -105,8 +105,8 @@ impl<W: Wire> Lane<W> {
         (self.stream.is_none() || !self.retries.is_empty()).then_some(self.resume_ns)
     }
 
-    /// Sends all requests that may be sent now. Returns true if they have no answers (acks=0) and the kernel
-    /// has taken them: the caller then calls [`Lane::complete_unanswered`], and may immediately send more.
+    /// Sends all requests that may be sent now. Returns true only with acks=0, once the kernel has taken all their
+    /// bytes. The caller then calls [`Lane::complete_unanswered`], and may immediately send more.
     pub fn send(&mut self, now_ns: u64, supply: &mut impl Supply, recorder: &mut Recorder) -> bool {
         loop {
             let Some(stream) = self.stream.as_mut() else { return false };

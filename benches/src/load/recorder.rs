@@ -70,8 +70,8 @@ pub struct Interval {
     pub begin_ns: u64,
     pub end_ns: u64,
     pub latencies: Histogram<u64>,
-    /// Open loop: how late this client sent each request, from the time at which it was due and the connection was free
-    /// to send it. This is a delay of the client, not of the server.
+    /// Open loop: how late this client sent each request. The delay counts from the request's due time, or from when
+    /// the connection had room for it if that was later. The client causes this delay, not the server.
     pub send_lag: Histogram<u64>,
     pub requests: u64,
     pub records: u64,

@@ -11,9 +11,9 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// Creates the schedule of one worker, which has `share` of the run's `lanes` connections. `rate` is the number of
-    /// requests per second of all workers together. `phase` is the worker's index, which spreads the workers' first
-    /// requests over one period.
+    /// Creates the schedule of one worker. The run has `lanes` connections, and this worker serves `share` of them.
+    /// `rate` is the number of requests per second of all workers together. `phase` is the worker's index, which is
+    /// used to stagger the workers' first requests.
     pub fn new(rate: f64, share: usize, lanes: usize, phase: usize) -> Schedule {
         assert!(rate > 0.0 && share > 0 && share <= lanes);
         // The lowest rate is a thousandth of a request per second, which is one request in about 17 minutes.

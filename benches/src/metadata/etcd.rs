@@ -14,7 +14,8 @@ use crate::load::{Answer, Arrival, Outbox, Reply, Ticket, Wire, WireError};
 const VALUE_BYTES: usize = 200;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const HEAD_BYTES: usize = 9;
-/// Flow-control window that the server gets once, in addition to the initial 64 KiB. No run receives that many bytes.
+/// Size of the single HTTP/2 WINDOW_UPDATE that this client sends, on top of the initial window of 64 KiB. No run
+/// receives that many bytes.
 const WINDOW_BYTES: u32 = 1 << 30;
 
 const DATA: u8 = 0;

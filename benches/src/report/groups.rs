@@ -83,7 +83,7 @@ impl RunConfig {
     }
 }
 
-/// The loss of a member's coordinator, and how the member came through it.
+/// One member's loss of its coordinator, and the member's recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct Outage {
     pub broke_ns: u64,
@@ -96,16 +96,16 @@ pub struct Outage {
 pub struct GroupsReport {
     /// How often members had to join again during the load.
     pub rejoins: u64,
-    /// With `--failover` only.
+    /// How long members were without a coordinator. `None` without `--failover`.
     pub failover: Option<Failover>,
 }
 
-/// How long members were without a coordinator, from the first connection that broke.
+/// How long members were without a coordinator. All times count from the first broken connection of any member.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Failover {
     /// Number of members that lost their coordinator.
     pub members: usize,
-    /// When 99 % of them were served again, or `None` if fewer were.
+    /// Seconds until 99 % of the affected members were served again, or `None` if fewer recovered during the run.
     pub p99_s: Option<f64>,
     pub all_s: Option<f64>,
     pub rejoined: usize,

@@ -34,7 +34,7 @@ impl Mode {
     }
 }
 
-/// The options of the run, and what the topic and the broker determined, such as the API version.
+/// The options of the run, plus values that depend on the topic or the broker, such as the API version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RunConfig {
     pub mode: Mode,
@@ -59,7 +59,8 @@ pub struct RunConfig {
     pub warmup_s: f64,
     pub duration_s: Option<f64>,
     pub records: Option<f64>,
-    /// The members, if this is a run with consumer groups. Its records are commits or heartbeats.
+    /// The group members, if this is a run with consumer groups. Such a run counts commits or heartbeats as its
+    /// records.
     #[serde(default)]
     pub groups: Option<GroupShape>,
 }
@@ -150,7 +151,7 @@ impl RunConfig {
         )
     }
 
-    /// Returns what the run counts.
+    /// Returns the name of the unit that the run counts, such as `records`.
     pub fn unit(&self) -> &'static str {
         self.groups.as_ref().map_or("records", GroupShape::unit)
     }
@@ -307,8 +308,8 @@ pub struct Summary {
     pub latency: Latency,
     /// End-to-end runs: the latency from a request's due time to its acknowledgement.
     pub ack_latency: Option<Latency>,
-    /// Open loop: how late this client sent requests that nothing held back. Large values mean that the
-    /// client is the bottleneck.
+    /// Open loop: the delay between the moment a request was due and could be sent, and the moment this client sent it.
+    /// Large values mean that the client is the bottleneck.
     pub send_lag: Option<Latency>,
     pub troubles: TroubleReport,
     pub cpu: Option<CpuReport>,

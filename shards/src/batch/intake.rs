@@ -8,7 +8,7 @@ use super::{
 };
 use crate::error::PartitionError;
 
-/// An append may always decompress to this many bytes in total, however small its compressed size is.
+/// Minimum decompression budget of one append, in bytes. It applies however small the compressed batches are.
 const UNPACKED_BYTES_MIN: usize = 2 << 20;
 const HAS_CODECS: bool = cfg!(feature = "compression");
 

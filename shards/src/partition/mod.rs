@@ -245,8 +245,8 @@ impl Partition {
         state.ledger.clone_from(&self.ledger);
     }
 
-    /// Replays a batch from the journal during recovery. `is_noted` is set if the checkpoint saved the leader epochs,
-    /// producers and high watermark after this batch was appended. In that case only the log's end offsets change.
+    /// Replays a batch from the journal during recovery. `is_noted` means that the leader epochs, producers and high
+    /// watermark in the checkpoint already reflect this batch. In that case only the log's end offsets change.
     pub fn replay(&mut self, now: Instant, header: &BatchHeader, base: Offset, is_noted: bool) {
         if !is_noted {
             // A checkpoint that was made while this replica led contains the
@@ -280,8 +280,8 @@ impl Partition {
         self.trim_ledger();
     }
 
-    /// Replays a truncation from the journal during recovery. `is_noted` is set if the checkpoint saved the leader
-    /// epochs, producers and high watermark after this truncation.
+    /// Replays a truncation from the journal during recovery. `is_noted` means that the leader epochs, producers and
+    /// high watermark in the checkpoint already reflect this truncation.
     pub fn replay_cut(&mut self, end: Offset, is_noted: bool) {
         if is_noted {
             self.ends = Ends { log: self.ends.log.min(end), flushed: self.ends.flushed.min(end) };
@@ -295,8 +295,8 @@ impl Partition {
         self.replay_start(start, false);
     }
 
-    /// Replays a change of the log start offset from the journal during recovery. `is_noted` is set if the transaction
-    /// state in the checkpoint was saved after this change.
+    /// Replays a change of the log start offset from the journal during recovery. `is_noted` means that the transaction
+    /// state in the checkpoint already reflects this change.
     pub fn replay_start(&mut self, start: Offset, is_noted: bool) {
         self.log_start = self.log_start.max(start);
         // A log that ended before `start` is now empty and continues at `start`.

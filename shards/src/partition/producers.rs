@@ -232,10 +232,10 @@ impl Producers {
     /// Undoes the batches at or after `end`, the new end of the log. Producers that have no batch before `end` are
     /// forgotten.
     ///
-    /// If the truncation removes more batches than the undo log holds, a producer's earlier state may be lost. The
-    /// partition then knows only the producer's last batches (at most `BATCHES_KEPT`). It expects the producer to
-    /// resend the oldest of these that was removed. The producer no longer has any earlier batch in flight. Accepting a
-    /// later batch first would leave a gap in the sequence numbers.
+    /// If the truncation removes more batches than the undo log holds, a producer's earlier state may be lost. Only the
+    /// producer's last batches (at most `BATCHES_KEPT`) are then known. If all of them were removed, the producer must
+    /// resend the oldest of them first, or there would be a gap in the sequence numbers. Batches older than that one
+    /// are no longer in flight.
     pub fn cut(&mut self, end: Offset) {
         while let Some(undo) = self.undo.pop_back() {
             if undo.base_offset < end {

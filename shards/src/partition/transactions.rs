@@ -84,9 +84,9 @@ impl Partition {
 
     /// Registers a batch that waits for the coordinator's verification, so that later batches cannot overtake it.
     ///
-    /// Normally an unknown producer may begin at any sequence number. If its first batch failed, a later batch could
-    /// then be accepted out of order. To prevent this, the leader notes that the producer must begin at sequence 0. It
-    /// does so in two cases: `batch` has sequence 0, or `begins_at_zero` is set (KIP-890).
+    /// Normally an unknown producer may begin at any sequence number. So if its first batch failed, a later batch could
+    /// be accepted out of order. To prevent this, the leader requires the producer to begin at sequence 0 if `batch`
+    /// has sequence 0 or `begins_at_zero` is set (KIP-890).
     pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
         if let Role::Leader(leader) = &mut self.role
             && (begins_at_zero || batch.base_sequence.0 == 0)

@@ -133,8 +133,8 @@ pub struct Shards<F: Front> {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Receives each shard's exit status. The channel closes when all shards have ended, including those hosted by the
-/// embedding program.
+/// Receives each shard's exit status. The channel closes when all shards have ended, including shards that run on the
+/// embedding program's executors.
 struct Exits {
     channel: mpsc::Receiver<(ShardId, ShardExit)>,
     /// The shards to cancel when this `Exits` is dropped.

@@ -71,7 +71,8 @@ impl Doorbell {
         }
     }
 
-    /// Returns whether the receiver may sleep. See [`Bell::may_sleep`].
+    /// Marks the receiver as asleep if the callback `empty` reports that no message is waiting. Returns whether the
+    /// receiver may sleep. See [`Bell::may_sleep`].
     #[must_use = "parking without leave loses wake-ups"]
     pub fn may_sleep(&self, empty: impl FnOnce() -> bool) -> bool {
         self.bell.may_sleep(empty)

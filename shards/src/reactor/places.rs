@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
-/// The base number of file descriptors reserved for uses other than clients and segments. The reserve grows by twice
-/// [`BACKLOG_MAX`] for each shard, but never exceeds a quarter of the open file limit.
+/// The base size of the reserve: the file descriptors set aside for uses other than clients and segments. Each shard
+/// adds twice [`BACKLOG_MAX`] to the reserve, and the total is capped at a quarter of the open file limit.
 const RESERVED_MAX: usize = 4096;
 /// The number of segments and indexes that a shard may always keep open, however low the limit on open files is.
 const FILES_MIN: usize = 16;
@@ -21,9 +21,11 @@ pub(super) struct Shares {
     /// The number of segments and indexes that each shard may keep open.
     pub files_of_shard: usize,
     pub clients: usize,
-    /// The accept backlog of each shard, in connections. The kernel may deliver a whole backlog at once, and even a
-    /// refused connection briefly holds a descriptor. Some descriptors are reserved for uses other than clients and
-    /// segments. To leave room for such a burst, all backlogs together are limited to half of that reserve.
+    /// The accept backlog of each shard, in connections.
+    ///
+    /// The kernel may deliver a whole backlog at once, and even a refused connection briefly holds a descriptor. Such a
+    /// burst must fit in the reserve: the descriptors set aside for uses other than clients and segments. All backlogs
+    /// together are therefore limited to half of the reserve, but each backlog is at least 16.
     pub backlog: usize,
 }
 

@@ -73,8 +73,8 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Applies the log's next transactional batch to the ledger. Markers below the offset `settled` are treated as
-    /// final, because only an unclean election can truncate that part of the log.
+    /// Applies the log's next transactional batch to the ledger. Only an unclean election can truncate the log below
+    /// the offset `settled`, so markers below that offset are treated as final.
     pub fn record(&mut self, entry: Entry, settled: Offset) {
         let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
         let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {

@@ -65,8 +65,8 @@ pub(super) struct Member {
     pub news: events::UnboundedSender<News>,
     membership: Membership,
     coordinator: Option<NodeClient>,
-    /// Timeout of requests to the coordinator: twice the heartbeat interval, within fixed bounds. It must be short so
-    /// that, after a coordinator failover, the member reaches the new coordinator within the session timeout.
+    /// Timeout of requests to the coordinator: twice the heartbeat interval, within fixed bounds. A short timeout lets
+    /// the member find the new coordinator after a failover, before its session expires.
     timeout: Duration,
     /// When the next heartbeat is due.
     due: Instant,
@@ -165,7 +165,8 @@ impl Member {
         }
     }
 
-    /// Handles a command. For `Leave`, it only returns the reply channel: `run` then leaves the group and replies.
+    /// Handles a command. For `Leave`, this method only returns the command's reply channel. The caller then leaves the
+    /// group and sends the reply.
     fn on_order(&mut self, order: Order) -> Option<oneshot::Sender<Result<()>>> {
         match order {
             Order::GaveUp => self.membership.gave_up(),

@@ -55,8 +55,10 @@ impl Membership {
         Some(Step::Take(new))
     }
 
-    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again. This method also clears `is_news`.
-    /// Call it only right after a heartbeat, when the coordinator already knows which partitions the member owns.
+    /// Undoes a [`Step::Take`], so that [`Self::next`] returns the same step again.
+    ///
+    /// Call this only right after a heartbeat. It clears `is_news`, which is correct only if the coordinator already
+    /// knows which partitions the member owns.
     pub fn put_off(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
         self.is_news = false;

@@ -84,7 +84,8 @@ pub struct Group {
     orders: mpsc::Sender<Order>,
     news: events::UnboundedReceiver<News>,
     start: Start,
-    /// Whether a revocation is in progress.
+    /// Whether the program was told of a revocation whose partitions are not released yet. The next call to `next`
+    /// releases them.
     gives_up: bool,
 }
 

@@ -249,7 +249,7 @@ struct Core {
     used: usize,
     /// Whether buffer space was freed and the waiters have not been woken yet.
     has_freed: bool,
-    /// The partition for records without a key. It changes with each new batch.
+    /// The partition that receives records without a key. It advances round-robin with each new batch.
     turn: usize,
     identity: Option<Identity>,
     /// Whether a request for a new producer id is pending. No new batch can be sent meanwhile.
@@ -346,7 +346,8 @@ impl Shared {
         })
     }
 
-    /// Releases the lock. Returns whether responses arrived while it was held and are still unhandled.
+    /// Releases the lock. Returns whether the caller must process the inbox, because responses are waiting or a shard
+    /// has just stopped.
     fn release(&self, mut core: MutexGuard<'_, Core>) -> bool {
         let (has_freed, is_over) = (std::mem::take(&mut core.has_freed), core.ended.is_some());
         drop(core);

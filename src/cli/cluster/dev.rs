@@ -30,7 +30,7 @@ const PORT_STEP: u16 = 10;
 /// Time limit for a node to flush and stop. After that, it is killed.
 const STOP_TIME_MAX: Duration = Duration::from_secs(30);
 const SECRET_BYTES: usize = 32;
-/// Maximum length in bytes of an output line that is printed in one piece.
+/// A line of a node's output is split once it reaches this many bytes.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// The ports of a node, all on the loopback address.

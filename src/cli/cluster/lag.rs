@@ -20,7 +20,7 @@ use crate::error::Failure;
 const WINDOW: Duration = Duration::from_secs(1);
 /// The lag in ms at which a follower counts as behind. A shorter lag is normal while records are in flight.
 const BEHIND_MS: u64 = 500;
-/// A follower counts as slow if it takes at least this many times as long to acknowledge as the fastest follower.
+/// A follower counts as slow if its acknowledgement latency is at least this multiple of the fastest follower's.
 /// Latencies below [`SLOW_US`] never count as slow.
 const SLOW_FACTOR: u64 = 3;
 const SLOW_US: u64 = 2000;

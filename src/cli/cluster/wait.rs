@@ -35,8 +35,8 @@ pub(super) fn wait_until_whole(
     }
 }
 
-/// Fails unless all nodes are up and all replicas are in sync. To check for a node's restart too, pass the node's
-/// earlier state as `restarted`. The check then also fails until that node has a higher incarnation number.
+/// Fails unless all nodes are up and all replicas are in sync. `restarted` is a node's state from before its restart.
+/// If it is given, that node must also have registered with a higher incarnation number.
 fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<Status, Failure> {
     let status: Status = admin.get("/cluster")?;
     if let Some(why) = &status.forming {

@@ -1,7 +1,6 @@
-//! Inspects an adopted segment and its layout.
+//! Inspects an adopted segment: a journal file that was given a second file name, so that it also serves as a segment.
 //!
-//! An adopted segment is a journal file that was given a second file name, so that it also serves as a segment. The
-//! layout maps offsets to byte ranges in that file.
+//! Also inspects the segment's layout, which maps offsets to byte ranges in that file.
 
 use std::path::Path;
 

@@ -55,7 +55,7 @@ struct Known {
     /// Maps each folder to three values from its checkpoint: the position at which journal recovery starts, the journal
     /// id, and the incarnation that wrote the checkpoint.
     resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
-    /// Maps each partition to the last journal entry that its segments held at the time of the checkpoint.
+    /// For each partition, the last journal entry that had been moved into its segments when the checkpoint was taken.
     moved: BTreeMap<PartitionId, Lsn>,
     /// Partitions that were truncated or deleted after the checkpoint was taken. Their segments may be shorter than the
     /// checkpoint says.

@@ -129,8 +129,9 @@ fn request(args: &DeleteRecordsArgs, partitions: &[(String, i32)]) -> DeleteReco
     DeleteRecordsRequest { topics, timeout_ms: args.node.timeout_ms() }
 }
 
-/// Processes one leader's response. Removes each answered partition from the pending set `asked`, and adds its result
-/// to `outcome`. A partition goes into `beyond` instead if the requested offset is past the end of its log.
+/// Processes one leader's response. Each partition in the response is removed from the pending set `asked`, and its
+/// result is added to `outcome`. If the requested offset is past the end of the log, the partition is added to the list
+/// `beyond` instead.
 fn show(
     answer: &DeleteRecordsResponse,
     asked: &mut BTreeMap<(String, i32), i32>,

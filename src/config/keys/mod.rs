@@ -123,8 +123,8 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("log", "What the node prints about itself, on standard error."),
 ];
 
-/// All keys, in the order in which `config show-default` prints them. A section's own keys are adjacent: the keys
-/// of a subsection never come between them.
+/// All keys, in the order in which `config show-default` prints them. The keys directly in a section are listed
+/// together, with no key of a subsection between them.
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });

@@ -7,8 +7,8 @@
 //!
 //! Before a partition is assigned to a shard, the node durably stores which shard owns the partition.
 //!
-//! A request is answered once the shards have applied its change. The shard that forwarded the request is not waited
-//! for: it handles messages in order, so it applies the change before it sees the reply.
+//! A request is answered once the shards have applied its change. The reply does not wait for the shard that forwarded
+//! the request. That shard handles messages in order, so it applies the change before it sees the reply.
 
 mod gather;
 mod groups;
@@ -147,13 +147,13 @@ pub struct Control {
     shards: Vec<Shard>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
-    /// How much longer the shards may take to stop after the running [`Timer::Stop`] fires. That timer counts this time
-    /// down in short steps.
+    /// The part of the shards' shutdown timeout that will remain when [`Timer::Stop`] next fires. The timer counts the
+    /// timeout down in short steps.
     stop_wait: Duration,
     requests: BTreeMap<RequestNo, PendingRequest>,
     request_next: RequestNo,
-    /// The read barrier, as a request number. For any request numbered below it, `image` includes everything that was
-    /// committed before that request arrived.
+    /// The read barrier: `image` is fresh enough for every request with a lower number. Fresh enough means that `image`
+    /// includes everything that was committed before the request arrived.
     barrier: RequestNo,
     /// Requests queued for the next entry.
     queue: VecDeque<RequestNo>,
@@ -710,8 +710,8 @@ impl Control {
 
     /// Whether the reply to request `no` may be sent: all shards must have applied `revision` first.
     ///
-    /// The shard that forwarded the request is an exception. It handles messages in order, so it is enough that
-    /// `revision` is sent to that shard before the reply is.
+    /// The shard that forwarded the request is an exception: `revision` only needs to have been sent to it. That shard
+    /// handles messages in order, so it applies `revision` before it sees the reply.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.asker) {
             Some(Asker::Session { shard, .. }) => Some(shard),

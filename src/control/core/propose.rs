@@ -40,8 +40,8 @@ pub(super) struct Proposed {
     /// The commands that the node proposes on its own behalf, with their index in the entry.
     own: Vec<(Own, usize)>,
     requests: Vec<InEntry>,
-    /// Requests with a number below this one arrived before the entry was built, so they can use the entry as their
-    /// read barrier.
+    /// The next unused request number at the time the entry was built. Requests with lower numbers arrived earlier, so
+    /// they can use the entry as their read barrier.
     request_next: RequestNo,
 }
 
@@ -71,8 +71,8 @@ struct InEntry {
     goes_on: bool,
     /// Whether the request must wait for this entry as its read barrier, because this node's metadata may be stale.
     needs_barrier: bool,
-    /// Each pair describes one of the request's commands: its index in the entry, and the indexes of the request items
-    /// that it answers. An item is one part of a request, such as one topic.
+    /// One pair per command of this request: `(index of the command in the entry, indexes of the request items that the
+    /// command answers)`. An item is one part of a request, such as one topic.
     steps: Vec<(usize, Vec<usize>)>,
     /// Commands omitted from the entry because they are predicted to be no-ops, each with its predicted outcome.
     held: Vec<(Step, Outcome)>,
@@ -551,8 +551,8 @@ impl Control {
     }
 }
 
-/// Whether this kind of request is retried automatically until it succeeds. Such requests skip the read barrier,
-/// because waiting for one would add an entry to the metadata log on every retry.
+/// Whether this kind of request is retried automatically until it succeeds. Such requests skip the read barrier, which
+/// would otherwise add an entry to the metadata log on every retry.
 fn is_repeated(request: &Request) -> bool {
     match request {
         Request::CreateTopics { topics, .. } => topics.iter().all(|topic| topic.automatic),

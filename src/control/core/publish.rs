@@ -52,8 +52,8 @@ impl Batch {
 /// Changes that were sent to the shards, and changes that are still to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Publications {
-    /// The `Batch` whose changes to the partition-to-shard mapping are being written, and the id of that write. The
-    /// `Batch` is sent once the write is durable.
+    /// The pending write of the partition-to-shard mapping: its id, and the `Batch` that needs it. The `Batch` is sent
+    /// to the shards once the write is durable.
     keeping: Option<(KeepId, Batch)>,
     /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
     keep_failed: bool,

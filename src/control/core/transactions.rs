@@ -53,8 +53,8 @@ pub(super) enum Then {
     /// Send the result to the shard that requested verification. The fields are
     /// `(coordinator, shard, ids of the shard's verification requests)`.
     Verified(NodeId, ShardId, Vec<u64>),
-    /// Commit the transaction's offsets once verification succeeds. The `LeaderEpoch` is that of the group's
-    /// `__consumer_offsets` partition when verification began. The partition must still have that epoch.
+    /// Commit the transaction's offsets once verification succeeds. The group's `__consumer_offsets` partition must
+    /// still be in the given `LeaderEpoch`, which was recorded when verification began.
     Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
     Marked(Markers),
 }

@@ -63,11 +63,11 @@ pub const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A node retries if a seed rejects its disk id, but only for this long after it began to found or join a cluster. An
-/// operator may have approved the new disk, and that seed may not know it yet.
+/// Grace period during which a node retries if a seed rejects its disk id, measured from the start of cluster
+/// formation. The seed may not have learned yet that an operator approved the node's new disk.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
-/// Delay before a waiting node first logs why it is waiting. After any such message, the node also waits at least this
-/// long before it logs a different reason.
+/// Delay before a node first logs why it is not in a cluster yet. This is also the minimum interval between two log
+/// messages that give different reasons.
 const SAY_AFTER: Duration = Duration::from_secs(1);
 /// Minimum delay before a waiting node logs the same reason again.
 const SAY_AGAIN: Duration = Duration::from_secs(5);
@@ -109,7 +109,8 @@ pub struct FormingConfig {
     /// The configured seeds. A node counts as a seed even if its own seed list omits it, provided that every other seed
     /// lists it.
     pub seeds: Vec<Endpoint>,
-    /// Initializes the random generator, which adds jitter between rounds and picks the member to ask for a join.
+    /// Seed of the random number generator, which adds jitter between rounds and picks the member that receives a join
+    /// request.
     pub seed: u64,
 }
 
@@ -157,7 +158,7 @@ pub enum Heard {
     Failed(String),
 }
 
-/// Why a node refuses all communication with another one.
+/// Why a node refuses all communication with a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rejection {
     /// The other node uses this node's id but has a different disk id.
@@ -316,7 +317,7 @@ pub struct Forming {
     proposal: Option<Founders>,
     pause: Duration,
     /// Nodes that responded in the last round, or have sent this node a request since then. The set is no larger than
-    /// the cluster, because a node must know the cluster's secret to be heard.
+    /// the cluster, because only nodes that know the cluster's secret can send messages to this node.
     heard: BTreeSet<NodeId>,
     call_next: u64,
     outputs: VecDeque<Output>,

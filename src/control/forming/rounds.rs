@@ -65,9 +65,8 @@ pub(super) enum Verdict {
         cluster: ClusterId,
         through: Vec<(NodeId, Endpoint)>,
     },
-    /// Every seed responded, and none is in a cluster. Each of the other seeds proposes a set of founders, and sends a
-    /// digest (hash) of that set. If they all sent the same digest, `agree` holds it. `agree` is `None` if the digests
-    /// differ, or if a seed has no proposal yet.
+    /// Every seed responded, and none is in a cluster. `agree` is the digest (hash) of the founders that all other
+    /// seeds propose. It is `None` if their proposals differ, or if one of them has no proposal yet.
     AllFresh {
         founders: Founders,
         agree: Option<Digest>,
@@ -76,8 +75,10 @@ pub(super) enum Verdict {
     Waiting(String),
 }
 
-/// Evaluates the seeds' responses. Normally this node can be a founder only if `seeds` contains its address. If
-/// `may_found` is true, it can also be a founder if every seed has this node in its own seed list.
+/// Evaluates the seeds' responses. This node can be a founder of a new cluster in two cases:
+///
+/// - `seeds` contains this node's address.
+/// - `may_found` is true, and every responding seed lists this node as a seed.
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {

@@ -39,7 +39,7 @@ pub(super) struct Plan {
     pub wipes: usize,
     /// Whether some nodes omit themselves from their seed lists.
     pub brief: bool,
-    /// Whether all faults happen within about a second, while the cluster is forming.
+    /// Whether crashes and disk wipes are concentrated in the short period during which the cluster forms.
     pub hot: bool,
     pub planted: Planted,
 }

@@ -273,9 +273,10 @@ pub enum Admission {
     Refuse(Refused),
 }
 
-/// Decides whether to admit a joining node. A node that was removed is refused. It could come back with an empty disk,
-/// having forgotten its votes, and then vote twice in one term. `was_here(id)` returns whether that id has ever been in
-/// the cluster.
+/// Decides whether to admit a joining node. `was_here(id)` returns whether that id has ever been in the cluster.
+///
+/// A removed node is refused. If it were admitted with an empty disk, it would have forgotten its votes and could vote
+/// twice in one term.
 pub fn admit(
     cluster: ClusterId,
     nodes: &BTreeMap<NodeId, Node>,

@@ -187,8 +187,7 @@ enum Done {
 }
 
 impl Plan {
-    /// Plans a request. Do not pass a request about a group or a transaction, or a request for a new producer id. These
-    /// need no plan.
+    /// Plans a request. Do not pass group, transaction or producer id requests: they need no plan.
     pub fn new(request: &Request, basis: &mut Basis<'_>) -> Self {
         let mut plan = Self::of(request);
         match request {
@@ -277,7 +276,7 @@ impl Plan {
         self.slots[slot] = Some(Err(refusal));
     }
 
-    /// Returns the next step to propose. If every item of a step already has a result, that step is dropped instead.
+    /// Returns the next step to propose. Skips and drops steps whose request items all have a result already.
     pub fn next_step(&mut self) -> Option<&Step> {
         while let Some(step) = self.steps.front()
             && step.slots.iter().all(|&slot| self.slots[slot].is_some())
@@ -292,8 +291,9 @@ impl Plan {
         self.steps.pop_front()
     }
 
-    /// Puts the `held` steps back at the front of the plan. A proposal left them out because they were expected to
-    /// change nothing. Call this if that proposal failed or had an unexpected outcome: the steps may now be needed.
+    /// Puts the `held` steps back at the front of the plan. These steps were left out of a proposal because a dry run
+    /// showed that they would change nothing. Call this if the proposal failed or its outcome differed from the dry
+    /// run: the steps may now be needed.
     pub fn put_back(&mut self, held: Vec<(Step, Outcome)>) {
         for (step, _) in held.into_iter().rev() {
             self.steps.push_front(step);

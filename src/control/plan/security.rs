@@ -8,8 +8,9 @@ use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_metadata::request::{Refusal, Why};
 use highwater_metadata::security::SecurityChange;
 
-/// Checking this many ACLs against a DeleteAcls filter takes about as long as changing one partition. The ratio is used
-/// to count a filter toward `ENTRY_PARTITIONS_MAX`, the limit that keeps a metadata log entry quick to apply.
+/// Number of ACLs that can be checked against a DeleteAcls filter in about the time that one partition change takes.
+/// This converts a filter's cost into partitions, so that it counts toward `ENTRY_PARTITIONS_MAX`. That limit keeps a
+/// metadata log entry quick to apply.
 const ACLS_PER_PARTITION: usize = 100;
 
 pub(super) fn changes(plan: &mut Plan, changes: &[SecurityChange], image: &Image) {

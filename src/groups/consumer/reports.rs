@@ -15,8 +15,8 @@ use highwater_shards::time::Instant;
 
 #[derive(Debug, Default)]
 pub struct Reports {
-    /// The assigned partitions that no heartbeat has yet reported as owned. `None` until the member's first such
-    /// report.
+    /// The assigned partitions that no heartbeat has yet reported as owned. `None` until the member first sends a list
+    /// of owned partitions.
     unreported: Option<BTreeSet<(TopicId, u32)>>,
     /// When the coordinator stops waiting for the member to report its partitions as owned.
     wait_until: Option<Instant>,
@@ -52,11 +52,11 @@ impl Reports {
         self.unreported.as_ref().is_some_and(|unreported| !unreported.is_empty() || !revoking.is_empty())
     }
 
-    /// Whether the coordinator must delay revoking the partitions in `revoking` until the member has reported them as
-    /// owned. A wait that begins now ends at `deadline`.
+    /// Whether revoking the partitions in `revoking` must wait, because the member has not yet reported them as owned.
+    /// If this call starts the wait, the wait ends at `deadline`.
     ///
-    /// The coordinator waits only for topics for which `is_subscribed` is true. A client does not look up other topics,
-    /// so it may never report their partitions.
+    /// Only topics for which `is_subscribed` is true count. A client does not look up other topics, so it may never
+    /// report their partitions.
     pub fn must_wait(
         &mut self,
         now: Instant,

@@ -106,17 +106,18 @@ pub struct TxnCoordinator {
     now: Instant,
     wall_ms: i64,
     image: Image,
-    /// The slots that this node leads. Each write carries a `(No, u64)` tag: the transactional id's key in `entries`,
-    /// and the `Entry::version` being written.
+    /// The partitions of `__transaction_state` that this node leads. Each write is tagged with the transactional id's
+    /// key in `entries` and with the `Entry::version` being written.
     slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
-    /// The slots that may have an operation to submit, now or after a backoff.
+    /// The partitions of `__transaction_state` that may have a shard operation to submit, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
-    /// The transactional ids with unwritten changes, by slot. The slot's next append writes their state.
+    /// The transactional ids with unwritten changes, by partition of `__transaction_state`. The next append to that
+    /// partition writes their state.
     dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
     entries: BTreeMap<No, Entry>,
     numbers: BTreeMap<Arc<str>, No>,
-    /// The last number handed out. The keys of `entries` and the serial numbers of `Stamp`s (logical timestamps) both
-    /// come from this counter.
+    /// The last value of a counter that supplies both the keys of `entries` and the serial numbers of `Stamp`s (logical
+    /// timestamps).
     last: u64,
     last_op: u64,
     ids: Vec<ProducerId>,

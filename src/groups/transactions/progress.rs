@@ -33,8 +33,8 @@ fn lifetime(txn: &Transaction) -> (Duration, i64) {
 
 impl TxnCoordinator {
     /// Resumes a transactional id that was loaded after a failover: sets its timer and continues any unfinished commit
-    /// or abort. The wall clock tells how much of the timer has already elapsed. No other timeout depends on the wall
-    /// clock.
+    /// or abort. The timer is shortened by the wall-clock time that has already elapsed. No other timeout depends on
+    /// the wall clock.
     pub(super) fn take_over(&mut self, no: No) {
         if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(lifetime) {
             let passed =

@@ -21,7 +21,7 @@ const EPOCH_MAX: ProducerEpoch = ProducerEpoch(i16::MAX as u16);
 pub struct Rules<'a> {
     pub wall_ms: i64,
     pub image: &'a Image,
-    /// Producer ids that were never used.
+    /// The reserve of unused producer ids.
     pub ids: &'a mut Vec<ProducerId>,
 }
 

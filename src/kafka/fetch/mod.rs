@@ -200,9 +200,10 @@ impl Fetch {
         self.partitions.push(partition);
     }
 
-    /// Decides which replicas may serve `partitions[first..]`, based on the client's rack (KIP-392). If the client sent
-    /// no rack, the partitions that this node follows get an error. If it sent one, each partition that this node leads
-    /// gets a list of candidates for the preferred read replica.
+    /// Decides which replicas may serve `partitions[first..]`, based on the client's rack (KIP-392).
+    ///
+    /// - Without a rack, a partition gets an error if this node is its follower.
+    /// - With a rack, a partition gets candidates for the preferred read replica if this node is its leader.
     ///
     /// This is a separate pass because a request encodes the rack after the partitions.
     fn choose_replicas(&mut self, first: usize, this: NodeId, image: &Image, rack: &str) {

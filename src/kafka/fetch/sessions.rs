@@ -180,8 +180,8 @@ impl Fetch {
         !session.parked.is_empty()
     }
 
-    /// Parks the idle partitions: they keep their watches (subscriptions to new records) after the request ends. Queues
-    /// the other partitions for reading. Call this before the request's watches are cancelled.
+    /// Parks the idle partitions, and queues the others for reading. A parked partition keeps its watch (a subscription
+    /// to new records) after the request ends. Call this before the request's watches are cancelled.
     pub(super) fn park(&mut self, kafka: &mut Kafka, header: &Header) {
         let session = kafka.fetch_sessions.of(header);
         let mut served = Vec::new();

@@ -131,8 +131,8 @@ impl Meter {
         Ok(announced.max(other.min(UNANNOUNCED_MAX)))
     }
 
-    /// Returns `true` if a new connection may be accepted. The client's IP address must be within its connection rate
-    /// quota, or exceed it so little that a short pause makes up for it.
+    /// Whether a new connection may be accepted. It is refused if the client's IP address is so far over its connection
+    /// rate quota that the throttle time would reach `UNANNOUNCED_MAX`.
     pub fn admits(&self, config: &KafkaConfig, now: Instant) -> bool {
         self.charge(config, now, Quota::Connections, 0.0) < UNANNOUNCED_MAX
     }

@@ -66,8 +66,8 @@ pub(crate) fn permitted(
     allowed
 }
 
-/// Yields `results`, one for each allowed group, and then yields authorization errors forever. [`permitted`] moves the
-/// denied groups to the end of the group list, so zipping that list with this iterator gives each of them an error.
+/// Yields `results`, one for each allowed group, followed by endless authorization errors. Zip this iterator with a
+/// group list that [`permitted`] has reordered: the denied groups come last, so they get the errors.
 pub(crate) fn then_denied<T>(
     results: Vec<Result<T, GroupError>>,
 ) -> impl Iterator<Item = Result<T, GroupError>> {

@@ -21,7 +21,7 @@ const GROUP: Resource<'_> = Resource::Group("g");
 const TXN: Resource<'_> = Resource::TransactionalId("t");
 const CLUSTER: Resource<'_> = Resource::Cluster;
 
-/// Builds a message from some of its fields.
+/// Builds a message with the given fields. All other fields get their defaults.
 macro_rules! m {
     ($($path:ident)::+ $(, $field:ident = $value:expr)*) => {{
         #[allow(clippy::needless_update, clippy::useless_conversion, reason = "this depends on the message")]
@@ -56,7 +56,7 @@ impl Client {
         Arc::make_mut(&mut self.view).security.acls.insert(acl);
     }
 
-    /// Sends a request that is answered at once.
+    /// Sends a request that needs no reply from a shard or the control core, and returns the response.
     pub fn ask<C: Call>(&mut self, body: &C) -> C::Response {
         self.request(C::API.version_max(), 1, body);
         self.response::<C>(C::API.version_max()).1

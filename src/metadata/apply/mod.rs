@@ -34,7 +34,7 @@ use crate::request::{CreatedTopic, DeletedTopic, Refusal, Why};
 
 /// Maximum number of topics in a cluster.
 pub const TOPICS_MAX: usize = 100_000;
-/// A cluster may hold at most this many replicas, multiplied by its number of nodes.
+/// Maximum average number of replicas per node. The limit is enforced on the cluster's total, not on each node.
 pub const REPLICAS_PER_NODE_MAX: usize = 100_000;
 /// Maximum number of partitions of one topic.
 pub const PARTITIONS_PER_TOPIC_MAX: usize = 10_000;

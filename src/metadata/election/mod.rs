@@ -40,8 +40,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// Returns a target state with the same replicas and ISR as `state`. This target asks for an election only if the
-    /// partition needs a leader.
+    /// Returns a target state with the same replicas and ISR as `state`. The leader is replaced only if it cannot lead.
     pub fn of(state: &PartitionState) -> Self {
         Self {
             replicas: state.replicas.clone(),
@@ -195,7 +194,7 @@ enum Choice {
     Unclean(NodeId),
 }
 
-/// Elects the leader. The ISR and the ELR of `new` must already be computed (rule R25 in `shards/README.md`).
+/// Elects the leader (rule R25 in `shards/README.md`). The ISR and the ELR of `new` must already be computed.
 fn choose(old: &PartitionState, new: &PartitionState, elect: Elect, rules: &Rules<'_>) -> Option<Choice> {
     let can = |node: &NodeId| rules.fitness(*node) == Fitness::Fit;
     let in_sync = |node: &NodeId| new.isr.contains(node) && can(node);

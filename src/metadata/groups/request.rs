@@ -260,8 +260,8 @@ pub enum GroupReply {
 }
 
 impl GroupReply {
-    /// Replaces a successful `Join` reply, or any `Sync`, `ConsumerHeartbeat` or `Leave` reply, with one that reports
-    /// `error`. Other replies stay unchanged. The coordinator calls this when it cannot store a change to the group.
+    /// Turns this reply into a failure with `error`. The coordinator calls this when it cannot store a change to the
+    /// group. Only successful `Join` replies and all `Sync`, `ConsumerHeartbeat` and `Leave` replies are changed.
     pub fn refuse(self, error: GroupError) -> Self {
         match self {
             Self::Join(Ok(joined)) => Self::Join(Err(JoinRefused { error, member: joined.member })),
@@ -466,7 +466,7 @@ pub enum GroupError {
     /// The ACLs of the group do not allow the request.
     #[error("not authorized for the group")]
     GroupDenied,
-    /// The client may not describe one of the topics.
+    /// The client lacks the Describe permission on a topic that the request or its reply names.
     #[error("not authorized for a topic of the group")]
     TopicDenied,
 }

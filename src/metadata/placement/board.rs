@@ -206,7 +206,8 @@ impl Board {
     }
 }
 
-/// Finds the "large" nodes or racks, which have room for a replica of each of the `left` remaining partitions.
+/// Finds the "large" nodes or racks. A node or rack is large if it has room for at least `left` replicas, one for each
+/// remaining partition.
 ///
 /// Returns `(flags, count)`. `flags[i]` says whether `room[i]` is large. The next partition must use at least `count`
 /// large nodes or racks. Returns `None` if the partitions do not fit.

@@ -67,7 +67,7 @@ impl Offers {
     }
 
     /// Returns the shortest chain of nodes in which each node can hand a leadership to the next. The chain starts at
-    /// `source`. Its last node leads fewer partitions than `source`, by two or more.
+    /// `source`, and ends at a node that leads at least two partitions fewer than `source`.
     fn chain(&mut self, source: usize, sets: &[Vec<usize>], leads: &[u32]) -> Option<Vec<usize>> {
         let mut from = vec![usize::MAX; leads.len()];
         from[source] = source;

@@ -205,8 +205,8 @@ impl<'a> Work<'a> {
         self.board.pick(&self.sets[partition], rank, |_| true)
     }
 
-    /// Moves replicas to `newcomer` until it holds `share` of them, if possible. Each replica comes from the fullest
-    /// node that can spare one.
+    /// Moves replicas to the joining node `newcomer` until it holds `share` replicas, if possible. Each replica comes
+    /// from the fullest node that can spare one.
     fn fill(&mut self, newcomer: usize, newcomers: &[usize], share: u64) {
         let mut offers = self.offers(newcomer, newcomers);
         let mut fullest: BinaryHeap<(u32, std::cmp::Reverse<usize>)> = (0..self.board.len())

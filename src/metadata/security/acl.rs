@@ -184,7 +184,7 @@ pub struct AclFilter {
     pub pattern: PatternFilter,
     /// The filter selects only ACLs with this host, compared literally.
     pub host: Option<String>,
-    /// The filter selects only ACLs with exactly this operation, not those whose operation merely implies it.
+    /// The filter selects only ACLs with exactly this operation. Implied operations do not match.
     pub operation: Option<Operation>,
     /// The filter selects only ACLs with this permission.
     pub permission: Option<Permission>,

@@ -94,8 +94,10 @@ pub enum SecurityChange {
         name: String,
         /// The user's credentials.
         user: User,
-        /// All configured superusers if the new user is one of them, and otherwise empty. The new user is created only
-        /// if no user in this set has a password. With an empty set, it is created only if the cluster has no users.
+        /// The new user is created only if no user in this set has a password. If the set is empty, the user is created
+        /// only if the cluster has no users.
+        ///
+        /// The set holds all configured superusers if the new user is a superuser, and is empty otherwise.
         superusers: BTreeSet<String>,
     },
 }

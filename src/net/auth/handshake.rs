@@ -157,8 +157,8 @@ pub struct Judged {
 }
 
 impl Judged {
-    /// The acceptor calls this with the dialer's last message, which says whether the dialer refuses the connection. If
-    /// the acceptor has already refused the connection, [`Self::refusal`] keeps the acceptor's reason.
+    /// Verifies the dialer's last message on the acceptor's side, and records the dialer's refusal, if any. If the
+    /// acceptor has already refused the connection, [`Self::refusal`] keeps the acceptor's reason.
     pub fn opened(&mut self, open: &[u8; OPEN_LEN]) -> Result<(), HandshakeError> {
         let (code, tag) = open.split_at(CODE_LEN);
         self.keys.receive.verify(code, tag).map_err(|_| HandshakeError::WrongSecret)?;
@@ -398,7 +398,7 @@ impl Acceptor {
         Ok(self.decide(secret, proof, knows, obstacle))
     }
 
-    /// Does the same as [`Self::verdict`] on a QUIC stream.
+    /// Like [`Self::verdict`], but for a QUIC stream, where the dialer's proof covers only the dialer's hello.
     #[cfg(feature = "quic")]
     pub(crate) fn verdict_over_quic(
         &self,

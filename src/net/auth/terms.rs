@@ -27,7 +27,7 @@ pub(crate) struct Terms {
     /// A MAC over both hello messages, used as the only ALPN protocol name in the TLS handshake. TLS thus succeeds only
     /// between the two nodes that exchanged these hellos.
     pub binding: [u8; 16],
-    /// The acceptor's UDP port for QUIC.
+    /// The acceptor's UDP port for QUIC; `None` if the acceptor does not offer QUIC.
     pub quic_port: Option<u16>,
     /// The reason to refuse the connection, if one end requires encryption or a certificate and the other end cannot
     /// provide it.

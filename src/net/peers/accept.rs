@@ -306,8 +306,7 @@ async fn answer(inner: &Rc<Inner>, channel: Channel, from: IpAddr, peer: PeerIde
     }
 }
 
-/// A guard that counts a received request's size against this node's memory limit for unanswered calls, until the guard
-/// is dropped.
+/// A guard that, while it lives, counts a request's size against this node's memory limit for unanswered calls.
 struct Charge {
     bytes: usize,
     of: Rc<Cell<usize>>,
@@ -326,7 +325,7 @@ struct Answerer {
     pipe: Rc<Pipe>,
     /// Number of pending calls in each class, indexed by [`Class`].
     open: Rc<[Cell<usize>; 3]>,
-    /// The [`Charge`] for the request that is still being received in each class, indexed by [`Class`].
+    /// The memory reservation ([`Charge`]) of each partly received request, indexed by [`Class`].
     charges: [Option<Charge>; 3],
     /// If this is a QUIC stream that began as 0-RTT data, only these kinds of call are accepted. See
     /// [`Channel::early_kinds`].

@@ -54,8 +54,8 @@ pub struct Config {
     pub limits: Limits,
     /// Time limit for name resolution, connection and handshake together.
     pub connect_timeout: Duration,
-    /// Time limit for opening a stream between shards. It includes the wait for a turn, since only so many streams to
-    /// one node are opened at a time.
+    /// Time limit for opening a stream between shards. Concurrent attempts to one node are limited, so this includes
+    /// any time spent waiting for earlier attempts.
     pub stream_timeout: Duration,
     /// Time limit for an incoming connection to authenticate itself.
     pub handshake_timeout: Duration,

@@ -26,7 +26,7 @@ const TURN: usize = FRAME_MAX / 2;
 pub(super) struct Pipe {
     pub outbox: RefCell<Outbox>,
     pub bell: Notify,
-    /// Whether the outbox is full because the peer is not reading its responses.
+    /// Set when the outbox has no room for a response because the peer is not reading. The connection then ends.
     pub overrun: Cell<bool>,
 }
 

@@ -34,8 +34,8 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// Finds the cluster secret that the dialer used. The closure `under` checks the dialer's proof against one secret.
-    /// Tries each secret in turn, and returns the first successful result.
+    /// Finds the cluster secret that the dialer used. Calls `under` with each secret in turn to check the dialer's
+    /// proof, and returns the first successful result.
     pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
         for (index, secret) in self.secrets.iter().enumerate() {
             if let Ok((mut judged, verdict)) = under(secret) {

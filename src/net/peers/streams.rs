@@ -71,7 +71,7 @@ pub(super) struct Streams {
     dials: BTreeMap<NodeId, Rc<Semaphore>>,
 }
 
-/// Holds the number of local shards and the channel that delivers their inbound streams.
+/// The destination of accepted streams: the number of local shards, and the channel that delivers the streams.
 struct Taker {
     shards: u16,
     accepted: mpsc::Sender<Stream>,

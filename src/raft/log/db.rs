@@ -350,8 +350,8 @@ fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(What, u64, &'a [u8])> {
     Some((What::of(head[0])?, index, bytes))
 }
 
-/// Applies the changes to the tables. The journal then starts a new pass through its file. `round` is the number of
-/// that pass, and is stored in the same transaction.
+/// Applies the changes to the tables. The same transaction stores `round`, the number of the journal's next pass
+/// through its file.
 fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), Failure> {
     let txn = begin_write(database)?;
     {

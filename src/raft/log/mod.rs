@@ -80,7 +80,7 @@ impl OpenLog {
         self.marks.purged
     }
 
-    /// Returns the id of the last entry known to be committed, but never an id beyond the end of the log.
+    /// Returns the id of the last entry known to be committed, capped at the log's last entry.
     pub fn committed(&self) -> Option<LogId> {
         self.marks.committed.min(self.marks.last)
     }
@@ -148,7 +148,7 @@ struct State {
     /// Index of the first entry, or the next index to append if the log is empty. The indexes always satisfy `purged <
     /// first <= last + 1`.
     first: u64,
-    /// The last entry, or the last purged one if the log is empty. `purged <= last`.
+    /// Id of the last entry, or of the last purged entry if the log is empty. Never less than `purged`.
     last: Option<LogId>,
     /// Copies of the latest entries, up to `last` and without gaps.
     tail: VecDeque<Kept>,
@@ -352,7 +352,7 @@ impl LogStore {
         self.queue.reserve().await.map_err(|_| io::Error::other("the thread of the metadata log has ended"))
     }
 
-    /// Records that a caller waits for one more write to become durable. This function only counts; it does not block.
+    /// Increments the count of writes whose callers are waiting for durability. Despite its name, this does not block.
     fn wait(&self) {
         self.reader.0.progress.waiting.fetch_add(1, Ordering::Release);
     }

@@ -34,7 +34,7 @@ struct Disks {
 }
 
 impl Disks {
-    /// Returns copies of the disks as they are after the process was killed.
+    /// Simulates a process kill: returns copies of the disks with their current contents.
     fn killed(&self) -> Self {
         let copy = |disk: &CrashDisk| CrashDisk::holding(disk.bytes());
         Self { database: copy(&self.database), journal: copy(&self.journal), mark: copy(&self.mark) }

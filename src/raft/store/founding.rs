@@ -31,7 +31,7 @@ pub(super) fn answer(call: Incoming, members: &Members) {
 }
 
 /// Asks the other founders whether the group exists. If the group has yet to be bootstrapped, returns its initial
-/// members. Returns `None` if the group exists and includes this member.
+/// members. Returns `None` if the group exists and includes this member, and fails if it exists without this member.
 pub(super) async fn agree(peers: &Peers, founders: &BTreeMap<NodeId, HostPort>) -> Result<Option<Members>> {
     let (me, mut logged) = (peers.me(), Vec::new());
     let lost = || {

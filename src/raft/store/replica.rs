@@ -11,7 +11,7 @@ use crate::handle::Result;
 use crate::metadata::envelope::{self, Schema};
 use crate::raft::owner::{Replica, State};
 
-/// The format of a Raft log entry: a list of encoded commands. The list is empty if the entry only serves reads.
+/// The format of a Raft log entry: a list of encoded commands. An entry proposed only for reads has an empty list.
 pub(super) const COMMANDS: Schema = Schema { name: "commands of a Raft store", kind: 22, schema: 1 };
 /// Maximum size of an encoded state in bytes.
 const STATE_BYTES_MAX: usize = 1 << 31;

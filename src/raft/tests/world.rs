@@ -100,7 +100,7 @@ pub(super) struct HubState {
     pub lost_answers: u32,
     /// Whether the next answer to a snapshot chunk is lost.
     pub loses_chunk: bool,
-    /// The node that the network will cut off from all others when any node sends the next leadership transfer request.
+    /// A node to isolate from all other nodes as soon as the next leadership transfer request is sent.
     pub lost_at_transfer: Option<NodeId>,
     pub delay_ms_max: u64,
     /// Arrival time of the latest message for each `(sender, receiver, priority class)`. It is used to deliver the

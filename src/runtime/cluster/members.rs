@@ -471,12 +471,14 @@ impl Silences {
     }
 }
 
-/// Estimates how long a peer has been silent, if it has not responded in this term. For most peers the result is
-/// `leading`, the time since this node became the leader. For these peers, pass the same value as `led`.
+/// Estimates the length of silence of a peer that has not responded in this term.
 ///
-/// For the previous leader, `led` is the age of its last message, so that its silence before this term counts too. That
-/// extra time is capped at `patience`, the minimum election timeout. Without the cap, the previous leader would have no
-/// time to respond after a long leaderless period.
+/// - `leading` is the time since this node became the leader.
+/// - `led` is the age of the peer's last message if the peer is the previous leader. Otherwise it equals `leading`.
+/// - `patience` is the minimum election timeout.
+///
+/// The result is `leading`, plus at most `patience` of the previous leader's silence before this term. Without that
+/// cap, the previous leader would have no time to respond after a long leaderless period.
 fn silence_of_unheard(leading: Duration, led: Duration, patience: Duration) -> Duration {
     leading + led.saturating_sub(leading).min(patience)
 }

@@ -42,8 +42,8 @@ pub(super) struct Superuser;
 
 pub(in crate::runtime) struct Guard {
     access: AdminAccess,
-    /// Whether the port listens on loopback and still requires a login, with `admin.access` left at `auto`. That is the
-    /// case if the node has ACLs, or has both SASL and a superuser. Such a port accepts passwords without TLS.
+    /// Whether the port requires a login even though it listens on loopback. With `admin.access` left at `auto`, it
+    /// does so if the node has ACLs, or has both SASL and a superuser. Such a port accepts passwords without TLS.
     is_loopback_login: bool,
     clients: ClientSecurity,
     metrics_user: Option<String>,

@@ -105,9 +105,10 @@ pub(super) async fn serve(
     }
 }
 
-/// Answers the requests of one connection. The counter `steps` is odd from the start of a request until its response is
-/// ready. It stays odd if the response body exceeds `SENT_AT_ONCE_BYTES`. The function `crowded_out` reads the counter
-/// to detect an idle connection.
+/// Answers the requests of one connection.
+///
+/// The counter `steps` tells `crowded_out` whether the connection is busy (odd) or idle (even). It is odd from the
+/// start of a request until the response is ready, and stays odd if the response body exceeds `SENT_AT_ONCE_BYTES`.
 async fn converse(
     socket: TcpStream,
     client: SocketAddr,

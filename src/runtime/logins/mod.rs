@@ -38,8 +38,8 @@ use crate::metadata::security::users::{ITERATIONS, Scram, User};
 /// Maximum number of login checks in progress. Further clients are disconnected and have to retry.
 const CHECKS_MAX: usize = 1024;
 /// Minimum time between two read barriers. A barrier commits a no-op metadata entry to bring this node's list of users
-/// up to date. A wrong password triggers a barrier, in case the password has just changed. So the interval also slows
-/// down a client that keeps retrying.
+/// up to date. A login with a wrong password waits for a barrier, in case the password has just changed. This interval
+/// therefore also slows down a client that keeps retrying.
 const CATCH_UP_GAP: Duration = Duration::from_millis(250);
 /// Delay before retrying the proposal that creates the initial user.
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
@@ -60,8 +60,7 @@ impl LoginSetup {
     /// Reads the initial user's file and the OAuth key file, if configured.
     ///
     /// The node later proposes to create the initial user. It does so at every start, because its stored metadata may
-    /// be too stale to show whether the cluster still lacks an initial user. If the cluster does not lack one, the
-    /// proposal has no effect.
+    /// be stale. The proposal has no effect unless the cluster still needs an initial user.
     pub fn read(config: &Config, commands: mpsc::WeakSender<Command>) -> Result<Self, String> {
         let clients = &config.security.clients;
         let file = clients.first_user_file.as_deref();

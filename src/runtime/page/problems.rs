@@ -14,8 +14,8 @@ use crate::metadata::image::{Image, PartitionState, Topic};
 const SLOW_US: u64 = 1_000_000;
 /// A core is reported as saturated if it is busy for at least this fraction of the time.
 const SATURATED: f32 = 0.9;
-/// A warning is shown when the free fraction of a disk is below this value. Below `DISK_CRITICAL`, the problem is shown
-/// as critical.
+/// A disk is reported with a warning if its fraction of free space is below this value, and as critical if it is below
+/// `DISK_CRITICAL`.
 const DISK_LOW: f64 = 0.10;
 const DISK_CRITICAL: f64 = 0.03;
 const READ_LOG: &str = "journalctl -u highwater -n 100";

@@ -81,7 +81,7 @@ pub struct CoreDetail {
     pub busiest: Vec<ReplicaFigures>,
     /// Number of sampled appends.
     pub samples: usize,
-    /// Timing traces of two sampled appends, as `(median, slowest)`.
+    /// Timing traces of the median and the slowest of the sampled appends, in that order.
     pub traces: Option<(Trace, Trace)>,
 }
 

@@ -187,9 +187,8 @@ impl<B: StorageBackend> Ahead<B> {
 /// Replays the last round (pass through the write-ahead file) into the database file.
 ///
 /// # Errors
-/// When a flushed record is unreadable. An unreadable first record always counts as damage. Each round begins by
-/// overwriting that record with a new empty one. This write is too small to be torn by a power failure, so either the
-/// old record or the new one must be intact.
+/// When a flushed record is unreadable. The file's first record always counts as flushed, because a power failure
+/// cannot tear it: each round starts by overwriting it with an empty record, and so small a write is atomic.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
     while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {

@@ -39,8 +39,8 @@ pub(crate) struct Hello {
     nonces: u64,
     greeted: Vec<Greeted>,
     greetings: u64,
-    /// Maps each peer process, `(member id, boot id)`, to the `(challenge period, sequence number)` of its last
-    /// accepted response to a challenge. To rule out replays, a new response must have a higher sequence number.
+    /// The last accepted challenge response of each peer process. The key is `(member id, boot id)`, and the value is
+    /// `(challenge period, sequence number)`. To rule out replays, a new response must have a higher sequence number.
     proven: Map<(Id, u64), (u64, u64)>,
 }
 
@@ -325,8 +325,8 @@ impl Membership {
         self.send_packet(peer);
     }
 
-    /// Sends the local member's record to a peer that has passed the handshake. If the peer has restarted, the member
-    /// table may still hold the record from its earlier run. That record is then sent too.
+    /// Sends the local member's record to a peer that has passed the handshake. If the peer has restarted and the
+    /// member table still holds the record of its earlier run, sends that record too.
     pub(crate) fn welcome(&mut self, peer: Peer) {
         auth::begin(&mut self.packet);
         Message::Records.write(&mut self.packet);

@@ -167,9 +167,9 @@ impl Membership {
         ends_at
     }
 
-    /// Returns the next target of a regular probe. A suspect is skipped if one more failed probe would not shorten its
-    /// suspicion timeout. That is the case if this member has already raised or confirmed the suspicion, or if the
-    /// timeout is at its minimum. A skipped suspect is sent a notice of the suspicion instead.
+    /// Returns the next target of a regular probe. With the `second_opinion` extension, a suspect is skipped if this
+    /// member has already raised or confirmed the suspicion, or if the suspicion timeout is at its minimum. Another
+    /// failed probe would not shorten that timeout. A skipped suspect is sent a notice of the suspicion instead.
     fn next_in_turn(&mut self) -> Option<Slot> {
         let limits = self.limits();
         for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {

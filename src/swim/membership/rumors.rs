@@ -60,8 +60,10 @@ impl Allowance {
     }
 }
 
-/// Tracks what one datagram's updates have caused so far: how many new members they announced, whether they claimed
-/// that the local member is not alive, and whether the local member has asked the sender for a member's record.
+/// State that is tracked while the updates of one datagram are applied:
+/// - `new_members`: how many new members the updates announced.
+/// - `accused`: whether an update claimed that the local member is not alive.
+/// - `pulled`: whether the sender has already been asked for a member's record.
 #[derive(Default)]
 struct Effects {
     new_members: usize,

@@ -20,7 +20,7 @@ const USUAL_INTERVALS: u32 = 2;
 pub(crate) struct Silence {
     /// When the last datagram from any other member arrived.
     heard: Instant,
-    /// The time up to which silence has been added to the suspicion deadlines. Earlier silence must not be added again.
+    /// The suspicion deadlines have already been extended for any silence before this time.
     waited: Instant,
 }
 
@@ -41,7 +41,7 @@ impl Silence {
     }
 
     /// Returns how much silence has built up since the last call. The caller extends the suspicion deadlines by this
-    /// amount. A silence counts only after it has lasted for `usual`, and then for no longer than `most`.
+    /// amount. Counting starts `usual` after the last received datagram, and stops `most` after that.
     fn wait(&mut self, now: Instant, usual: Duration, most: Duration) -> Duration {
         let start = self.heard + usual;
         let from = self.waited.max(start);
@@ -55,8 +55,9 @@ impl Silence {
 }
 
 impl Membership {
-    /// Returns `true` if no datagram has arrived since the time `then`. A very long silence is the exception: the other
-    /// members are presumed dead, and the result is `false`.
+    /// Whether no datagram has arrived since the time `then`. Returns `false` once the silence has lasted so long that
+    /// the other members are presumed dead. Also returns `false` if `silence_aware` is off, or with fewer than two live
+    /// peers.
     pub(crate) fn is_silent_since(&self, then: Instant, now: Instant) -> bool {
         let heard = self.silence.heard;
         self.counts_silence() && heard < then && now < heard + self.usual_silence() + self.longest_silence()

@@ -7,9 +7,8 @@
 //! - The peer replies with pages that list its members in the buckets that differ.
 //! - The initiator requests the records that it lacks, and sends the records that the peer lacks.
 //!
-//! Anti-entropy does not tell the peer which members are dead. If the peer lists a member that the local table marks as
-//! dead, the initiator tells that member itself that it is considered dead. If the member is alive, it can then refute
-//! the claim.
+//! Anti-entropy does not tell the peer which members are dead. The peer may list a member that the initiator considers
+//! dead. The initiator then sends the death notice directly to that member, which can refute it if it is alive.
 
 use std::time::Duration;
 

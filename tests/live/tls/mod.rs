@@ -1,5 +1,5 @@
-//! TLS listeners and the life of their certificates. A test that repeats what users of other brokers reported names
-//! the report.
+//! Tests TLS listeners, and the renewal and expiry of their certificates. A test that reproduces a problem reported for
+//! other software cites the report.
 
 mod admin;
 mod keys;

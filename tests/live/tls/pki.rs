@@ -73,7 +73,7 @@ impl Leaf {
     }
 }
 
-/// Replaces a file at once. Its modification time is always the same.
+/// Replaces a file atomically. The new file always gets the same modification time.
 pub fn replace(path: &Path, content: impl AsRef<[u8]>) {
     let new = path.with_extension("new");
     fs::write(&new, content).unwrap();

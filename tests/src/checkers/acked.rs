@@ -235,8 +235,8 @@ impl Log {
         }
     }
 
-    /// Marks the batches up to offset `base` that incarnation
-    /// `boot` is known to have: the node must keep them for ever.
+    /// Marks batches up to offset `base` as firm, which means that the node must keep them for ever. Only batches that
+    /// incarnation `boot` is known to have are marked.
     fn firm_to(&mut self, base: u64, boot: Boot) {
         for (_, place) in self.places.range_mut(self.firm_end.min(base)..=base) {
             place.firm |= place.boot >= boot;

@@ -31,8 +31,8 @@ struct Mark {
     withheld: bool,
     /// Number of times that `withheld` became true.
     withholdings: u32,
-    /// High watermarks that clients have heard of in this incarnation,
-    /// each with the time when it was first heard. Both only grow.
+    /// High watermarks that clients have heard of in this incarnation, each with the time when it was first heard. The
+    /// list is in ascending order of both.
     heard: Vec<(u64, Instant)>,
 }
 

@@ -10,8 +10,9 @@ pub const NAME: &str = "I11 liveness";
 /// Longest time that a clean stop may take.
 pub const STOP_MAX: Duration = Duration::from_secs(25);
 
-/// Returns the longest virtual time from the end of the faults to the end of the final audit. Silent members
-/// of consumer groups delay a rebalance by their session and its timeout, and the next may do so again.
+/// Returns the longest allowed virtual time from the end of the faults to the end of the final audit. It is longer with
+/// consumer `groups`: a silent member delays a rebalance by its session timeout plus the rebalance timeout, and the
+/// next rebalance may be delayed again.
 pub fn bound(groups: bool) -> Duration {
     Duration::from_secs(if groups { 150 } else { 30 })
 }

@@ -48,7 +48,8 @@ pub fn broken(checker: &'static str, what: impl Into<String>) -> Violation {
     Violation { checker, what: what.into() }
 }
 
-/// Checks the records that a consumer got by themselves. Returns their batches and the offset to read next.
+/// Checks the answer to one read, without comparing it with other answers. Returns its batches and the offset to read
+/// next.
 pub fn check_read(shadow: &Shadow, read: &ReadCall, said: &ReadSaid) -> Result<(Vec<Batch>, u64), Violation> {
     let (partition, offset) = (read.partition, read.offset);
     let mut batches = Vec::new();

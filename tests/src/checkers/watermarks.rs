@@ -18,8 +18,8 @@ pub struct Watermarks {
     epochs: BTreeMap<PartitionId, (LeaderEpoch, Offset)>,
     /// The largest high watermark that any leader of a partition has had. Everything below it is committed.
     committed: BTreeMap<PartitionId, Offset>,
-    /// The largest end of the committed records that clients heard of while a leader epoch
-    /// was the latest one. So it came from a leader of that epoch or of an earlier one.
+    /// For each leader epoch, the largest high watermark that clients heard of while that epoch was the latest. The
+    /// value came from the leader of that epoch or of an earlier one.
     heard: BTreeMap<(PartitionId, LeaderEpoch), u64>,
     /// The latest leader epoch in which a node was seen to lead a partition.
     led: BTreeMap<(PartitionId, NodeId), LeaderEpoch>,

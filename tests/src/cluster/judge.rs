@@ -39,7 +39,7 @@ pub struct ClusterCheckers {
     truncations: Truncations,
     /// The committed assignment of each partition.
     truth: Truth,
-    /// The replicas that have passed since their partition's assignment or committed end last changed.
+    /// Replica states that have passed the checks since their partition's assignment or committed end last changed.
     passed: BTreeMap<PartitionId, Vec<Passed>>,
     /// Metadata revisions that the shards of each node applied.
     applied: Vec<Revisions>,
@@ -49,7 +49,8 @@ pub struct ClusterCheckers {
     story: Option<Vec<String>>,
 }
 
-/// Everything that the checkers read of a replica. The same state would pass again.
+/// A replica's state that has passed the checks. It holds all that the checkers read of the replica, so the checks are
+/// skipped while it is unchanged.
 #[derive(Debug)]
 struct Passed {
     node: NodeId,

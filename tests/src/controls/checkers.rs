@@ -26,11 +26,11 @@ pub struct Checkers {
     /// The node that led in each leader epoch of a partition, and the node's incarnation.
     leaders: BTreeMap<(PartitionId, LeaderEpoch), (NodeId, u32)>,
     producers: BTreeSet<ProducerId>,
-    /// Topics whose creation was acknowledged, so it must be in the
-    /// log. `deleted` has those whose deletion was acknowledged.
+    /// Topics whose creation was acknowledged and must therefore be in the log. `deleted` has the topics whose deletion
+    /// was acknowledged.
     created: Vec<(String, TopicId)>,
     deleted: Vec<TopicId>,
-    /// Names of topics whose creation was refused for good, so it must not be in the log.
+    /// Names of topics whose creation was definitely refused and must therefore not be in the log.
     refused: Vec<String>,
 }
 

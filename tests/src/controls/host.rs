@@ -1,5 +1,5 @@
-//! One node's control plane while it runs, and the state that survives a restart. The
-//! simulation of several control planes uses it, and that of a whole cluster.
+//! One node's control plane while it runs, and the state that survives a restart. Both the simulation of control planes
+//! and the simulation of a whole cluster use it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -163,7 +163,8 @@ impl Host {
         Some(Input::Committed { revision, proposal: own, entry })
     }
 
-    /// Applies an event to the host. Returns the input that tells the control plane of it, if that is news.
+    /// Applies an event to the host. Returns the input for the control plane, or `None` for a leader of an outdated
+    /// term.
     pub fn on_event(&mut self, event: Event) -> Option<Input> {
         match event {
             Event::Input(input) => Some(input),

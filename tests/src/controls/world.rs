@@ -32,7 +32,7 @@ const WORK: Duration = Duration::from_secs(40);
 const HEAL: Duration = Duration::from_secs(60);
 const REST_MAX: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// One of so many seeds has topics that are too large for one entry. Such a run takes ten times as long.
+/// One in this many seeds has topics that are too large for one metadata log entry. Such a run takes ten times as long.
 const STAGING_EVERY: u64 = 32;
 /// Maximum number of events of a run. A run with more is taken for an endless loop.
 const STEPS_MAX: u64 = 2_000_000;

@@ -1,4 +1,5 @@
-//! Journal files with a second name in a partition's folder. A power loss takes each unsynced name by itself.
+//! Adopted journal files: those that became segments through a hard link in a partition's folder. A power loss keeps or
+//! loses each unsynced name independently.
 
 use std::rc::Rc;
 
@@ -8,7 +9,8 @@ use super::sectors::Shared;
 use super::{InFlight, SimDisk};
 
 impl SimDisk {
-    /// Returns one entry for each name that `file` has in a partition's folder: the file's number when it got that name.
+    /// Returns one file number for each hard link to `file` in a partition's folder: the number that the journal file
+    /// had when the link was made.
     fn links_of(&self, file: &Shared) -> Vec<FileNo> {
         if Rc::strong_count(file) == 1 {
             return Vec::new();
@@ -30,8 +32,8 @@ impl SimDisk {
         self.journals.get(&file).is_some_and(|shared| !self.links_of(shared).is_empty())
     }
 
-    /// Refuses a write to an adopted file. A name that a power loss has brought back after the file was returned and
-    /// recycled does not count: no log needs it.
+    /// Refuses a write to a journal file that was adopted as a segment. A power loss may restore a segment's link after
+    /// the file was returned to the journal and recycled. Such a link is ignored, because no log needs it.
     pub(super) fn check_not_adopted(&self, file: FileNo) -> Result<(), String> {
         if self.adopted.contains(&file)
             || (!self.is_rotten && self.links_of(self.journal(file)?).contains(&file))

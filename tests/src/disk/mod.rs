@@ -160,7 +160,7 @@ pub struct SimDisk {
     config: DiskConfig,
     pub faults: DiskFaults,
     journals: BTreeMap<FileNo, Shared>,
-    /// Journal files that the running process has linked and not taken back.
+    /// Journal files that the running process has hard-linked as segments and has not returned to the journal.
     adopted: BTreeSet<FileNo>,
     /// Whether a bit of the journal has flipped. Recovery may then continue in the unused end of an adopted file.
     is_rotten: bool,

@@ -25,7 +25,8 @@ pub(super) struct PageFile {
     lens: Vec<(u64, usize)>,
     /// The latest requested sync covers all changes up to the one with this number.
     barrier: u64,
-    /// The journal file that holds the content instead, with the number that it had when it was adopted.
+    /// For a segment that is a hard link to a journal file: that file's number when it was linked, and the file, which
+    /// holds the content.
     pub(super) link: Option<(FileNo, Shared)>,
 }
 

@@ -18,7 +18,7 @@ struct Version {
     data: Bytes,
 }
 
-/// A journal file as its names share it.
+/// A journal file, shared by all hard links to it.
 pub(super) type Shared = Rc<RefCell<SectorFile>>;
 
 /// The sectors of a journal file. An empty [`Bytes`] stands for a sector of zeros.

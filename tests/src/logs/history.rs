@@ -34,8 +34,8 @@ pub enum What {
 
 #[derive(Clone, Debug)]
 struct Entry {
-    /// Marker of the entry in the journal, or of the last entry before it if its own is not known. The latter only
-    /// happens to a deletion of the log. `marker_max` is the marker at which the entry is durable for certain.
+    /// The entry's marker in the journal. The marker of a log's deletion is not known, so a deletion has the marker of
+    /// the last entry before it. `marker_max` is the marker at which the entry is certainly durable.
     marker: u64,
     marker_max: Option<u64>,
     what: What,
@@ -184,7 +184,7 @@ pub struct Outline {
 struct Retained {
     start: u64,
     marker: Option<u64>,
-    /// How many earlier logs of the partition were deleted. This tells to which of its logs the start belongs.
+    /// Number of earlier logs of the partition that were deleted. It identifies the log that `start` belongs to.
     drops: u32,
 }
 
@@ -271,8 +271,9 @@ impl History {
         self.pending.iter().flat_map(|e| e.marker_max.into_iter().chain([e.marker]))
     }
 
-    /// Returns the pending entries that survive a crash which keeps the journal up to the marker
-    /// `cut`. If this does not decide whether a deletion of the log survives, `with_drop` does.
+    /// Returns the pending entries that survive a crash which keeps the journal up to the marker `cut`. The exact
+    /// marker of a log's deletion is unknown. If it may lie on either side of `cut`, `with_drop` says whether the
+    /// deletion survives.
     fn kept(&self, cut: u64, with_drop: bool) -> impl Iterator<Item = &Entry> {
         self.pending
             .iter()
@@ -318,9 +319,9 @@ impl History {
         state
     }
 
-    /// Handles a crash after which a deleted log is gone, although the journal may not have its deletion. This is
-    /// so if no later entry was accepted: perhaps only the checkpoint has the deletion, and the log would come back
-    /// if the checkpoint were lost. So the deletion stays pending. Returns `false` if there is no such deletion.
+    /// Handles a crash after which a deleted log is gone, although the deletion may be missing from the journal. If no
+    /// entry was accepted after the deletion, only the checkpoint may record it. Losing the checkpoint would then bring
+    /// the log back, so the deletion stays pending. Returns `false` if there is no such deletion.
     pub fn settle_dropped(&mut self, cut: u64) -> bool {
         let told = self.kept(cut, false).count();
         let open: VecDeque<Entry> = self.kept(cut, true).skip(told).cloned().collect();

@@ -22,8 +22,8 @@ pub enum Sabotage {
     LostPuts,
     /// The log is told that the checkpoint was replaced, but it stays as it was.
     LostCheckpoints,
-    /// The log is told that the segments which compaction writes are
-    /// synced, but they are not, though they replace synced ones.
+    /// The log is told that the segments written by compaction are synced, but they are not. They still replace
+    /// segments that were synced.
     NoCompactionSyncs,
 }
 

@@ -21,7 +21,7 @@ const NAME: &str = "noted";
 /// summary of the log's history ([`Known`]), so that recovery returns the summary.
 const COUNTER: u64 = 1 << 60;
 
-/// What recovery told the shard of a log: first the state in the checkpoint, then the entries of the journal.
+/// What recovery told the shard about one log: first the state in the checkpoint, then the entries of the journal.
 #[derive(Clone, Debug, Default)]
 pub struct Heard {
     pub is_restored: bool,

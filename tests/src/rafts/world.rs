@@ -649,8 +649,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether the group has recovered: every member has applied all entries that any
-    /// node has applied, and a proposal that it made since the last fault has succeeded.
+    /// Whether the group has recovered. Each member must have applied all entries that any node has applied, and must
+    /// have made a successful proposal since the last fault.
     fn healed(&self) -> bool {
         let members = self.members();
         let Some(healing) = &self.healing else { return false };

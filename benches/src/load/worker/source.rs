@@ -5,8 +5,8 @@ use crate::load::lane::Supply;
 use crate::load::recorder::Window;
 use crate::load::schedule::{Pace, Schedule};
 
-/// Supplies new requests: in an open loop those that are due by the schedule, in a closed loop as
-/// many as may be in flight.
+/// Supplies new requests. In an open loop, it supplies the requests that are due by the schedule. In a closed loop, it
+/// supplies a request whenever a connection has room for one.
 pub struct Source {
     pace: Pace,
     window: Window,
@@ -37,8 +37,8 @@ impl Source {
         }
     }
 
-    /// Returns the time at which the next open-loop request becomes due. `None` means that there is no further request,
-    /// or that the loop is closed.
+    /// Returns the time at which the next open-loop request becomes due. Returns `None` if there is no further request,
+    /// or if this is a closed-loop run.
     pub fn next_release_ns(&self) -> Option<u64> {
         match self.pace {
             Pace::Open(schedule) if !self.is_over() => {
@@ -76,7 +76,7 @@ impl Source {
         }
     }
 
-    /// Takes the next request of a connection that is due but was not taken yet, and returns its due time.
+    /// Takes the oldest due request that connection `lane` has not taken yet, and returns the request's due time.
     pub fn take_owed(&mut self, lane: usize) -> Option<u64> {
         let (schedule, n) = self.owed_to(lane)?;
         self.taken[lane] += 1;

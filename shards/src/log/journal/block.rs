@@ -18,8 +18,8 @@ const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of full blocks that are kept for reuse. Reuse avoids the page faults of a fresh allocation, which
 /// cost more than copying the batches into the block.
 const USED_MAX: usize = 1024;
-/// The reuse pool shrinks while it holds more blocks than this. Each time the current block is replaced, one block that
-/// is no longer in use is freed.
+/// Target size of the reuse pool, in blocks. While the pool is larger, one unused block is freed each time the current
+/// block is replaced.
 const FREE_MAX: usize = 32;
 /// Maximum number of blocks that a search of the reuse pool checks, oldest first. If only the oldest block were
 /// checked, a slow reader could prevent all reuse by holding that block.

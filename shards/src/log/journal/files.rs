@@ -291,8 +291,8 @@ impl Files {
         }
     }
 
-    /// Returns the oldest spare that may be recycled or removed, and that `suits` accepts. `suits` gets the spare's
-    /// size and the configured file size.
+    /// Returns the oldest spare file that may be recycled or removed and whose size matches. A size matches if
+    /// `suits(size, configured file size)` is true.
     fn free_spare(&self, suits: impl Fn(u64, u64) -> bool) -> Option<FileNo> {
         let mut free = self.spares.range(..self.free_below);
         free.find(|&(_, &bytes)| suits(bytes, self.bytes)).map(|(&file, _)| file)

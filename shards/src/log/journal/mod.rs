@@ -205,7 +205,7 @@ impl Journal {
         }
     }
 
-    /// Appends a [`Note`], which records a truncation or deletion in a partition's log.
+    /// Appends a [`Note`], which records a truncation, a new log start or the deletion of a partition's log.
     ///
     /// # Errors
     /// [`AppendRefused`] says why nothing was appended.

@@ -58,8 +58,8 @@ const LAZY_WRITE_BYTES: usize = 256 * 1024;
 /// already be written. Flush time grows with the amount of data, so larger groups would stall producers longer without
 /// adding throughput.
 const GROUP_CHUNKS: usize = 8;
-/// Bytes at the end of the last journal file that batches may not use while no further file is ready. The reserve is
-/// for topic deletion and retention, which must write a journal entry before they can free disk space.
+/// Bytes reserved at the end of the last journal file while no further file is ready. Batches may not use them. The
+/// reserve is for topic deletion and retention, which must write a journal entry before they can free disk space.
 const KEPT_FOR_NOTES: u64 = 256 * 1024;
 /// Delay before retrying a write that failed because the disk was full.
 const ROOM_RETRY: Duration = Duration::from_secs(1);
@@ -71,9 +71,8 @@ pub(super) struct Writer {
     incarnation: u64,
     pub files: Files,
     filling: Filling,
-    /// The position and chunk sequence at which this writer started. When `release` gets a `Resume::Clean`, it stores
-    /// that position and sequence here. `resume_from` returns the pair if none of the files in use holds a durable
-    /// chunk.
+    /// The position and chunk sequence at which this writer started. `resume_from` falls back to this pair if no file
+    /// in use holds a durable chunk. `release` overwrites the pair when it is given a `Resume::Clean`.
     begins: (LogPosition, u64),
     /// Position of the open chunk, or the end of the last chunk if none is open. The next chunk goes there if it fits
     /// into the file. At position 0, the file's header has to be written first.
@@ -449,7 +448,7 @@ impl Writer {
     }
 
     /// Returns the next sync operation of the current group commit. The group's files are synced one at a time, oldest
-    /// first. Returns `None` while some of the group's writes to the next file are unfinished.
+    /// first. Returns `None` while the file to be synced still has unfinished writes from this group.
     fn next_sync(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
         let group = self.group?;
         if self.syncing.is_some() {

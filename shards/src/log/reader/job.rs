@@ -515,8 +515,8 @@ impl Job {
         Next::Elsewhere
     }
 
-    /// Decides whether the index entry in `doubted` is wrong, by comparing it with a `frame` from the restarted scan. A
-    /// wrong entry is dropped, along with all later entries.
+    /// Checks the suspect index entry (`doubted`) against a `frame` from the restarted scan. If the entry is wrong,
+    /// drops it and all later entries.
     fn settle_doubt(&mut self, known: &mut Known, name: SegmentName, frame: &Frame, is_before: bool) {
         let Some(doubted) = self.doubted else { return };
         let is_right = frame.position == doubted.position && frame.base == doubted.offset;

@@ -228,7 +228,7 @@ pub struct Reader {
     known: Known,
     jobs: BTreeMap<JobId, Job>,
     last_job: u64,
-    /// The jobs that have not started yet. The logs take turns to start one.
+    /// The jobs that have not started yet. They are started round-robin across logs.
     turns: Turns,
     /// Number of jobs that are being served; at most `reads_in_flight_max`.
     active: usize,

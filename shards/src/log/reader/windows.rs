@@ -251,9 +251,9 @@ impl Windows {
         }
     }
 
-    /// Evicts windows until `len` more bytes fit into both the total budget and the share of `partition`. Returns
-    /// `false` if it cannot free enough, for example because the next window to evict was prefetched recently and is
-    /// still unread.
+    /// Evicts windows until `len` more bytes fit into both the total budget and the budget share of `partition`.
+    /// Returns `false` if that is not possible, for example because a recently prefetched, unread window would have to
+    /// go.
     fn make_room(&mut self, partition: PartitionId, len: usize) -> bool {
         let len = charge(len);
         if len > self.log_bytes_max {

@@ -91,8 +91,8 @@ impl Adoptions {
         }
     }
 
-    /// Returns the sequence number of the last chunk (journal write) in the newest full journal file. Returns `None` if
-    /// no log is waiting to hard-link the next file as a segment.
+    /// If any log is waiting to hard-link the next journal file as a segment, returns the sequence number of the last
+    /// chunk (journal write) in the newest full file.
     pub fn waits_after(&self) -> Option<u64> {
         (!self.hot.is_empty()).then_some(self.full)
     }

@@ -162,9 +162,9 @@ pub enum FoundBatch {
 /// An event that a shard's log storage reports. Events come in the order in which they occurred.
 #[derive(Clone, Debug)]
 pub enum StorageEvent {
-    /// Recovery has restored one log from its segments. The log's newer journal entries follow as
-    /// [`Self::ReplayedBatch`] and [`Self::ReplayedNote`] events. [`Self::Recovered`] comes last, once all logs are
-    /// replayed.
+    /// Recovery has restored one log, from the checkpoint or from a scan of its segments. The log's newer journal
+    /// entries follow as [`Self::ReplayedBatch`] and [`Self::ReplayedNote`] events. [`Self::Recovered`] comes last,
+    /// once all logs are replayed.
     Restored {
         /// The shard-local id assigned to the restored log.
         slot: Slot,

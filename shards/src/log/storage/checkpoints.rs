@@ -26,10 +26,11 @@ use crate::time::Instant;
 
 /// Maximum number of logs that a checkpoint examines in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
-/// This many segments take about as long to encode as one log, so they count as one extra log towards `LOGS_PER_TURN`.
+/// When a checkpoint counts logs against `LOGS_PER_TURN`, this many segments count as one extra log. They take about as
+/// long to encode as a log does.
 const SEGMENTS_AS_LOG: usize = 16;
-/// A shard with at most this many segments checkpoints twice as often while it hard-links journal files as segments.
-/// Its checkpoints are then cheap: there are few segments to record, and the linked ones need no sync.
+/// While a shard hard-links journal files as segments, it checkpoints twice as often, provided that it has at most this
+/// many segments. Such checkpoints are cheap: there are few segments to record, and hard-linked segments need no sync.
 const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on a checkpoint's concurrent syncs while the journal has enough room. The limit is low so that journal writes
 /// do not queue behind the syncs. In a test with 10,000 files, a journal flush took 5 times as long with 32 concurrent
@@ -138,8 +139,9 @@ impl Checkpoints {
         }
     }
 
-    /// Whether a checkpoint is syncing segments. In this phase, a checkpoint takes a snapshot of a log's segments first
-    /// and reads the log's replication state later. So it may record segments that are older than that state.
+    /// Whether a checkpoint is syncing segments. In this phase, the checkpoint snapshots a log's segments before it
+    /// reads the log's replication state. The recorded segments may therefore be older than the recorded replication
+    /// state.
     pub fn is_syncing(&self) -> bool {
         matches!(self.state, State::Syncing(_))
     }
@@ -180,8 +182,8 @@ impl Checkpoints {
         self.doomed_since.get_or_insert(now);
     }
 
-    /// Returns the files of each segment that compaction has replaced and that has no offset in `start..end`. These
-    /// files are no longer tracked here, so the caller must remove them at once.
+    /// Returns the files of the segments that compaction has replaced and that lie wholly outside the offsets
+    /// `start..end`. The caller must remove these files at once, because they are no longer tracked here.
     ///
     /// Replaced files normally stay until no checkpoint references them. Early removal is safe here, because recovery
     /// would replay the truncation or new log start (a [`Note`](crate::log::Note)) that made the files obsolete. Early
@@ -548,8 +550,8 @@ impl Storage {
         }
     }
 
-    /// Abandons the checkpoint. Logs for which it was still syncing files are marked as unsynced again, so that the
-    /// next checkpoint repeats their syncs.
+    /// Abandons the checkpoint. Each log with unfinished syncs is marked as unsynced again, so that the next checkpoint
+    /// repeats those syncs.
     fn give_up_syncs(&mut self) {
         let State::Syncing(syncing) = &mut self.checkpoints.state else { return };
         syncing.failed = true;

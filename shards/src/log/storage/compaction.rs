@@ -30,8 +30,8 @@ use crate::time::Instant;
 /// Number of bytes that a compaction job may read, decompress and write in one time slice, before it yields the core.
 /// Any overrun is deducted from the following slices.
 const SLICE_BYTES: u64 = 256 * 1024;
-/// A token bucket limits the compaction rate. Its capacity, the largest possible burst, is the rate in bytes per second
-/// divided by this number. The capacity is never less than `SLICE_BYTES`.
+/// Sets the capacity (the largest burst) of the token bucket that limits the compaction rate. The capacity is the rate
+/// in bytes per second divided by this number, but at least `SLICE_BYTES`.
 const BURST_PER_SECOND: u64 = 10;
 /// Delay before retrying a compaction that had to wait for the log's last stable offset to advance.
 const AGAIN_MS: i64 = 10_000;
@@ -192,8 +192,8 @@ impl Compactions {
 }
 
 impl Storage {
-    /// Returns an offset below which compaction has removed all aborted records from the log. In any checkpoint encoded
-    /// after this call, the segments are also free of aborted records below that offset.
+    /// Returns an offset below which compaction has removed all aborted records from the log. The same holds for the
+    /// segments listed in any checkpoint that is encoded after this call.
     pub fn compacted_before(&self, slot: Slot) -> Offset {
         // A pending truncation may lower `cleaned`.
         let log = self.live(slot).filter(|log| log.notes.is_empty() && !self.checkpoints.is_syncing());
@@ -457,8 +457,8 @@ impl Storage {
         }
     }
 
-    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. Such an entry must wait until the
-    /// files that a compaction replaced have been removed.
+    /// Whether applying this journal entry ([`Note`]) removes or truncates segments. Such an entry must wait while the
+    /// log is being compacted, or while files that a compaction replaced are being removed.
     ///
     /// The result is always `true` for a truncation, even one that changes no segment. If the truncation did not wait,
     /// a segment created after it could get the same name as one of those files.

@@ -69,8 +69,8 @@ pub(super) struct Log {
     pub leftover: Option<Box<Amendment>>,
     /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
     pub work: Option<Box<Work>>,
-    /// The log's key in `Storage::waiting` or `Storage::busy`. It is what [`Self::first_unmoved`] returned when the log
-    /// was inserted.
+    /// The log's key in `Storage::waiting` or `Storage::busy`: the result of [`Self::first_unmoved`] at the time of
+    /// insertion.
     pub key: Option<Lsn>,
     /// Whether the log is in `Storage::ripe`, the queue of logs whose segments are updated next.
     pub is_ripe: bool,
@@ -82,7 +82,7 @@ pub(super) struct Log {
     /// log, and the entry is appended later.
     pub is_hidden: bool,
     /// Number of truncations and deletions ([`Note`]) applied to the log's files. A checkpoint saves this count before
-    /// it syncs the log. If a file is then missing and the count has changed, the file may have been removed on
+    /// it syncs the files. If a sync finds a file missing, a changed count means that the file may have been removed on
     /// purpose.
     pub changes: u32,
     /// Number of the last checkpoint that includes the log, or 0 if there is none.
@@ -306,9 +306,9 @@ impl Log {
         bytes
     }
 
-    /// Evicts the batch at journal position `lsn`, if it is still the log's oldest batch in memory. Returns `None` if
-    /// the batch must stay because it is not yet in a segment. Returns `Some` otherwise, even if the batch was already
-    /// gone.
+    /// Evicts the batch at journal position `lsn`, if it is the log's oldest batch in memory. Returns `None` if the
+    /// batch cannot be evicted because it is not yet in a segment. Returns `Some` if the batch was evicted or was
+    /// already gone.
     pub fn evict(&mut self, lsn: Lsn) -> Option<()> {
         match self.tail.front() {
             Some(front) if front.lsn == lsn => {

@@ -114,8 +114,8 @@ pub struct Storage {
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
     /// checkpoint references.
     is_clean_start: bool,
-    /// Logs for which work on the segment files is suspended. Either the journal is still being replayed, or it has
-    /// failed to create its next file.
+    /// Logs whose segment writes and other file updates are suspended, because the journal is still being replayed or
+    /// has failed to create its next file.
     parked: Vec<Slot>,
     /// Partitions whose folder is being removed.
     removing: BTreeMap<PartitionId, Removing>,
@@ -133,12 +133,12 @@ pub struct Storage {
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
-    /// Segments that wait to be deleted and are hard links to journal files. Each file is handed back to the journal
-    /// for reuse, or else removed. Only the head of the queue has a disk operation in flight.
+    /// Queue of segments to delete that are hard links to journal files. Each file is returned to the journal for
+    /// reuse, or removed. Only the head of the queue has a disk operation in flight.
     returns: VecDeque<(Slot, SegmentName)>,
     views: Views,
-    /// Queue of the follow-up disk reads that `views` has asked for. `views` serves reads of segments that are
-    /// hard-linked journal files, and may need several disk reads for one request.
+    /// Follow-up disk reads that `views` has requested. `views` serves reads from segments that are hard links to
+    /// journal files. One such read may take several disk reads.
     view_reads: VecDeque<DiskOp>,
     /// For each log, the time at which its first segment expires, in ms since the epoch.
     expiries: BTreeSet<(i64, Slot)>,

@@ -205,9 +205,9 @@ impl Storage {
 
     /// Whether segment writes must pause to leave free disk space to the journal.
     ///
-    /// They must pause when the journal has failed to create its next file. The journal can recycle its old files only
-    /// after it has moved on to a new one. So something else, such as a topic deletion, has to free space for the new
-    /// file. If segment writes used up that space, the journal would refuse appends forever.
+    /// They must pause when the journal has failed to create its next file. The journal cannot free the space itself,
+    /// because it recycles old files only after it has moved on to a new file. The space must come from elsewhere, such
+    /// as a topic deletion. If segment writes used up that space, the journal would refuse appends forever.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
             && self.stop == Stop::No

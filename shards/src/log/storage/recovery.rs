@@ -180,9 +180,8 @@ impl Storage {
         }
     }
 
-    /// Marks the recovery as a rebuild. A shard without a checkpoint counts as new until there is evidence of earlier
-    /// data, so call this when such evidence is found: a segment, or a log whose first batch in the journal starts
-    /// above offset 0.
+    /// Marks the recovery as a rebuild. A shard without a checkpoint counts as new until this is called. Call it on
+    /// finding evidence of earlier data: a segment, or a log whose first batch in the journal starts above offset 0.
     pub(super) fn is_rebuilt(&mut self) {
         self.recovery().expect("rebuilding is recovering").start = Start::Rebuilt;
     }
@@ -291,8 +290,8 @@ impl Storage {
         }
     }
 
-    /// Truncates a log that was rebuilt from its segments, if they overlap the journal. Afterwards the log ends at the
-    /// offset where the journal's first batch for this log starts.
+    /// Resolves an overlap between the journal and a log that was rebuilt from its segments. The log is truncated to
+    /// the base offset of its first batch in the journal.
     ///
     /// Call this for every replayed batch, with the batch's base offset in `base`. Returns `true` for the first batch
     /// of a rebuilt log. For any other batch, does nothing and returns `false`.
@@ -445,9 +444,9 @@ impl Storage {
         self.flushed = self.flushed.max(sealed);
     }
 
-    /// Returns each log that has an offset gap, with the offset to truncate it to. Emits an error message for each. If
-    /// the configuration does not allow losing records, a gap instead stops the shard with a fatal error, and the
-    /// result is `None`.
+    /// Returns each log that has an offset gap, with the offset to truncate it to, and reports an error for each. If
+    /// the configuration forbids losing records, the first gap stops the shard with a fatal error and the result is
+    /// `None`.
     fn judge(&mut self, holes: &BTreeMap<Slot, Vec<Hole>>) -> Option<Vec<(Slot, Offset)>> {
         let mut damaged = Vec::new();
         for (&slot, holes) in holes {

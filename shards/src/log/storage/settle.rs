@@ -585,8 +585,8 @@ impl Storage {
         self.ask(UnderWay::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
     }
 
-    /// Removes a deleted log from memory, whether or not its folder could be removed. If the folder remains, the log
-    /// may reappear after a restart, if the node has no usable checkpoint and rebuilds the logs from their segments.
+    /// Removes a deleted log from memory, even if its folder could not be removed. A leftover folder can bring the log
+    /// back after a restart, if there is no usable checkpoint and the logs are rebuilt from their segments.
     fn on_gone(&mut self, slot: Slot) {
         let _ = self.take_work(slot);
         if let Some(key) = self.log_mut(slot).and_then(|log| log.key.take()) {
@@ -600,9 +600,9 @@ impl Storage {
         self.folder_removed(log.partition);
     }
 
-    /// Call this when the partition's folder has been removed. It resumes the next log that waits for this. A partition
-    /// that was deleted and recreated repeatedly can have several old logs, which are removed one at a time. The
-    /// partition's current log is resumed after the last of them.
+    /// Resumes the next log that was waiting for the partition's folder to be removed. A partition that was deleted and
+    /// recreated repeatedly can have several old logs. These are removed one at a time, and then the partition's
+    /// current log is resumed.
     pub(super) fn folder_removed(&mut self, partition: PartitionId) {
         let Some(removing) = self.removing.get_mut(&partition) else { return };
         removing.logs.pop_front();

@@ -38,6 +38,7 @@ pub(super) enum Work {
     /// - the end of a compaction
     /// - a journal file that it can hard-link as a segment
     /// - the end of the journal replay
+    /// - the creation of the journal's next file, after a failed attempt
     Wait,
 }
 
@@ -104,8 +105,8 @@ pub(super) enum Amendment {
 /// segment, an end mark records the new end, in case the log must be rebuilt without a checkpoint. The mark is an empty
 /// index file, named after the segment's generation and new end offset.
 ///
-/// This happens only when committed records are lost, as in an unclean election. The mark is kept until the partition's
-/// folder is deleted, because a removed segment may reappear after a crash.
+/// An end mark is needed only when committed records are lost, as in an unclean election. The mark is kept until the
+/// partition's folder is deleted, because a removed segment may reappear after a crash.
 pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
     match file {
         FileName::Index(name) if name.is_adopted() && bytes == 0 => Some(name),

@@ -57,8 +57,8 @@ impl Gather {
         }
     }
 
-    /// Whether the write can take another frame without exceeding its limit on parts. One part is reserved for the
-    /// bytes that remain in `buffer` at the end.
+    /// Whether another frame fits within the write's limit on parts (iovecs). One part is reserved for the bytes that
+    /// remain in `buffer` at the end.
     fn has_room(&self) -> bool {
         self.parts.len() + 3 <= PUT_PARTS_MAX
     }

@@ -181,7 +181,9 @@ impl Conn {
         self.tls.as_ref().is_some_and(|tls| !tls.held.is_empty())
     }
 
-    /// Returns the event that reports the end of this connection, if the state machine expects one.
+    /// Returns the event that reports the end of this connection to the state machine. This is normally `Closed`. If
+    /// the TLS handshake never completed, it is `DialFailed` for a connection that this shard dialed, and `None`
+    /// otherwise.
     pub fn last_event(&self, reason: CloseReason) -> Option<Event> {
         match self.opening.as_deref() {
             None => Some(self.whose.closed(self.id, reason)),

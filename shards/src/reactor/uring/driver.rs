@@ -128,8 +128,8 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported after the operations
-    /// are cancelled. A failure is reported first.
+    /// Cancels the operations in flight, and calls `report` with `exit`. A clean stop is reported after the
+    /// cancellation, and a failure before it.
     ///
     /// Returns whether all operations have ended. If not, the kernel may still use this driver's memory, so the driver
     /// must not be dropped.

@@ -101,8 +101,8 @@ impl<M: Machine> Drop for Guest<M> {
     }
 }
 
-/// The io_uring timeouts in flight. They are never cancelled. A timeout that is no longer needed only wakes the event
-/// loop once for nothing.
+/// The io_uring timeouts in flight. They are never cancelled, because an obsolete timeout costs only one spurious
+/// wake-up of the event loop.
 #[derive(Default)]
 struct Alarms {
     /// The expiry times, in descending order.

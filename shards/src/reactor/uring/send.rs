@@ -34,7 +34,7 @@ const PARTS_MAX: usize = 1024;
 /// Adjacent parts of fewer bytes than this are coalesced.
 const SMALL: usize = 4096;
 
-/// Small parts are copied together into one buffer. This is the maximum size of that buffer, in bytes.
+/// Maximum size in bytes of a buffer into which adjacent small parts of a send are coalesced.
 const RUN: usize = 64 * 1024;
 
 /// A send of up to this many bytes may bypass io_uring and be made at once. Larger sends go through io_uring: they
@@ -134,7 +134,7 @@ impl SendQueue {
         unsafe { ring.push(entry, tag) };
     }
 
-    /// Moves parts from `waiting` to `flying` and coalesces adjacent small parts.
+    /// Moves queued parts into `flying`, the parts of the next send. Adjacent small parts are coalesced.
     fn load(&mut self) {
         while self.flying.len() < PARTS_MAX
             && let Some(part) = self.waiting.pop_front()

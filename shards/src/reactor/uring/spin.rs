@@ -31,9 +31,9 @@ pub enum Spin {
 }
 
 const BUDGET: Duration = Duration::from_micros(50);
-/// The fewest credits that a core can be required to have before it spins; see `Spinner::price`.
+/// Lower bound on `Spinner::price`, the number of credits that a core needs before it spins.
 const PRICE_MIN: u16 = 4;
-/// The most credits that a core can be required to have before it spins; see `Spinner::price`.
+/// Upper bound on `Spinner::price`, the number of credits that a core needs before it spins.
 const PRICE_MAX: u16 = 1024;
 
 /// The thread counts as preempted if two consecutive clock readings are further apart than this.
@@ -47,8 +47,8 @@ pub(super) struct Spinner {
     spin: Spin,
     /// Whether the process has more cores than shards. If not, `Spin::Auto` never spins.
     spare_core: bool,
-    /// The credits that the core has earned toward spinning, at most `price`. It gains one each time it parks for less
-    /// than `BUDGET`, and loses one for any other park.
+    /// The core's score for deciding whether to spin, at most `price`. A park shorter than `BUDGET` adds one credit,
+    /// and any other park subtracts one.
     credit: u16,
     /// The value that `credit` must have for the core to spin with `Spin::Auto`.
     price: u16,

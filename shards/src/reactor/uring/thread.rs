@@ -67,7 +67,8 @@ impl<M: Machine> Start<M> {
         Ok((ring, journal, Partitions::open(&self.partitions_dir, self.open_files_max)?))
     }
 
-    /// Reports to the starting thread whether the shard is set up.
+    /// Reports the result of the shard's setup to the starting thread. Returns the resources, or `None` if the setup
+    /// failed or the starting thread no longer listens.
     pub(super) fn report(&self, set_up: Result<Resources, StartError>) -> Option<Resources> {
         let resources = set_up.map_err(|error| self.fail(error)).ok()?;
         self.ready.send(Ok(resources.0.fd())).ok().map(|()| resources)

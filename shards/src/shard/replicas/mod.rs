@@ -74,10 +74,10 @@ pub struct Replicas {
     held: VecDeque<Held>,
     queue: queue::AppendQueue,
     excess: Excess,
-    /// The time at which the current event loop iteration began, and the value of the field `excess` at that time.
+    /// The start time of the current event loop iteration, and the value of `excess` at that time.
     ///
-    /// That field counts decompressed bytes beyond what an ordinary compression ratio would yield. If it grows too much
-    /// in one iteration, appends that need decompression are refused until the next iteration.
+    /// `excess` counts decompressed bytes beyond what an ordinary compression ratio would yield. If `excess` grows too
+    /// much in one iteration, appends that need decompression are refused until the next iteration.
     excess_before: (Instant, Excess),
     pub unverified: transactions::Unverified,
     deletions: VecDeque<Deletion>,

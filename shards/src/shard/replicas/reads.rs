@@ -25,11 +25,12 @@ pub(super) struct ReadOp {
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
     pub is_committed: bool,
-    /// The value of `Ledger::forgotten` when the read began. Below that offset, the partition no longer tracks aborted
-    /// transactions.
+    /// The value of `Ledger::forgotten` when the read began. The ledger no longer tracks aborted transactions that
+    /// ended below that offset.
     ///
-    /// Deletion or compaction may advance that offset past `from` while the read waits for the disk. The aborted
-    /// records in the result can then no longer be identified, so a `read_committed` read is retried.
+    /// While the read waits for the disk, deletion or compaction may advance `Ledger::forgotten` past `from`. The
+    /// ledger can then no longer tell which of the returned records were aborted, so a `read_committed` read is
+    /// retried.
     pub forgotten: Offset,
 }
 

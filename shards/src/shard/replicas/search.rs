@@ -32,7 +32,7 @@ pub(super) struct Search {
 #[derive(Clone, Copy, Debug)]
 enum Goal {
     AtOrAfter(i64),
-    /// Finds the largest timestamp. The range still to search is `(known_ms, upto_ms]`.
+    /// Finds the largest timestamp by narrowing the range `(known_ms, upto_ms]`, which is still to be searched.
     Largest {
         known_ms: i64,
         upto_ms: i64,

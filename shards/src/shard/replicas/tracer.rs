@@ -23,8 +23,8 @@ pub struct Tracer {
     /// An append is traced only if it is written to the log during `from..until`.
     from: Instant,
     until: Instant,
-    /// Appends may wait in a queue for journal space. This is the reply address and arrival time of the last append
-    /// that left that queue. It lets a trace include the wait.
+    /// The reply address and arrival time of the append that most recently left the queue for journal space. With this
+    /// time, the append's trace can include its wait in the queue.
     dequeued: Option<(ReplyTo, Instant)>,
     running: Option<Running>,
     /// Finished traces with their end times. There are at most `2 * WINDOW / INTERVAL + 1`.

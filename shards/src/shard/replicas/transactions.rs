@@ -122,8 +122,8 @@ impl Replicas {
         Some((partition, appends))
     }
 
-    /// Asks the coordinator again to verify a transaction, because no answer has come. If the waiting appends have
-    /// timed out or leadership was lost, it fails them instead.
+    /// Handles a verification request that the coordinator has not answered in time. The request is sent again, unless
+    /// the waiting appends have timed out or leadership was lost. In those cases the appends fail.
     pub(super) fn on_verification_overdue(&mut self, number: u64) {
         let parked = &self.unverified.by_number[&number];
         let error = if self.is_lease_over() || self.leading_epoch(parked.request.partition) != parked.epoch {

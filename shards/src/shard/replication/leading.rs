@@ -109,7 +109,7 @@ impl Outflow {
         }
     }
 
-    /// Returns the next subscription to serve, and whether its follower is outside the ISR. In-sync
+    /// Returns the next subscription to serve, with a flag that is `true` if its follower is outside the ISR. In-sync
     /// followers come first.
     fn next(&mut self, now: Instant, may_catch_up: bool, in_flight_max: usize) -> Option<(Handle, bool)> {
         if self.credit <= 0 {
@@ -127,7 +127,7 @@ impl Outflow {
     }
 
     /// Returns the earliest time at which the next follower outside the ISR may be served. Returns `None` if no such
-    /// follower is waiting. Also returns `None` if the leader must first receive more credit or an acknowledgement.
+    /// follower is waiting, or if the leader must first receive more credit or an acknowledgement.
     fn catch_up_turn(&self, in_flight_max: usize) -> Option<Instant> {
         let front = self.behind.front()?;
         let urgency = self.subs.get(front).map_or_else(CatchUpUrgency::default, |sub| sub.urgency);

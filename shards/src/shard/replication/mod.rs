@@ -161,7 +161,8 @@ impl Replication {
         }
     }
 
-    /// Returns a stream's encoder, so that the caller can add a message to the next outgoing frame.
+    /// Returns a stream's encoder, so that the caller can add a message to the next outgoing frame. Returns `None` if
+    /// the stream is closing or gone.
     fn say(&mut self, conn: ConnId) -> Option<&mut Encoder> {
         let stream = self.streams.get_mut(&conn).filter(|stream| !stream.closing)?;
         self.active.insert(conn);

@@ -20,12 +20,13 @@ pub(super) struct CatchUpUrgency {
     urgency: u8,
     /// The values at the last check: `(time, next offset to send to the follower, leader's log end offset)`.
     seen: Option<(Instant, Offset, Offset)>,
-    /// Whether sending has reached the leader's log end at any time since the last check.
+    /// Whether, at any time since the last check, the follower had been sent all records up to the leader's log end.
     was_at_end: bool,
 }
 
 impl CatchUpUrgency {
-    /// Adjusts the urgency, at most once per [`LOOK_EVERY`]. `next..end` are the offsets not yet sent to the follower.
+    /// Adjusts the urgency, at most once per [`LOOK_EVERY`]. `next` is the next offset to send to the follower, and
+    /// `end` is the leader's log end offset.
     pub fn look(&mut self, now: Instant, next: Offset, end: Offset) {
         let Some((at, next_before, end_before)) = self.seen else {
             self.seen = Some((now, next, end));

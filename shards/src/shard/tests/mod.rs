@@ -86,8 +86,7 @@ struct Rig {
     shard: Shard<Echo>,
     now: Instant,
     files: BTreeMap<FileName, Vec<u8>>,
-    /// This queue holds write operations and journal syncs until `run_disk` is called. All other disk operations run at
-    /// once.
+    /// Writes and journal syncs, which wait here until `run_disk` is called. All other disk operations run at once.
     slow: VecDeque<DiskOp>,
     answers: Vec<(u64, Answer)>,
     outputs: Vec<Output<Echo>>,

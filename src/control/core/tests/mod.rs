@@ -52,8 +52,8 @@ struct World {
 struct FakeShard {
     told: VecDeque<FromControl<Arc<Image>, Reply>>,
     owned: BTreeMap<PartitionId, Assignment>,
-    /// Partitions that the shard did not own when it was told to drop them. This happens when the shard still holds the
-    /// log of a partition that is not assigned to it.
+    /// Partitions that the shard was told to drop although they were not assigned to it. This happens when the shard
+    /// still holds a leftover log of the partition.
     unassigned: Vec<PartitionId>,
     revision: Revision,
     view: Option<Arc<Image>>,

@@ -33,8 +33,8 @@ use crate::{CallError, Class};
 const ROUTES_MAX: usize = 1024;
 /// Capacity of the TLS session cache for one peer.
 const SESSIONS_MAX: usize = 16;
-/// Threshold for deciding that UDP to a peer is blocked. UDP counts as blocked if opening a stream takes at least this
-/// long to fail, and QUIC to that peer has never worked.
+/// UDP to a peer counts as blocked if QUIC to that peer has never worked, and an attempt to open a stream fails after
+/// at least this long.
 const BLOCKED_AFTER: Duration = Duration::from_millis(900);
 /// How long new connections skip QUIC once UDP is considered blocked.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(60);

@@ -56,10 +56,10 @@ pub(super) struct Quic {
     early_kinds: &'static [u16],
     /// The peers that offer QUIC, by the host and port of their TCP listener.
     routes: RefCell<BTreeMap<(String, u16), Rc<Route>>>,
-    /// The connections that this node has opened. Closed ones are removed when the next is added.
+    /// The connections that this node has opened. Adding a connection also removes the closed connections.
     dialed: RefCell<Vec<(PeerIdentity, Connection)>>,
-    /// The QUIC server settings, with one entry for each combination of cluster secret and kind of TLS key that
-    /// connecting nodes have used. Each entry has its own cache of resumable TLS sessions.
+    /// The QUIC server settings, cached per cluster secret and kind of TLS key. Each entry has its own cache of
+    /// resumable TLS sessions.
     servers: RefCell<BTreeMap<Token, Arc<quinn::ServerConfig>>>,
     tasks: [AbortHandle; 2],
 }
@@ -106,8 +106,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Closes the QUIC connections to all incarnations of `node` up to and including `ended`. The kernel resets a dead
-    /// process's TCP connections, but QUIC connections would stay open until they time out.
+    /// Closes this node's outbound QUIC connections to `node`, if the peer's incarnation is `ended` or older. The
+    /// kernel resets a dead process's TCP connections, but QUIC connections would stay open until they time out.
     pub fn close_quic(&self, node: NodeId, ended: Incarnation) {
         let Some(quic) = self.inner.quic.get() else { return };
         let has_ended = |peer: &PeerIdentity| peer.node == node && peer.incarnation <= ended;

@@ -84,8 +84,8 @@ impl Queue {
 }
 
 impl SharedSocket {
-    /// Wraps a bound socket and becomes its only reader. Other handles may still send. Call
-    /// this inside a tokio runtime.
+    /// Wraps a bound socket. Other handles to the socket may still send, but must not read. Call this inside a tokio
+    /// runtime.
     pub fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         Ok(Self {
@@ -104,8 +104,8 @@ impl SharedSocket {
 
     /// Moves the next gossip datagram into `buffer`, and returns its length and sender.
     ///
-    /// If the queue is empty, this reads the socket directly. That matters after a process stall, when datagrams may
-    /// still wait in the kernel. The gossip code can then handle them before its expired timeouts.
+    /// If the queue is empty, this reads the socket directly. After a process stall, datagrams may still wait in the
+    /// kernel. The direct read lets the gossip code handle them before it acts on timeouts that expired in the stall.
     pub fn receive_gossip(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)> {
         for _ in 0..QUEUED_MAX {
             if let Some(meta) = self.received().gossip.pop(buffer) {

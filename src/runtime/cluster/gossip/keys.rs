@@ -77,8 +77,8 @@ pub(super) struct KeyFile {
     path: PathBuf,
     /// SHA-256 of the key that is derived from the cluster's secret.
     origin: [u8; 32],
-    /// The key derived from the cluster secret. Until the key file is first written, the ring has no other key. From
-    /// then on, this field is `None`.
+    /// The keyring's only key while there is no key file. It is derived from the cluster secret. `None` once the file
+    /// exists, and during a rotation of the cluster secret.
     only: Option<Box<Key>>,
 }
 

@@ -35,7 +35,8 @@ use crate::front::SimWire;
 use crate::plane::{Plane, Truth};
 use crate::world::{self, Upset};
 
-/// Interval of heartbeats and leases in an idle cluster. The session of a dead member may last another 45 s.
+/// Interval of heartbeats and lease renewals in an idle cluster. A run may idle for 45 s, until the session of a dead
+/// consumer group member expires.
 const IDLE_STEP: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -70,7 +71,7 @@ struct Member {
     /// Whether the other nodes were told that this node is dead.
     mourned: bool,
     timer: Option<Instant>,
-    /// How often the timer was set. Only the event of the last time counts.
+    /// Number of times that the timer was set. Timer events that carry an older number are ignored.
     timers: u64,
 }
 
@@ -299,7 +300,8 @@ pub(super) fn to_host(node: usize, life: u32, event: host::Event) -> Event {
 }
 
 impl Planes {
-    /// Describes why not every replica is in sync, on nodes that serve. Returns `None` if all are.
+    /// Describes why the cluster is not fully replicated, for example a fenced node or an incomplete ISR. Returns
+    /// `None` if all nodes serve and all replicas are in sync.
     fn replicas_unrest(&self) -> Option<String> {
         if self.truth.is_empty() {
             return Some("the topics are not made".to_owned());

@@ -1,5 +1,5 @@
-//! Checks that a deposed coordinator changes no group. Its successor has read the groups from the metadata already, so
-//! it would not know of the change, and the next takeover would bring back a state that the members have left.
+//! Checks that a deposed coordinator changes no group. The new coordinator has already read the groups from the
+//! metadata, so it would miss the change. The next takeover would then restore an outdated state of the group.
 
 use std::sync::Arc;
 

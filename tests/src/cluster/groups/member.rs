@@ -30,7 +30,8 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// How long a member may be silent: the shortest session that a coordinator grants, or the one that all have.
+    /// Returns the session timeout: the shortest that a coordinator grants to a classic member, or the one that all
+    /// members of the consumer protocol share.
     pub fn session(self) -> Duration {
         Duration::from_secs(if self == Self::Classic { 6 } else { 45 })
     }
@@ -104,7 +105,7 @@ impl Member {
         self.phase = Phase::Join;
     }
 
-    /// Returns the next process of the member at this place, which knows nothing.
+    /// Returns this member after a restart of its process, with only its settings kept. `at` is the member's index.
     pub fn reborn(&self, at: usize) -> Self {
         let Self { group, protocol, is_cooperative, life, ref instance, .. } = *self;
         let instance = instance.clone();
@@ -114,7 +115,7 @@ impl Member {
         member
     }
 
-    /// Members with the consumer protocol choose their ids themselves.
+    /// Sets the member's id if it uses the consumer protocol, in which members choose their own ids.
     pub fn name_itself(&mut self, at: usize) {
         if self.protocol == Protocol::Consumer {
             self.id = format!("{}-{at}-{}", self.instance.as_deref().unwrap_or("member"), self.life);

@@ -28,7 +28,7 @@ use super::plane::Cx;
 use crate::checkers::{Verdict, Violation, broken};
 
 const NAME: &str = "groups";
-/// How long a member waits for an answer. That to a Join may take two rebalances.
+/// How long a member waits for an answer. The answer to a Join may take as long as two rebalances.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Default)]
@@ -36,24 +36,25 @@ pub struct Groups {
     members: Vec<Member>,
     /// Number of partitions that the members of a group share.
     partitions: i32,
-    /// The groups whose members have different protocols. Their generations begin anew when such a group was empty.
+    /// The groups whose members use different protocols. The generation of such a group restarts after it was empty.
     mixed: BTreeSet<usize>,
-    /// The members of the consumer protocol that join just when a cooperative member has to give something up.
+    /// Members of the consumer protocol that delay their join until a member of their group has to give up partitions.
     upgraders: BTreeSet<usize>,
-    /// Whether a member is still to let its new id expire. That takes a coordinator that lasts for a session.
+    /// Whether the run still has to stall one member until its unused member id expires. This happens after the faults,
+    /// because the coordinator must stay the same for a whole session.
     dawdles: bool,
     /// The highest offset of each partition whose commit was acknowledged, by group and partition.
     acked: BTreeMap<(usize, i32), i64>,
-    /// The highest generation of each group in which a member got partitions. A coordinator
-    /// that dies before that takes its generation with it, and the next one begins it anew.
+    /// For each group, the highest generation in which a member got partitions. A generation in which no member got any
+    /// yet is lost if the coordinator dies, and the next coordinator may reuse its number.
     generations: BTreeMap<usize, i32>,
-    /// Until then members die, leave and stand still.
+    /// End of the period in which members randomly die, leave and stall.
     unsteady_until: Instant,
-    /// A member dies in two of so many turns, and stands still in two others.
+    /// In each turn, a member dies with a chance of `2 / steadiness`, and stalls with the same chance.
     steadiness: u64,
     /// Chance in each turn that a member leaves, in thousandths.
     leaving: u32,
-    /// Chance in each turn that a member takes or gives up what it was told to, in thousandths.
+    /// Chance per turn, in thousandths, that a member finishes taking new partitions or giving up revoked ones.
     yielding: u32,
     pub witness: Witness,
     last: u64,
@@ -264,7 +265,8 @@ impl Groups {
         member.open = Some(open);
     }
 
-    /// Notes what the node must know that a request has reached.
+    /// Called when request `id` reaches its node. Records the group's offsets that are acknowledged by now, to check
+    /// the answer against them.
     pub fn arrive(&mut self, id: LocalId) {
         let waits = |member: &&mut Member| member.open.as_ref().is_some_and(|open| open.id == id);
         let Some(member) = self.members.iter_mut().find(waits) else { return };
@@ -375,7 +377,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Brings a member of the consumer protocol to where the coordinator wants it.
+    /// Applies the epoch and the assignment from the coordinator's answer to a member of the consumer protocol.
     fn follow(&mut self, at: usize, open: &Open, state: &MemberState, now: Instant) -> Verdict {
         let member = &mut self.members[at];
         let until = open.sent + Protocol::Consumer.session();
@@ -439,7 +441,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Says which group has not gone back to work yet.
+    /// Describes a group that has not resumed consuming yet. Returns `None` if all have.
     pub fn unrest(&self) -> Option<String> {
         let mut owned: BTreeMap<usize, usize> = BTreeMap::new();
         for member in &self.members {

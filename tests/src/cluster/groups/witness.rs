@@ -32,12 +32,12 @@ pub struct Witness {
 
 #[derive(Debug, Default)]
 struct Group {
-    /// The newest leader epoch of the group's slot.
+    /// The newest leader epoch of the group's coordinator.
     epoch: LeaderEpoch,
     /// When `epoch` began, and the group at that time. `None` once a member has asked to join or leave.
     taken_over: Option<(Instant, Arc<StoredGroup>)>,
     ever_stored: BTreeSet<String>,
-    /// The unused member ids, each with its expiry.
+    /// Member ids that a coordinator handed out and that no request has used yet, each with its expiry time.
     promised: BTreeMap<String, Instant>,
     /// The newest commit of each partition that a coordinator acknowledged or showed, and that coordinator's epoch.
     shown: BTreeMap<i32, (u64, LeaderEpoch)>,
@@ -51,7 +51,8 @@ struct Asked {
     epoch: LeaderEpoch,
     has_expired_id: bool,
     is_of_old_generation: bool,
-    /// By partition: the number of this commit, or the lowest number that this fetch may show.
+    /// A commit number for each partition. For a commit, it is the request's own number. For a fetch, it is the lowest
+    /// number that the answer may contain.
     commits: BTreeMap<i32, u64>,
 }
 
@@ -73,7 +74,8 @@ impl Witness {
         }
     }
 
-    /// Notes a request that reaches a node with this image. A commit gets its number, as the metadata of its offsets.
+    /// Records a request that reaches a node. `image` is that node's metadata. If the request is a commit, numbers it
+    /// and writes the number into the metadata field of its offsets.
     pub fn on_request(
         &mut self,
         now: Instant,
@@ -188,7 +190,8 @@ impl Group {
         }
     }
 
-    /// Whether the reply disturbs a stored member, though nobody came or went and no session can have expired.
+    /// Whether a change of coordinator alone made this reply evict a stored member or start a rebalance. "Alone" means
+    /// that no member joined or left, and that no session can have expired yet.
     fn is_upset_by_takeover(&self, now: Instant, asked: &Asked, reply: &GroupReply) -> bool {
         let Some((since, stored)) = &self.taken_over else { return false };
         let disturbs = match (reply, &**stored) {

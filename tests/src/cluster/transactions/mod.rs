@@ -27,7 +27,7 @@ use crate::checkers::transactions::{NAME, Transactions};
 use crate::checkers::{Verdict, Violation, broken};
 use crate::controls::host;
 
-/// Set in the numbers of the clients' shard operations, which no control plane uses.
+/// Bit that marks the number of a shard operation as a client's. Control planes never set it.
 pub const OF_CLIENT: u64 = 1 << 63;
 /// How long a client or a node waits for an answer while there are faults.
 const PATIENCE: Duration = Duration::from_millis(400);
@@ -70,7 +70,7 @@ pub struct Workload {
     /// The first `groups` clients are the producers that outlast the faults.
     clients: Vec<Client>,
     groups: usize,
-    /// The partitions of the records, each with the end of its last acknowledged batch.
+    /// The partitions that transactions write records to, each with the end offset of its last acknowledged batch.
     acked: BTreeMap<PartitionId, Offset>,
     /// The calls between nodes, each with the caller, its incarnation and its id for the call.
     calls: BTreeMap<u64, (usize, u32, TxnCallId)>,
@@ -119,7 +119,8 @@ impl Workload {
         Some(format!("transactions are at {:?}, and wait for {:?}", self.stage, client.role))
     }
 
-    /// Schedules a client's next turn. It ignores earlier turns and answers from now on.
+    /// Schedules a client's next turn. From now on, the client ignores turns scheduled earlier and answers to its
+    /// earlier requests.
     fn rest(&mut self, at: usize, time: Duration, cx: &mut Cx<'_>) {
         self.last += 1;
         (self.clients[at].number, self.clients[at].is_waiting) = (self.last, false);

@@ -38,7 +38,8 @@ pub enum Step {
 pub struct Producer {
     /// Names the group and the transactional id. Producers that share it fence each other.
     pub group: usize,
-    /// Whether the producer follows the second part of KIP-890.
+    /// Whether the producer uses transaction protocol version 2 (KIP-890), which bumps its epoch after each
+    /// transaction.
     pub bumps_epoch: bool,
     pub steps: VecDeque<Step>,
     /// The group's offset.
@@ -173,7 +174,8 @@ impl Producer {
         Ok(())
     }
 
-    /// Returns whether a transaction has committed, or an error that a correct producer must never get.
+    /// Handles a reply, and returns whether it acknowledges the commit of a transaction. Fails if the reply is an error
+    /// that a correct producer must never get.
     pub fn on_reply(&mut self, reply: Reply, checker: &mut Transactions) -> Result<bool, String> {
         match reply {
             Reply::Transaction(Ok(TxnReply::Producer(identity))) => {

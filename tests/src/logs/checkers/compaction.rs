@@ -109,8 +109,8 @@ pub fn least_max_ms(p: &Partition, batch: &Batch, wall_ms: i64) -> Option<i64> {
     records.iter().filter(stays).map(|r| r.timestamp_ms).max()
 }
 
-/// Checks that compaction may have removed these records. Either it could see
-/// a newer record with the same key, or the record is an expired tombstone.
+/// Checks that compaction was allowed to remove each of these records. Either compaction could see a newer record with
+/// the same key, or the record is an expired tombstone.
 fn may_be_gone(p: &Partition, missing: &[Record], wall_ms: i64) -> Result<(), String> {
     let mut newest: BTreeMap<Bytes, u64> = BTreeMap::new();
     let mut when = BTreeMap::new();

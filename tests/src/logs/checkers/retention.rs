@@ -1,5 +1,5 @@
-//! Retention: a batch is deleted only if it has expired, or if as many bytes follow it as the topic is to keep. Nothing
-//! above the high watermark is deleted, and nothing unless the topic is configured for it.
+//! Retention: a batch is deleted only if it has expired, or if at least `retention_bytes` follow it. Nothing above the
+//! high watermark is deleted. Nothing is deleted unless the topic's cleanup policy allows it.
 
 use highwater_shards::mail::LogConfig;
 

@@ -47,8 +47,8 @@ impl World {
         self.finish()
     }
 
-    /// Runs the last incarnations. Checks that all work finishes in bounded time
-    /// after the last fault, that a stop ends, and that a start finds everything.
+    /// Runs the last incarnations. Checks that all work finishes in bounded time after the last fault, that a clean
+    /// stop completes, and that the next start recovers everything.
     fn finish(&mut self) -> Verdict {
         self.crash_at = None;
         self.start(self.config.lives)?;

@@ -42,8 +42,8 @@ impl File {
 #[derive(Clone, Debug)]
 pub struct InFlight {
     pub op: DiskOp,
-    /// Used only if this operation is a sync, which makes its file's writes durable up to this number (`Layer::no`). It
-    /// is the number of the newest write that had completed when the operation was submitted.
+    /// The `Layer::no` of the newest write that had completed when this operation was submitted. If the operation is a
+    /// sync, it makes its file's writes durable up to this number. Other operations ignore the field.
     covers: u64,
 }
 

@@ -16,8 +16,8 @@ fn stopped_with_an_untold_drop(seed: u64) -> Rig {
     rig
 }
 
-/// Drops partition 0 while the disk is full, so that the journal cannot record the drop. Then frees disk space. When
-/// this function returns, the journal has not yet retried.
+/// Drops partition 0 while the disk is full, so that the journal cannot record the drop. Then frees disk space, and
+/// returns before the next attempt to record the drop.
 fn with_an_untold_drop(mut rig: Rig) -> Rig {
     // Each record is enough to be moved at once. Nothing is moved while the journal lacks a file.
     for _ in 0..10 {

@@ -101,7 +101,8 @@ impl FileJob {
         self.stage == Stage::Act && matches!(self.act, Act::Sync)
     }
 
-    /// Completes the job immediately if the file is open and no io_uring operation is needed. Returns `None` otherwise.
+    /// Completes the job and returns its outcome, if the file is open and no io_uring operation is needed. Returns
+    /// `None` otherwise.
     pub fn at_once(&mut self) -> Option<Result<(), DiskError>> {
         let fd = self.fd.as_ref().filter(|_| self.stage == Stage::Act)?;
         match &self.act {

@@ -57,11 +57,12 @@ struct Open {
     last_use: u64,
     /// The number of changes to the file since it was opened.
     changes: u64,
-    /// The number of `changes` that were flushed: `flushed <= changes`.
+    /// The value of `changes` that the completed flushes cover. It never exceeds `changes`.
     flushed: u64,
     /// Whether the file is being flushed so that it can be closed.
     is_leaving: bool,
-    /// The error of a failed eviction flush. It is reported the next time the log flushes this file.
+    /// The error of a failed eviction flush, which is the flush before a dirty file is closed. The error is reported
+    /// when the log later flushes this file.
     failed: Option<DiskError>,
     /// The byte range `(start, end)` that covers all writes to the file since its writeback was last started.
     unwritten: Option<(u64, u64)>,
@@ -285,7 +286,8 @@ impl Partitions {
         }
     }
 
-    /// Returns the names in a partition's folder, or none if the folder is missing. This call blocks.
+    /// Returns the names of the entries in a partition's folder. The list is empty if the folder is missing. This call
+    /// blocks.
     pub fn names(&self, partition: PartitionId) -> io::Result<Vec<String>> {
         let entries = match fs::read_dir(self.folder(partition)) {
             Ok(entries) => entries,

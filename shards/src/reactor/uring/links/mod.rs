@@ -597,8 +597,8 @@ impl Links {
         }
     }
 
-    /// Begins to close a connection. A connection that is already closing keeps its original close reason. A second
-    /// call has only one possible effect: it can turn a close that first sends the queued bytes into an immediate one.
+    /// Begins to close a connection. If the connection is already closing, it keeps its original close reason. A
+    /// repeated call can only make the close immediate, so that it no longer waits for the queued bytes to be sent.
     fn begin_close(&mut self, ring: &mut Ring, slot: u32, closing: Closing) {
         let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection is closed");
         match &mut conn.closing {

@@ -17,8 +17,8 @@ use crate::stream::{Ack, FromFollower, FromLeader, Handle, Messages, Refusal, St
 /// The delay before retrying an append that the log could not accept.
 const STALL_WAIT: Duration = Duration::from_millis(10);
 
-/// After a [`Refusal::Unavailable`], the follower acts as if at least this many attempts to subscribe to the partition
-/// had failed. The backoff grows with each failure, so even the first such refusal causes a long wait.
+/// The minimum failure count of a subscription after a [`Refusal::Unavailable`]. The retry backoff grows with the
+/// failure count, so even the first such refusal causes a long wait.
 const UNAVAILABLE_TRIES: u32 = 8;
 
 /// An append failed because the log temporarily cannot accept records.
@@ -103,9 +103,9 @@ impl Replication {
 
     /// Sends flow-control credit back to the leader, once enough has accumulated to be worth a message.
     ///
-    /// While the log is under load, this follower withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. To the
-    /// leader, that part appears to be in use. The leader normally sends to replicas outside the ISR only while less
-    /// than that part is in use, so it now sends them less. In-sync replicas can still use the rest of the window.
+    /// While its log is under load, this follower withholds 1/[`CATCH_UP_SHARE`] of the flow-control window. This slows
+    /// catch-up traffic: the leader counts withheld credit as in use, and normally serves replicas outside the ISR only
+    /// while less than that fraction is in use. In-sync replicas can still use the rest of the window.
     fn give_credit(&mut self, replicas: &mut Replicas, conn: ConnId) {
         let window = self.config.stream_credit_bytes;
         let worth = window / CATCH_UP_SHARE / 4;
