@@ -62,8 +62,15 @@ pub(super) fn restore(args: &FileArgs, out: &mut dyn Write) -> Result<(), Failur
 fn read(path: &Path) -> Result<(Vec<u8>, Image), Failure> {
     let mut bytes = Vec::new();
     File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
+        .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(file_error(path))?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(refused(format!(
+            "{} is larger than the {} MiB that `restore metadata` accepts: use `backup node` for this cluster",
+            path.display(),
+            FILE_BYTES_MAX >> 20
+        )));
+    }
     let image = snapshot::decode(&bytes).map_err(|error| damaged(path, error))?;
     Ok((bytes, image))
 }

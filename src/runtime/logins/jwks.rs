@@ -128,7 +128,12 @@ fn failed(source: impl std::fmt::Display, why: impl std::fmt::Display) -> String
 
 fn read(path: &Path) -> Loaded {
     let mut bytes = Vec::new();
-    File::open(path)?.take(JWKS_BYTES_MAX as u64).read_to_end(&mut bytes)?;
+    File::open(path)?.take(JWKS_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > JWKS_BYTES_MAX {
+        return Err(
+            format!("a JWKS has at most {} MiB, and this file is larger", JWKS_BYTES_MAX >> 20).into()
+        );
+    }
     Ok(Keys::parse(&bytes)?)
 }
 
@@ -170,4 +175,15 @@ async fn get(url: &Uri, stream: impl AsyncRead + AsyncWrite + Unpin) -> Loaded {
     };
     // The connection ends when the exchange has dropped its sender.
     tokio::join!(exchange, connection).0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endless_file_is_refused_for_its_size() {
+        let error = read(Path::new("/dev/zero")).err().unwrap();
+        assert_eq!(error.to_string(), "a JWKS has at most 1 MiB, and this file is larger");
+    }
 }
